@@ -133,7 +133,7 @@ fn services_keep_the_addresses_that_metallb_gave_them() -> Result<()> {
     let given: IpAddr = "10.77.0.52".parse()?;
     let status = serde_json::json!({ "loadBalancer": { "ingress": [{ "ip": given }] } });
     site.admin.set_status(SERVICE, &status)?;
-    for block in commands(KUBERNETES, "## Moving over from MetalLB")? {
+    for block in commands(KUBERNETES, "## Migrating from MetalLB")? {
         site.reader.types(&block)?;
     }
     let path = "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-vip-ds";
@@ -156,7 +156,7 @@ fn three_plain_hosts_share_an_address() -> Result<()> {
     let _servers = _servers.collect::<Result<Vec<_>>>()?;
     let readers = names.map(|name| Reader::new(lab.host(name)));
     let readers = readers.into_iter().collect::<Result<Vec<_>>>()?;
-    let blocks = commands(HOSTS, "## The first five minutes")?;
+    let blocks = commands(HOSTS, "## Quick start")?;
     let [files, look] = &blocks[..] else { anyhow::bail!("other commands: {blocks:?}") };
     let mut files = files.replace("192.168.0.100", &VIPS[0].to_string());
     for (at, name) in names.iter().enumerate() {

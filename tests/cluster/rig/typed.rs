@@ -24,7 +24,7 @@ pub(super) fn first_node(document: &str, with: &str, address: &str) -> Result<St
 
 /// The commands that have Services served, and give one called `web` its address.
 pub(super) fn services(address: &str) -> Result<String> {
-    block("docs/services.md", &["kubectl annotate service web"], ("192.168.0.50", address))
+    block("docs/kubernetes.md", &["kubectl annotate service web"], ("192.168.0.50", address))
 }
 
 /// The commands that have a DaemonSet hold the control plane's address.
