@@ -112,7 +112,7 @@ impl Events {
     pub fn start(server: Access, node: &str) -> Self {
         let told = Arc::new(Told { queue: Mutex::new(Queue::new()), news: Notify::new() });
         let (server, node) = (Occasional::new(server), node.to_owned());
-        let writer = Writer { server, node, known: HashMap::new(), denied: HashMap::new() };
+        let writer = Writer { server, node, series: HashMap::new(), denied: HashMap::new() };
         let task = tokio::spawn(writer.run(Arc::clone(&told)));
         Self { teller: Teller(told), task }
     }
@@ -139,13 +139,13 @@ impl Events {
 struct Writer {
     server: Occasional,
     node: String,
-    known: HashMap<Event, Known>,
+    series: HashMap<Event, Series>,
     /// The namespaces in which no events may be written, as of then.
     denied: HashMap<String, Instant>,
 }
 
 /// An event that was written already.
-struct Known {
+struct Series {
     name: String,
     count: i32,
     written: Timestamp,
@@ -186,8 +186,8 @@ impl Writer {
     async fn write(&mut self, event: &Event) -> kube::Result<()> {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
-        self.known.retain(|_, known| now.duration_since(known.seen) < SERIES);
-        if let Some(known) = self.known.get_mut(event) {
+        self.series.retain(|_, known| now.duration_since(known.seen) < SERIES);
+        if let Some(known) = self.series.get_mut(event) {
             known.seen = now;
             if known.count >= EACH && now.duration_since(known.written) < PAUSE {
                 known.count += 1;
@@ -211,7 +211,7 @@ impl Writer {
         if self.denied.remove(event.namespace()).is_some() {
             info!("events are written now");
         }
-        self.known.insert(event.clone(), Known { name, count: 1, written: now, seen: now });
+        self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
         Ok(())
     }
 

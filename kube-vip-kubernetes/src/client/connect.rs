@@ -10,7 +10,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::way::{ADMIN, Credentials, NoWay, Server, Surroundings, Way, Wishes};
+use super::way::{ADMIN, Context, Credentials, NoWay, Server, Surroundings, Wishes};
 
 /// What Kubernetes puts into a Pod.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -53,17 +53,17 @@ pub enum ConnectError {
 ///
 /// What was looked for, or which file is no good.
 pub async fn connect(wishes: &Wishes) -> Result<Config, ConnectError> {
-    follow(wishes, wishes.way(&look(wishes))?).await
+    follow(wishes, wishes.context(&look(wishes))?).await
 }
 
 /// The same as somebody who has all rights, where kubeadm has left his credentials beside those that are used.
 pub(super) async fn connect_with_all_rights(wishes: &Wishes) -> Option<Config> {
-    let way = wishes.way(&look(wishes)).ok()?.with_all_rights()?;
-    follow(wishes, way).await.ok()
+    let context = wishes.context(&look(wishes)).ok()?.with_all_rights()?;
+    follow(wishes, context).await.ok()
 }
 
-async fn follow(wishes: &Wishes, way: Way) -> Result<Config, ConnectError> {
-    let mut config = match way.credentials {
+async fn follow(wishes: &Wishes, context: Context) -> Result<Config, ConnectError> {
+    let mut config = match context.credentials {
         Credentials::ServiceAccount => {
             Config::incluster().map_err(|source| ConnectError::ServiceAccount(Box::new(source)))?
         }
@@ -72,7 +72,7 @@ async fn follow(wishes: &Wishes, way: Way) -> Result<Config, ConnectError> {
             .map_err(|source| ConnectError::File { path, source: Box::new(source) })?,
     };
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
-    let server = match (way.server, wishes.own_server()) {
+    let server = match (context.server, wishes.own_server()) {
         (Server::AsTheySay, Some(own)) if leads_to_vip(wishes, &config).await => own,
         (server, _) => server,
     };

@@ -41,9 +41,9 @@ pub struct Surroundings {
     pub in_cluster: bool,
 }
 
-/// A way to an API server.
+/// An API server and the credentials for it, as in the context of a kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct Context {
     /// Who this host is there.
     pub credentials: Credentials,
     /// Where it is.
@@ -95,16 +95,16 @@ impl fmt::Display for NoWay {
 }
 
 impl Wishes {
-    /// The first way there is.
+    /// The first context there is.
     ///
     /// # Errors
     ///
     /// There is none.
-    pub fn way(&self, there: &Surroundings) -> Result<Way, NoWay> {
+    pub fn context(&self, there: &Surroundings) -> Result<Context, NoWay> {
         let exists = |path: &Path| there.files.iter().any(|file| file == path);
         let to = |path: &Path, server| {
             let credentials = Credentials::File(path.to_owned());
-            Ok(Way { credentials, server })
+            Ok(Context { credentials, server })
         };
         let said = self.address.clone().map_or(Server::AsTheySay, Server::At);
         let home = there.home.as_deref();
@@ -121,7 +121,7 @@ impl Wishes {
             return to(path, said);
         }
         if there.in_cluster {
-            return Ok(Way { credentials: Credentials::ServiceAccount, server: said });
+            return Ok(Context { credentials: Credentials::ServiceAccount, server: said });
         }
         let files = [own, Some(Path::new(ADMIN)), home].into_iter().flatten();
         let files = files.map(|path| path.display().to_string());
@@ -136,8 +136,8 @@ impl Wishes {
     }
 }
 
-impl Way {
-    /// The same way as somebody who has all rights, for the time in which kubeadm's administrator has none.
+impl Context {
+    /// The same server as somebody who has all rights, for the time in which kubeadm's administrator has none.
     pub(super) fn with_all_rights(self) -> Option<Self> {
         let is_admin = self.credentials == Credentials::File(ADMIN.into());
         is_admin.then(|| Self { credentials: Credentials::File(SUPER_ADMIN.into()), ..self })
@@ -156,8 +156,8 @@ mod tests {
         }
     }
 
-    fn file(path: &str, server: Server) -> Result<Way, NoWay> {
-        Ok(Way { credentials: Credentials::File(path.into()), server })
+    fn file(path: &str, server: Server) -> Result<Context, NoWay> {
+        Ok(Context { credentials: Credentials::File(path.into()), server })
     }
 
     #[test]
@@ -165,12 +165,12 @@ mod tests {
         let wishes = Wishes { port: 6443, ..Wishes::default() };
         let named = Wishes { kubeconfig: Some("/k".into()), ..wishes.clone() };
         let all = there(&["/k", ADMIN, "/root/.kube/config"], true);
-        assert_eq!(named.way(&all), file("/k", Server::AsTheySay));
-        assert_eq!(wishes.way(&all), file(ADMIN, Server::AsTheySay));
+        assert_eq!(named.context(&all), file("/k", Server::AsTheySay));
+        assert_eq!(wishes.context(&all), file(ADMIN, Server::AsTheySay));
         let home = there(&["/root/.kube/config"], true);
-        assert_eq!(named.way(&home), file("/root/.kube/config", Server::AsTheySay));
-        let way = wishes.way(&there(&[], true)).unwrap();
-        assert_eq!(way.credentials, Credentials::ServiceAccount);
+        assert_eq!(named.context(&home), file("/root/.kube/config", Server::AsTheySay));
+        let context = wishes.context(&there(&[], true)).unwrap();
+        assert_eq!(context.credentials, Credentials::ServiceAccount);
     }
 
     #[test]
@@ -185,26 +185,26 @@ mod tests {
             let address = address.map(str::to_owned);
             let wishes =
                 Wishes { address, detect, control_plane: true, port: 6444, ..Wishes::default() };
-            assert_eq!(wishes.way(&there), file(ADMIN, server));
+            assert_eq!(wishes.context(&there), file(ADMIN, server));
         }
     }
 
     #[test]
     fn only_kubeadms_administrator_has_somebody_with_all_rights_beside_him() {
-        let of = |path: &str| Way {
+        let of = |path: &str| Context {
             credentials: Credentials::File(path.into()),
             server: Server::Alias { port: 6443 },
         };
         assert_eq!(of(ADMIN).with_all_rights(), Some(of(SUPER_ADMIN)));
         assert_eq!(of("/root/.kube/config").with_all_rights(), None);
-        let account = Way { credentials: Credentials::ServiceAccount, ..of(ADMIN) };
+        let account = Context { credentials: Credentials::ServiceAccount, ..of(ADMIN) };
         assert_eq!(account.with_all_rights(), None);
     }
 
     #[test]
     fn an_error_names_all_that_was_looked_for() {
         let wishes = Wishes { kubeconfig: Some("/k".into()), ..Wishes::default() };
-        let error = wishes.way(&there(&[], false)).unwrap_err().to_string();
+        let error = wishes.context(&there(&[], false)).unwrap_err().to_string();
         for part in ["/k", ADMIN, "/root/.kube/config", "a service account", "k8s_config_file"] {
             assert!(error.contains(part), "{part}: {error}");
         }

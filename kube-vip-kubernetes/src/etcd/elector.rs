@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::gateway::{self, Place};
+use super::gateway::{self, KeyPrefix};
 use super::{Action, Answer, Candidate, Event, Request};
 use crate::elector::{Elector, Fence, Office, Wish, withdraw};
 use crate::lease::Timing;
@@ -32,7 +32,7 @@ type Pending = Pin<Box<dyn Future<Output = Result<Answer, String>> + Send>>;
 struct Task {
     candidate: Candidate,
     settings: Settings,
-    place: Place,
+    prefix: KeyPrefix,
     clients: Vec<Client>,
     /// Which of them answered last.
     current: usize,
@@ -51,7 +51,7 @@ pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) ->
         let seed = RandomState::new().build_hasher().finish();
         let task = Task {
             candidate: Candidate::new(settings.name.clone(), settings.timing, seed),
-            place: Place::new(settings.election.clone(), settings.name.clone()),
+            prefix: KeyPrefix::new(settings.election.clone(), settings.name.clone()),
             settings,
             clients,
             current: 0,
@@ -115,12 +115,12 @@ impl Task {
 
     fn ask(&self, request: Request) -> Option<Pending> {
         let client = self.clients.get(self.current)?.clone();
-        let (place, length) = (self.place.clone(), self.settings.timing.request());
-        let (path, body) = place.question(request, self.settings.timing.lease);
+        let (prefix, length) = (self.prefix.clone(), self.settings.timing.request());
+        let (path, body) = prefix.question(request, self.settings.timing.lease);
         Some(Box::pin(async move {
             let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
             match timeout(length, client.request(http)).await {
-                Ok(Ok(body)) => place
+                Ok(Ok(body)) => prefix
                     .answer(request, &body)
                     .ok_or_else(|| format!("an answer that is not understood: {body}")),
                 Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),

@@ -115,13 +115,13 @@ impl Endpoints {
 
 /// What is stood for: all keys that begin so.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct KeyPrefix {
     /// The election's name; a key is this, a slash and the number of a lease.
     election: String,
     name: String,
 }
 
-impl Place {
+impl KeyPrefix {
     /// As the Go program has it: `NAMESPACE-LEASE`, and the node's name.
     pub fn new(election: String, name: String) -> Self {
         Self { election, name }

@@ -18,4 +18,4 @@ mod tests;
 
 pub use candidate::{Action, Answer, Candidate, Entry, Event, Request};
 pub use elector::{Settings, stand};
-pub use gateway::{Endpoints, Place, SetupError};
+pub use gateway::{Endpoints, KeyPrefix, SetupError};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::{Action, Answer, Candidate, Entry, Event, Place, Request};
+use super::{Action, Answer, Candidate, Entry, Event, KeyPrefix, Request};
 use crate::lease::{Standing, Term, Timing};
 
 const TTL: Duration = Duration::from_secs(15);
@@ -137,24 +137,24 @@ fn a_key_that_somebody_has_deleted_is_made_again_and_owns_nothing_meanwhile() {
 
 #[test]
 fn etcds_own_words_are_understood() {
-    let place = Place::new("kube-system-plndr-cp-lock".to_owned(), "n1".to_owned());
-    let (path, body) = place.question(Request::Look, TTL);
+    let prefix = KeyPrefix::new("kube-system-plndr-cp-lock".to_owned(), "n1".to_owned());
+    let (path, body) = prefix.question(Request::Look, TTL);
     assert_eq!(path, "/v3/kv/range");
     assert_eq!(body["key"], "a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jay8=");
     assert_eq!(body["range_end"], "a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jazA=");
-    let ours = place.question(Request::Enter(77), TTL).1["compare"][0]["key"].clone();
+    let ours = prefix.question(Request::Enter(77), TTL).1["compare"][0]["key"].clone();
     let kv = |key: &serde_json::Value| {
         serde_json::json!({ "header": { "revision": "9" }, "kvs": [
             { "key": key, "create_revision": "7", "mod_revision": "7", "value": "bjE=" }
         ]})
     };
-    assert_eq!(place.answer(Request::Look, &kv(&ours)), Some(entry(7, "n1", true)));
+    assert_eq!(prefix.answer(Request::Look, &kv(&ours)), Some(entry(7, "n1", true)));
     // As the Go program's key, which is of another lease.
     let theirs = serde_json::json!("a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jay8tMWE=");
-    assert_eq!(place.answer(Request::Look, &kv(&theirs)), Some(entry(7, "n1", false)));
+    assert_eq!(prefix.answer(Request::Look, &kv(&theirs)), Some(entry(7, "n1", false)));
     let gone = serde_json::json!({ "result": { "header": {}, "ID": "5" } });
-    assert_eq!(place.answer(Request::Renew(77), &gone), Some(Answer::Gone));
-    assert_eq!(place.answer(Request::Renew(77), &serde_json::json!({})), None);
+    assert_eq!(prefix.answer(Request::Renew(77), &gone), Some(Answer::Gone));
+    assert_eq!(prefix.answer(Request::Renew(77), &serde_json::json!({})), None);
 }
 
 /// Leases with their keys; time is true time.

@@ -109,7 +109,7 @@ pub struct Candidate {
     fenced: bool,
     fit: bool,
     waits: bool,
-    known: Option<Known>,
+    observed: Option<Observed>,
     /// Writes over what is known that may have been carried out, or still may be.
     tried: Vec<Tried>,
     pending: Option<Pending>,
@@ -125,7 +125,7 @@ pub struct Candidate {
 
 /// The Lease, as far as it is known here.
 #[derive(Clone, Debug)]
-struct Known {
+struct Observed {
     /// Nothing: the Lease is gone. What it said last holds its time all the same.
     version: Option<String>,
     record: Record,
@@ -168,7 +168,7 @@ impl Candidate {
             fenced,
             fit: true,
             waits: false,
-            known: None,
+            observed: None,
             tried: Vec::new(),
             pending: None,
             doubt: None,
@@ -196,13 +196,15 @@ impl Candidate {
         if let Some(term) = self.term.filter(|term| now < term.until) {
             return Standing::Owner { epoch: term.epoch };
         }
-        let known = self.known.as_ref().filter(|known| !known.record.holder.is_empty());
-        Standing::Follower { holder: known.map(|known| known.record.holder.clone()) }
+        let observed = self.observed.as_ref().filter(|observed| !observed.record.holder.is_empty());
+        Standing::Follower { holder: observed.map(|observed| observed.record.holder.clone()) }
     }
 
     /// Whether somebody else goes by this host's name: another host, or a second agent on this one.
     pub fn has_namesake(&self) -> bool {
-        self.known.as_ref().is_some_and(|known| !known.ours && known.record.holder == self.name)
+        self.observed
+            .as_ref()
+            .is_some_and(|observed| !observed.ours && observed.record.holder == self.name)
     }
 
     /// Whether this host has given up the lease, as far as anybody can know.
@@ -227,7 +229,7 @@ impl Candidate {
             }
             Event::Waits(waits) => {
                 let changes = std::mem::replace(&mut self.waits, waits) != waits;
-                if changes && !self.holds() && self.known.is_some() {
+                if changes && !self.holds() && self.observed.is_some() {
                     self.plan(now);
                 }
             }
@@ -252,9 +254,9 @@ impl Candidate {
 
     /// Whether the Lease names this very host, or did until it was deleted and is to do so again.
     fn holds(&self) -> bool {
-        let ours = |known: &&Known| known.ours && known.record.holder == self.name;
-        let known = self.known.as_ref().filter(ours);
-        known.is_some_and(|known| self.fit || known.version.is_some())
+        let ours = |observed: &&Observed| observed.ours && observed.record.holder == self.name;
+        let observed = self.observed.as_ref().filter(ours);
+        observed.is_some_and(|observed| self.fit || observed.version.is_some())
     }
 
     fn heard(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
@@ -327,13 +329,13 @@ impl Candidate {
 
     /// Whether this is what the Lease says, but for what somebody has changed by hand.
     fn is_edited(&self, record: &Record) -> bool {
-        let known = self.known.as_ref().map(|known| &known.record);
-        known.is_some_and(|known| record != known && record.is_edit_of(known))
+        let observed = self.observed.as_ref().map(|observed| &observed.record);
+        observed.is_some_and(|observed| record != observed && record.is_edit_of(observed))
     }
 
     fn is_known(&self, sight: &Sight) -> bool {
         let version = sight.lease.as_ref().map(|(version, _)| version);
-        self.known.as_ref().is_some_and(|known| known.version.as_ref() == version)
+        self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
     /// Takes in what the Lease says. Whatever shows a write of this host proves that it succeeded.
@@ -343,37 +345,39 @@ impl Candidate {
         }
         let sent = sight.lease.as_ref().and_then(|(_, record)| self.sent(record));
         self.tried.clear();
-        let before = self.known.take();
+        let before = self.observed.take();
         let Some((version, record)) = sight.lease else {
             // Whoever owns it goes on, and makes it anew as soon as he hears of this.
             let ours = self.term.is_some_and(|term| now.boot < term.until);
             let (record, free) = match before {
-                Some(Known { record, .. }) => {
+                Some(Observed { record, .. }) => {
                     let length = self.timing.lease.max(record.duration());
                     (record, now.boot + length)
                 }
                 None => (Record::default(), now.boot),
             };
-            self.known = Some(Known { version: None, record, since: now.boot, free, ours });
+            self.observed = Some(Observed { version: None, record, since: now.boot, free, ours });
             return;
         };
         let mut shorter = false;
         let (since, free, ours) = match &before {
             // Somebody has changed a label.
-            Some(known) if known.record == record => (known.since, known.free, known.ours),
-            Some(known) if record.is_edit_of(&known.record) => {
-                let own = known.ours && known.record.holder == self.name;
+            Some(observed) if observed.record == record => {
+                (observed.since, observed.free, observed.ours)
+            }
+            Some(observed) if record.is_edit_of(&observed.record) => {
+                let own = observed.ours && observed.record.holder == self.name;
                 if own && (record.holder.is_empty() || record.holder == self.name) {
                     // Nobody else has it, and the others wait.
-                    shorter = record.duration() < known.record.duration();
+                    shorter = record.duration() < observed.record.duration();
                     (now.boot, now.boot, true)
                 } else {
                     // The holder may not know of it yet.
-                    let length = known.record.term().max(record.term());
+                    let length = observed.record.term().max(record.term());
                     (now.boot, now.boot + length, false)
                 }
             }
-            Some(known) => (now.boot, self.free(now, &record, known), sent.is_some()),
+            Some(observed) => (now.boot, self.free(now, &record, observed), sent.is_some()),
             // The process before this one on the same host, which is believed to be gone.
             None => {
                 let free = now.boot + record.term();
@@ -384,7 +388,7 @@ impl Candidate {
             self.stamp = self.stamp.max(record.renewed);
         }
         let (duration, epoch) = (record.duration(), record.transitions.into());
-        self.known = Some(Known { version: Some(version), record, since, free, ours });
+        self.observed = Some(Observed { version: Some(version), record, since, free, ours });
         if !self.holds() || shorter {
             self.withdraw(actions);
         } else if let Some(sent) = sent {
@@ -395,7 +399,7 @@ impl Candidate {
     }
 
     /// When another may take a lease that says this since now.
-    fn free(&self, now: Now, record: &Record, before: &Known) -> Duration {
+    fn free(&self, now: Now, record: &Record, before: &Observed) -> Duration {
         // A client-go that stood still for longer than its lease gives back, when it goes on, what
         // somebody else holds by then. Whoever that is needs a moment to hear of it.
         let doubtful = record.is_released_by_client_go() && !before.ours;
@@ -421,11 +425,11 @@ impl Candidate {
 
     /// When to do something next, after the Lease has said something new.
     fn plan(&mut self, now: Now) {
-        let Some(known) = &self.known else { return };
-        let (free, since) = (known.free, known.since);
+        let Some(observed) = &self.observed else { return };
+        let (free, since) = (observed.free, observed.since);
         self.next = if self.holds() {
             // At once where an agent has just started, and where the Lease was deleted.
-            let owns = self.fit && self.term.is_some() && known.version.is_some();
+            let owns = self.fit && self.term.is_some() && observed.version.is_some();
             if owns { since + self.timing.retry } else { now.boot }
         } else {
             // While the watch shows the holder's renewals nobody has to look.
@@ -451,8 +455,8 @@ impl Candidate {
         if !doubt && now.boot < self.next {
             return None;
         }
-        let write = match &self.known {
-            Some(known) if !doubt => self.write(now, known),
+        let write = match &self.observed {
+            Some(observed) if !doubt => self.write(now, observed),
             _ => None,
         };
         let Some(record) = write else {
@@ -465,34 +469,34 @@ impl Candidate {
         }
         self.tried.push(Tried { record: record.clone(), sent: now.boot });
         self.pending = Some(Pending::Write);
-        let over = self.known.as_ref().and_then(|known| known.version.clone());
+        let over = self.observed.as_ref().and_then(|observed| observed.version.clone());
         Some(Request::Write { over, record })
     }
 
     /// What the Lease should say instead, if this host may say so.
-    fn write(&self, now: Now, known: &Known) -> Option<Record> {
+    fn write(&self, now: Now, observed: &Observed) -> Option<Record> {
         // client-go tells records apart by whole seconds: one that it takes for the last one extends
         // nothing in its eyes. So no second is written twice, whatever the clock does.
         const SECOND: i64 = 1_000_000;
         let stamp = now.wall.max((self.stamp.div_euclid(SECOND) + 1) * SECOND);
         // Others round up too, and what says the time that was there before is taken for an edit.
-        let stamp = stamp + i64::from(stamp == known.record.renewed);
+        let stamp = stamp + i64::from(stamp == observed.record.renewed);
         match (self.holds(), self.fit) {
             (true, true) => Some(Record {
                 seconds: self.timing.lease.as_secs() as u32,
                 renewed: stamp,
-                ..known.record.clone()
+                ..observed.record.clone()
             }),
-            (true, false) => Some(known.record.released(stamp)),
-            (false, true) if known.free + self.courtesy() <= now.boot => Some(Record {
+            (true, false) => Some(observed.record.released(stamp)),
+            (false, true) if observed.free + self.courtesy() <= now.boot => Some(Record {
                 holder: self.name.clone(),
                 seconds: self.timing.lease.as_secs() as u32,
                 acquired: stamp,
                 renewed: stamp,
-                transitions: match &known.version {
+                transitions: match &observed.version {
                     // There has never been one.
-                    None if known.record == Record::default() => 0,
-                    _ => known.record.next_transitions(),
+                    None if observed.record == Record::default() => 0,
+                    _ => observed.record.next_transitions(),
                 },
             }),
             (false, _) => None,

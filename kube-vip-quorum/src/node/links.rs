@@ -138,27 +138,27 @@ impl Links {
 #[derive(Clone)]
 pub(super) struct Network(pub(super) Arc<Links>);
 
-/// openraft's way to one host.
-pub(super) struct Way {
+/// openraft's client for one host.
+pub(super) struct RaftClient {
     links: Arc<Links>,
     node: NodeId,
 }
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Way;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, node: NodeId, member: &Member) -> Way {
+    async fn new_client(&mut self, node: NodeId, member: &Member) -> RaftClient {
         // Addresses that the log tells later are better than those that the host joined with.
         if self.0.peer(node).is_none() {
             self.0.note(node, &member.addresses);
         }
-        Way { links: Arc::clone(&self.0), node }
+        RaftClient { links: Arc::clone(&self.0), node }
     }
 }
 
 type Failure<E> = RPCError<NodeId, Member, E>;
 
-impl Way {
+impl RaftClient {
     async fn call<E: std::error::Error>(
         &self,
         lane: Lane,
@@ -187,7 +187,7 @@ fn unexpected<E: std::error::Error>() -> Failure<E> {
     RPCError::Network(NetworkError::from(AnyError::error("it answers something else")))
 }
 
-impl RaftNetwork<Types> for Way {
+impl RaftNetwork<Types> for RaftClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,

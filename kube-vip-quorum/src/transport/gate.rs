@@ -31,7 +31,7 @@ impl Default for Limits {
     }
 }
 
-/// The places there are. Where none is left the connection that has had one the longest makes room: a
+/// The permits there are. Where none is left the connection that has had one the longest makes room: a
 /// peer needs it for two round trips, and a flood would keep it for as long as it may.
 #[derive(Debug)]
 pub(super) struct Gate {
@@ -42,7 +42,7 @@ pub(super) struct Gate {
 #[derive(Debug, Default)]
 struct Waiting {
     /// The oldest comes first.
-    places: Vec<Held>,
+    permits: Vec<Held>,
     count: u64,
 }
 
@@ -51,13 +51,13 @@ struct Held {
     number: u64,
     address: IpAddr,
     known: bool,
-    /// Dropped, the place is lost.
+    /// Dropped, the permit is lost.
     _claim: oneshot::Sender<Infallible>,
 }
 
-/// One of the places, free again when dropped.
+/// One of the permits, free again when dropped.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Permit {
     gate: Arc<Gate>,
     number: u64,
     claim: oneshot::Receiver<Infallible>,
@@ -68,18 +68,18 @@ impl Gate {
         Self { limits, waiting: Mutex::default() }
     }
 
-    /// A place for a connection from that address, by which a peer is `known` or not.
-    pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Place {
+    /// A permit for a connection from that address, by which a peer is `known` or not.
+    pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
-        let Waiting { places, count } = &mut *waiting;
-        make_room(places, self.limits.half_open_each, |held| held.address == address);
+        let Waiting { permits, count } = &mut *waiting;
+        make_room(permits, self.limits.half_open_each, |held| held.address == address);
         if !known {
-            make_room(places, self.limits.half_open_strangers, |held| !held.known);
+            make_room(permits, self.limits.half_open_strangers, |held| !held.known);
         }
         *count += 1;
         let (number, (held, claim)) = (*count, oneshot::channel());
-        places.push(Held { number, address, known, _claim: held });
-        Place { gate: Arc::clone(self), number, claim }
+        permits.push(Held { number, address, known, _claim: held });
+        Permit { gate: Arc::clone(self), number, claim }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -88,24 +88,24 @@ impl Gate {
 }
 
 /// Leaves room for one more among those that are `alike`.
-fn make_room(places: &mut Vec<Held>, most: usize, alike: impl Fn(&Held) -> bool) {
-    if places.iter().filter(|held| alike(held)).count() >= most
-        && let Some(oldest) = places.iter().position(alike)
+fn make_room(permits: &mut Vec<Held>, most: usize, alike: impl Fn(&Held) -> bool) {
+    if permits.iter().filter(|held| alike(held)).count() >= most
+        && let Some(oldest) = permits.iter().position(alike)
     {
-        places.remove(oldest);
+        permits.remove(oldest);
     }
 }
 
-impl Place {
-    /// Waits until another connection has got the place.
+impl Permit {
+    /// Waits until another connection has got the permit.
     pub(super) async fn lost(&mut self) {
         let _ = (&mut self.claim).await;
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.gate.waiting().places.retain(|held| held.number != self.number);
+        self.gate.waiting().permits.retain(|held| held.number != self.number);
     }
 }
 
@@ -113,8 +113,8 @@ impl Drop for Place {
 mod tests {
     use super::*;
 
-    fn is_lost(place: &mut Place) -> bool {
-        place.claim.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+    fn is_lost(permit: &mut Permit) -> bool {
+        permit.claim.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 
     #[test]
@@ -123,15 +123,15 @@ mod tests {
         let gate = Arc::new(Gate::new(limits));
         let address = |n: u8| IpAddr::from([10, 0, 0, n]);
         let mut peer = [1, 2].map(|n| gate.enter(address(n), true));
-        let mut strangers: Vec<Place> =
+        let mut strangers: Vec<Permit> =
             (0..20).map(|n| gate.enter(address(100 + n), false)).collect();
-        assert!(peer.iter_mut().all(|place| !is_lost(place)));
+        assert!(peer.iter_mut().all(|permit| !is_lost(permit)));
         let left = strangers.iter_mut().map(is_lost).filter(|lost| !lost).count();
         assert_eq!(
             (left, is_lost(&mut strangers[16]), is_lost(&mut strangers[17])),
             (3, true, false)
         );
-        // A place that is free again costs nobody his.
+        // A permit that is free again costs nobody his.
         drop(strangers.pop());
         let _other = gate.enter(address(99), false);
         assert!(!is_lost(&mut strangers[17]));
@@ -139,6 +139,6 @@ mod tests {
         let _more = [(); 2].map(|()| gate.enter(address(1), true));
         assert!(is_lost(&mut peer[0]) && !is_lost(&mut peer[1]));
         drop((peer, strangers));
-        assert_eq!(gate.waiting().places.len(), 3);
+        assert_eq!(gate.waiting().permits.len(), 3);
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::connection::{self, ConnectionError, Reader, Writer};
 use super::frame::{Kind, MAX_ASIDE, Message};
-use super::gate::{Gate, Place};
+use super::gate::{Gate, Permit};
 use super::{Hello, Limits, Protection};
 
 /// Answers requests of peers.
@@ -23,7 +23,7 @@ pub trait Handler: Send + Sync + 'static {
     /// What this host says of itself to whom it meets now.
     fn hello(&self) -> Hello;
 
-    /// Whether a configured peer has that address; strangers share fewer places.
+    /// Whether a configured peer has that address; strangers share fewer permits.
     fn knows(&self, address: IpAddr) -> bool;
 
     /// The answer to a request; nothing where the peer is better left to run into its timeout.
@@ -104,10 +104,10 @@ async fn accept(listener: TcpListener, entrance: Arc<Entrance>, handler: Arc<imp
         };
         // At a port for both families one of IPv4 is written as one of IPv6.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let place = entrance.gate.enter(from.ip(), handler.knows(from.ip()));
+        let permit = entrance.gate.enter(from.ip(), handler.knows(from.ip()));
         let (entrance, handler) = (Arc::clone(&entrance), Arc::clone(&handler));
         connections.spawn(async move {
-            match entrance.admit(stream, place, handler.hello()).await {
+            match entrance.admit(stream, permit, handler.hello()).await {
                 Ok((reader, writer, peer)) => {
                     serve(reader, writer, peer, handler, entrance.limits.requests).await;
                 }
@@ -134,7 +134,7 @@ async fn serve(
         Ok::<(), ConnectionError>(())
     };
     let reading = async {
-        let places = Arc::new(Semaphore::new(requests));
+        let permits = Arc::new(Semaphore::new(requests));
         loop {
             let message = reader.next().await?;
             let is_aside = match message.kind {
@@ -143,7 +143,7 @@ async fn serve(
                 Kind::Aside | Kind::Answer => continue,
             };
             while running.try_join_next().is_some() {}
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return Ok(()) };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
             let (handler, peer) = (Arc::clone(&handler), Arc::clone(&peer));
             let answer = match is_aside {
                 true => handler.aside(peer, message.body),
@@ -155,7 +155,7 @@ async fn serve(
                     let answer = Message { kind: Kind::Answer, number: message.number, body };
                     let _ = answers.send(answer).await;
                 }
-                drop(place);
+                drop(permit);
             });
         }
     };
@@ -169,11 +169,11 @@ async fn serve(
 }
 
 impl Entrance {
-    /// Shakes hands. The place is kept until the other side has proved itself.
+    /// Shakes hands. The permit is kept until the other side has proved itself.
     async fn admit(
         &self,
         stream: TcpStream,
-        mut place: Place,
+        mut permit: Permit,
         own: Hello,
     ) -> Result<(Reader, Writer, Hello), String> {
         connection::prepare(&stream).map_err(|error| error.to_string())?;
@@ -189,7 +189,7 @@ impl Entrance {
                 Ok(shaken) => shaken.map_err(|error: ConnectionError| error.to_string()),
                 Err(_) => Err(format!("no proof within {:?}", self.limits.handshake)),
             },
-            () = place.lost() => {
+            () = permit.lost() => {
                 Err("too many connections that have proved nothing: it was the oldest".to_owned())
             }
         }
