@@ -6,6 +6,8 @@
 
 mod client_go;
 mod clock;
+#[expect(dead_code, reason = "the quorum's simulation uses the rest")]
+#[path = "../../../kube-vip-quorum/tests/simulation/rng.rs"]
 mod rng;
 mod world;
 

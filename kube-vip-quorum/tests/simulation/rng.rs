@@ -1,4 +1,4 @@
-//! Random numbers that a seed determines.
+//! Random numbers that a seed determines. The simulation of `kube-vip-kubernetes` shares this file.
 
 /// Splitmix64.
 #[derive(Clone, Debug)]
