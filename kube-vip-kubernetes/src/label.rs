@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use crate::client::{Access, Occasional};
 use crate::objects::Node;
+use crate::trouble::LastError;
 
 /// Its key.
 pub const HAS_IP: &str = "kube-vip.io/has-ip";
@@ -32,7 +33,7 @@ impl Label {
     pub fn start(server: Access, node: &str) -> Self {
         let (wanted, asked) = watch::channel(None);
         let server = Occasional::new(server);
-        let writer = Writer { server, node: node.to_owned(), trouble: None };
+        let writer = Writer { server, node: node.to_owned(), last_error: LastError::default() };
         Self { wanted, task: tokio::spawn(writer.run(asked)) }
     }
 
@@ -55,8 +56,7 @@ impl Label {
 struct Writer {
     server: Occasional,
     node: String,
-    /// What is wrong, as the log has it already.
-    trouble: Option<String>,
+    last_error: LastError,
 }
 
 impl Writer {
@@ -118,13 +118,11 @@ impl Writer {
             ),
             error => error.to_string(),
         });
-        if trouble != self.trouble {
-            match &trouble {
-                Some(trouble) => warn!("the label {HAS_IP} may be wrong: {trouble}"),
-                None => info!("the label {HAS_IP} is right again"),
-            }
-            self.trouble = trouble;
-        }
+        self.last_error.note(
+            trouble,
+            |trouble| warn!("the label {HAS_IP} may be wrong: {trouble}"),
+            || info!("the label {HAS_IP} is right again"),
+        );
     }
 }
 

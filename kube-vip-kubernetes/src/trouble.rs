@@ -11,6 +11,30 @@ use crate::client::NoWayYet;
 /// kubeadm's administrator, as the API server writes him.
 const KUBEADMS: &str = r#"User "kubernetes-admin""#;
 
+/// The last error of a repeated operation, so that the log has each error and each recovery once.
+#[derive(Debug, Default)]
+pub(crate) struct LastError(Option<String>);
+
+impl LastError {
+    /// Notes how an attempt has ended, and reports a change. Callers log, so that lines keep their module.
+    pub(crate) fn note(
+        &mut self,
+        error: Option<String>,
+        failed: impl FnOnce(&str),
+        recovered: impl FnOnce(),
+    ) {
+        if error != self.0 {
+            error.as_deref().map_or_else(recovered, failed);
+            self.0 = error;
+        }
+    }
+
+    /// Whether the log has this error already.
+    pub(crate) fn is(&self, error: &str) -> bool {
+        self.0.as_deref() == Some(error)
+    }
+}
+
 /// What a request has come to. A refusal names verb and resource, as the API server has it.
 pub(crate) fn of_request(error: &Error) -> String {
     match error {
@@ -73,6 +97,15 @@ mod tests {
 
     fn status(code: u16, message: &str) -> Box<Status> {
         Status::failure(message, "Reason").with_code(code).boxed()
+    }
+
+    #[test]
+    fn each_error_and_each_recovery_is_reported_once() {
+        let (mut last, mut errors, mut recoveries) = (LastError::default(), String::new(), 0);
+        for error in [None, Some("a"), Some("a"), Some("b"), None, None, Some("b")] {
+            last.note(error.map(str::to_owned), |it| errors.push_str(it), || recoveries += 1);
+        }
+        assert_eq!((errors.as_str(), recoveries), ("abb", 1));
     }
 
     #[test]

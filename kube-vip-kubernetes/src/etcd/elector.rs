@@ -15,6 +15,7 @@ use super::gateway::{self, KeyPrefix};
 use super::{Action, Answer, Candidate, Event, Request};
 use crate::elector::{Elector, Fence, Office, Wish, withdraw};
 use crate::lease::Timing;
+use crate::trouble::LastError;
 
 /// What a candidate has to know.
 #[derive(Clone, Debug)]
@@ -41,8 +42,7 @@ struct Task {
     pending: Option<Pending>,
     /// The end of the last term.
     until: Duration,
-    /// What is wrong, as the log has it already.
-    trouble: Option<String>,
+    last_error: LastError,
 }
 
 /// Stands from now on, by way of any of these servers.
@@ -59,7 +59,7 @@ pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) ->
             office,
             pending: None,
             until: Duration::ZERO,
-            trouble: None,
+            last_error: LastError::default(),
         };
         task.run(wishes)
     })
@@ -138,13 +138,11 @@ impl Task {
                 (Answer::Lost, Some(trouble))
             }
         };
-        if trouble != self.trouble {
-            match &trouble {
-                Some(trouble) => warn!("etcd: {trouble}"),
-                None => info!("etcd answers again"),
-            }
-            self.trouble = trouble;
-        }
+        self.last_error.note(
+            trouble,
+            |trouble| warn!("etcd: {trouble}"),
+            || info!("etcd answers again"),
+        );
         answer
     }
 }

@@ -20,7 +20,7 @@ use super::{Action, Answer, Candidate, Event, LeaseName, Many, Now, Request, Tim
 use crate::client::Access;
 use crate::elector::{Elector, Fence, Office, Wish, withdraw};
 use crate::objects::Lease;
-use crate::trouble;
+use crate::trouble::{self, LastError};
 use crate::watching::{self, Restarts};
 
 /// What a candidate has to know.
@@ -61,8 +61,7 @@ struct Task {
     pending: Option<Pending>,
     /// The end of the last term.
     until: Duration,
-    /// What is wrong, as the log has it already.
-    trouble: Option<String>,
+    last_error: LastError,
     /// Since when it says that this host has no right to the Lease.
     forbidden: Option<Duration>,
     /// The API server has refused the credentials.
@@ -93,7 +92,7 @@ pub fn stand(client: Client, settings: Settings, fence: Arc<dyn Fence>) -> Elect
             office,
             pending: None,
             until: Duration::ZERO,
-            trouble: None,
+            last_error: LastError::default(),
             forbidden: None,
             refused: false,
             unrenewed: None,
@@ -182,7 +181,7 @@ impl Task {
         };
         if let Some(text) = &why
             && why != self.unrenewed
-            && why != self.trouble
+            && !self.last_error.is(text)
         {
             warn!("no new credentials for the API server: {text}");
         }
@@ -231,14 +230,12 @@ impl Task {
             return answer;
         }
         let trouble = error.as_ref().map(trouble::of_request);
-        if trouble != self.trouble {
-            let lease = &self.settings.lease;
-            match &trouble {
-                Some(trouble) => warn!(%lease, "the API server: {trouble}"),
-                None => info!(%lease, "the API server answers again"),
-            }
-            self.trouble = trouble;
-        }
+        let lease = &self.settings.lease;
+        self.last_error.note(
+            trouble,
+            |trouble| warn!(%lease, "the API server: {trouble}"),
+            || info!(%lease, "the API server answers again"),
+        );
         answer
     }
 

@@ -30,7 +30,8 @@ use crate::events::Events;
 use crate::lease::{self, Standing};
 use crate::nodes::Nodes;
 use crate::services::Name;
-use crate::{kept, objects, trouble};
+use crate::trouble::{self, LastError};
+use crate::{kept, objects};
 
 /// After a try that has come to nothing.
 const RETRY: Duration = Duration::from_secs(5);
@@ -123,8 +124,7 @@ struct Tenure<'a> {
     allowances: Allowances<Name>,
     contests: Contests,
     told: Told<'a>,
-    /// What is wrong with writing, as the log has it already.
-    trouble: Option<String>,
+    last_error: LastError,
 }
 
 struct Tried {
@@ -167,7 +167,7 @@ impl<'a> Tenure<'a> {
             allowances: Allowances::new(RATE),
             contests: Contests::start(server.clone(), &settings.node, "the address a pool gave it"),
             told: Told::new(events, &settings.config_map),
-            trouble: None,
+            last_error: LastError::default(),
         }
     }
 
@@ -290,13 +290,11 @@ impl<'a> Tenure<'a> {
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let trouble = result.err().map(|error| trouble::of_request(&error));
-        if trouble != self.trouble {
-            match &trouble {
-                Some(trouble) => warn!("the address of Service {name} is not written: {trouble}"),
-                None => info!("addresses of Services are written again"),
-            }
-            self.trouble = trouble;
-        }
+        self.last_error.note(
+            trouble,
+            |trouble| warn!("the address of Service {name} is not written: {trouble}"),
+            || info!("addresses of Services are written again"),
+        );
     }
 }
 

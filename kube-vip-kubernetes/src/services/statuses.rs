@@ -21,7 +21,8 @@ use crate::allowance::{Allowances, Rate};
 use crate::client::{Access, Occasional};
 use crate::contest::Contests;
 use crate::objects::Whole;
-use crate::{CowMap, Symbol, trouble};
+use crate::trouble::{self, LastError};
+use crate::{CowMap, Symbol};
 
 /// Services that were written too often, and the `uid` of each.
 type Contested = BTreeMap<Name, Arc<str>>;
@@ -67,7 +68,14 @@ impl<W: Wanted> Statuses<W> {
         let contests = Contests::start(server.clone(), node, "its status");
         let server = Occasional::new(server);
         let (tried, allowances) = (BTreeMap::new(), Allowances::new(RATE));
-        let writer = Writer { server, services, tried, allowances, contests, trouble: None };
+        let writer = Writer {
+            server,
+            services,
+            tried,
+            allowances,
+            contests,
+            last_error: LastError::default(),
+        };
         Self { wanted, task: tokio::spawn(writer.run(asked)) }
     }
 
@@ -94,8 +102,7 @@ struct Writer<W> {
     tried: BTreeMap<Name, (W, Instant)>,
     allowances: Allowances<Name>,
     contests: Contests,
-    /// What is wrong, as the log has it already.
-    trouble: Option<String>,
+    last_error: LastError,
 }
 
 impl<W: Wanted> Writer<W> {
@@ -199,13 +206,11 @@ impl<W: Wanted> Writer<W> {
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let trouble = result.err().map(|error| trouble::of_request(&error));
-        if trouble != self.trouble {
-            match &trouble {
-                Some(trouble) => warn!("the status of Service {name} is not written: {trouble}"),
-                None => info!("the statuses of Services are written again"),
-            }
-            self.trouble = trouble;
-        }
+        self.last_error.note(
+            trouble,
+            |trouble| warn!("the status of Service {name} is not written: {trouble}"),
+            || info!("the statuses of Services are written again"),
+        );
     }
 }
 
