@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 use tracing::{error, info};
 
 use crate::lease::{Standing, Term};
@@ -156,19 +155,5 @@ impl Office {
             *old = standing;
             true
         });
-    }
-}
-
-/// Has the kernel silence this host. Returns only when that is so: by the kernel's word, or because the
-/// last term has ended.
-pub(crate) async fn withdraw(fence: &dyn Fence, until: Duration) {
-    /// Before it is asked again.
-    const AGAIN: Duration = Duration::from_millis(100);
-    while let Err(error) = fence.withdraw() {
-        error!("not ended, trying again: {error}");
-        if until <= fence.now() {
-            return;
-        }
-        sleep(AGAIN).await;
     }
 }

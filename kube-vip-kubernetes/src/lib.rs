@@ -6,6 +6,7 @@
 
 mod allowance;
 pub mod annotation;
+mod campaign;
 pub mod client;
 mod contest;
 mod cow_map;
@@ -28,6 +29,7 @@ mod symbol;
 mod trouble;
 mod watching;
 
+pub use campaign::Action;
 pub use cow_map::CowMap;
 pub use elector::{Elector, Fence, Part};
 pub use kube::Client;

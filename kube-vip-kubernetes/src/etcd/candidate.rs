@@ -60,16 +60,8 @@ pub struct Entry {
     pub fenced: bool,
 }
 
-/// What is to be done, in this order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// The kernel may answer that long.
-    Offer(Term),
-    /// The kernel must not answer any more. Nothing that follows may be done before it knows.
-    Withdraw,
-    /// Asks etcd, and reports back with [`Event::Answered`].
-    Ask(Request),
-}
+/// What is to be done; the answer to a request is an [`Event::Answered`].
+pub type Action = crate::Action<Request>;
 
 /// One host that stands.
 #[derive(Clone, Debug)]

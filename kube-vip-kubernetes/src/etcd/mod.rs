@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  candidate   what to do next (pure)
-//!  elector     the clock and the fence around it
+//!  elector     its requests, for `campaign`
 //!  gateway     etcd, by its JSON gateway
 //! ```
 

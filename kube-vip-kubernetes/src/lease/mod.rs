@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  record    what a Lease says          candidate   what to do next (pure)
-//!  timing    15, 10 and 2 seconds       elector     the clocks and the fence around it
+//!  timing    15, 10 and 2 seconds       elector     its requests and its watch, for `campaign`
 //!  name      which Lease                api         the API server
 //!  several   Leases that addresses       many        what many Leases share
 //!            are spread over
