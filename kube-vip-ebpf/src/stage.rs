@@ -22,10 +22,27 @@ fn used(word: u64) -> u64 {
     core::hint::black_box(word)
 }
 
+/// Calls a stage that unpacks its number and packs its answer itself.
+macro_rules! raw {
+    ($stage:expr, $ctx:expr, $word:expr) => {
+        $stage($ctx, $word)
+    };
+}
+
+/// Calls a stage that takes an [`xdp::Chosen`]; a packet without a verdict is dropped. A macro, because
+/// `#[inline(always)]` does not reach through `FnOnce`.
+macro_rules! chosen {
+    ($stage:expr, $ctx:expr, $word:expr) => {
+        $stage(&$ctx, xdp::Chosen::unpack($word))
+            .unwrap_or(xdp::Verdict::Done(xdp::Action::Drop))
+            .pack()
+    };
+}
+
 /// Declares global functions and the trait that finds them by family. That a packet is a first
 /// fragment goes through all of them in the number's flag.
 macro_rules! stages {
-    ($($(#[doc = $doc:literal])+ $stage:ident: $v4:ident, $v6:ident = $($function:ident)::+;)+) => {
+    ($($(#[doc = $doc:literal])+ $stage:ident: $v4:ident, $v6:ident = $call:ident($($function:ident)::+);)+) => {
         /// The stages of an IP version.
         pub trait Stages {
             $($(#[doc = $doc])+ fn $stage(ctx: &XdpContext, word: u64) -> u64;)+
@@ -50,7 +67,7 @@ macro_rules! stages {
         #[inline(never)]
         pub extern "C" fn $v4(ctx: *mut xdp_md, word: u64) -> u64 {
             let flag = word & xdp::FIRST_FRAGMENT;
-            $($function)::+::<V4>(XdpContext::new(ctx), used(word ^ flag)) | flag
+            $call!($($function)::+::<V4>, XdpContext::new(ctx), used(word ^ flag)) | flag
         }
 
         $(#[doc = $doc])+
@@ -58,66 +75,66 @@ macro_rules! stages {
         #[inline(never)]
         pub extern "C" fn $v6(ctx: *mut xdp_md, word: u64) -> u64 {
             let flag = word & xdp::FIRST_FRAGMENT;
-            $($function)::+::<V6>(XdpContext::new(ctx), used(word ^ flag)) | flag
+            $call!($($function)::+::<V6>, XdpContext::new(ctx), used(word ^ flag)) | flag
         })+
     };
 }
 
 stages! {
     /// For an address of ours and no plain TCP or UDP. The number is not used.
-    unusual: unusual4, unusual6 = xdp::unusual::stage;
-    /// TCP, UDP or SCTP among these; the number is a packed [`xdp::Place`].
-    located: located4, located6 = xdp::located::stage;
+    unusual: unusual4, unusual6 = raw(xdp::unusual::stage);
+    /// TCP, UDP or SCTP among these; the number is a packed [`xdp::TransportOffset`].
+    located: located4, located6 = raw(xdp::located::stage);
     /// A fragment that is not its packet's first. The number is not used.
-    follow: follow4, follow6 = xdp::fragments::follow;
+    follow: follow4, follow6 = raw(xdp::fragments::follow);
     /// An ICMP error to an address of ours. The number is not used.
-    error: error4, error6 = xdp::error::stage;
+    error: error4, error6 = raw(xdp::error::stage);
     /// The same, first looked at as one about a translated flow. The number is not used.
-    nat_error: nat_error4, nat_error6 = xdp::nat_error::stage;
+    nat_error: nat_error4, nat_error6 = raw(xdp::nat_error::stage);
     /// A first fragment is done with; the number is its packed verdict, and the answer too.
-    remember: remember4, remember6 = xdp::fragments::remember;
+    remember: remember4, remember6 = raw(xdp::fragments::remember);
     /// The first packets of a flow for a backend here; the number is a packed [`xdp::Chosen`].
-    open: open4, open6 = xdp::open::stage;
+    open: open4, open6 = chosen(xdp::open::handle);
     /// Records a flow to the backend in the slot; the number is a packed [`xdp::Verdict`].
-    begin: begin4, begin6 = xdp::begin::stage;
+    begin: begin4, begin6 = raw(xdp::begin::stage);
     /// Finds a port for the client of one, where another flow has its own; the number is a packed
     /// [`xdp::Chosen`].
-    client_port: client_port4, client_port6 = xdp::client_port::stage;
+    client_port: client_port4, client_port6 = chosen(xdp::client_port::handle);
     /// Delivers the packet that began a flow; the number is a packed [`xdp::Chosen`].
-    recorded: recorded4, recorded6 = xdp::recorded::stage;
-    /// Where the TCP or UDP header is: a packed [`xdp::Place`], or 0. The number given is not used.
-    locate: locate4, locate6 = xdp::locate::stage;
+    recorded: recorded4, recorded6 = chosen(xdp::recorded::handle);
+    /// Where the TCP or UDP header is: a packed [`xdp::TransportOffset`], or 0. The number given is not used.
+    locate: locate4, locate6 = raw(xdp::locate::stage);
     /// To be translated, or perhaps translated before; the number is a packed [`xdp::Verdict`].
-    nat: nat4, nat6 = xdp::nat::stage;
+    nat: nat4, nat6 = raw(xdp::nat::stage);
     /// To a peer after all; the number is a packed [`xdp::Chosen`].
-    left: left4, left6 = xdp::left::stage;
+    left: left4, left6 = chosen(xdp::left::handle);
     /// The first packet of a flow to be translated; the number is a packed [`xdp::Chosen`].
-    nat_open: nat_open4, nat_open6 = xdp::nat_open::stage;
+    nat_open: nat_open4, nat_open6 = chosen(xdp::nat_open::handle);
     /// The same, here; the number is a packed [`xdp::Chosen`].
-    nat_seek: nat_seek4, nat_seek6 = xdp::nat_seek::stage;
+    nat_seek: nat_seek4, nat_seek6 = raw(xdp::nat_seek::stage);
     /// The same, with a port; the number is a packed [`xdp::Verdict`].
-    nat_begin: nat_begin4, nat_begin6 = xdp::nat_begin::stage;
+    nat_begin: nat_begin4, nat_begin6 = raw(xdp::nat_begin::stage);
     /// The middle of a connection without a record here; the number is a packed [`xdp::Chosen`].
-    stray: stray4, stray6 = xdp::stray::stage;
+    stray: stray4, stray6 = chosen(xdp::stray::handle);
     /// The same, and no handshake; the number is a packed [`xdp::Chosen`].
-    uncopied: uncopied4, uncopied6 = xdp::uncopied::stage;
+    uncopied: uncopied4, uncopied6 = raw(xdp::uncopied::stage);
     /// The same, and its record is not on the way; the number is a packed [`xdp::Chosen`].
-    second: second4, second6 = xdp::second::stage;
+    second: second4, second6 = chosen(xdp::second::handle);
     /// An IP packet inside another one, for an address of ours. The number is not used.
-    decapsulate: decapsulate4, decapsulate6 = xdp::decapsulate::stage;
+    decapsulate: decapsulate4, decapsulate6 = raw(xdp::decapsulate::stage);
     /// To a peer behind a router; the number is a packed [`xdp::Onward`].
-    tunnel: tunnel4, tunnel6 = xdp::tunnel::stage;
+    tunnel: tunnel4, tunnel6 = raw(xdp::tunnel::stage);
     /// Another agent's probe. The number is not used.
-    probe: probe4, probe6 = xdp::probe::stage;
+    probe: probe4, probe6 = raw(xdp::probe::stage);
     /// For an address of ours, but no frontend's: perhaps a reply to a translated flow. The number is
     /// not used.
-    nat_reply: nat_reply4, nat_reply6 = xdp::nat_reply::stage;
+    nat_reply: nat_reply4, nat_reply6 = raw(xdp::nat_reply::stage);
     /// For an address of ours, but no frontend's. The number is not used.
-    unbalanced: unbalanced4, unbalanced6 = xdp::unbalanced::stage;
+    unbalanced: unbalanced4, unbalanced6 = raw(xdp::unbalanced::stage);
     /// The same, for an address of Services that this host has. The number is not used.
-    guarded: guarded4, guarded6 = xdp::guarded::stage;
+    guarded: guarded4, guarded6 = raw(xdp::guarded::stage);
     /// Tells a client that nobody serves it; the number is a packed [`xdp::Refusal`].
-    refuse: refuse4, refuse6 = xdp::refuse::stage;
+    refuse: refuse4, refuse6 = raw(xdp::refuse::stage);
 }
 
 /// Takes VLAN tags off a frame that may be ours; 0 where it stays as it is.

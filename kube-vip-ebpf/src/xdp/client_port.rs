@@ -7,23 +7,17 @@ use kube_vip_common::flow::{has_ended, is_forgotten};
 use kube_vip_common::stats::Reason;
 
 use super::deliver::is_over;
-use super::{Action, Chosen, Verdict, transport};
+use super::{Chosen, Verdict, transport};
 use crate::family::{Family, Ports, Record as _, protocol};
 use crate::maps::{self, BACKENDS};
 use crate::{count, record};
-
-#[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
 
 /// Ports that are tried: the client's own and others.
 const PORTS: u32 = 8;
 
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::packet::<F>(ctx)?;
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (server, client) = (F::bytes(&backend.address), F::source(ip));

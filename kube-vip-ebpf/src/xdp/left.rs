@@ -3,20 +3,14 @@
 use aya_ebpf::programs::XdpContext;
 
 use super::transport::{self, Transport};
-use super::{Action, Chosen, Verdict, forward, pick};
+use super::{Chosen, Verdict, forward, pick};
 use crate::family::Family;
 use crate::maps::{self, NODES};
 use crate::record;
 
-#[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
-
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (ethernet, ip, transport) = transport::packet::<F>(ctx)?;
     if !transport.opens && has_just_begun::<F>(ip, &transport) {
         return Some(Verdict::Lost(chosen));

@@ -11,7 +11,7 @@ use crate::stage::Stages;
 
 /// Where the header of a TCP, UDP or SCTP packet is.
 #[derive(Clone, Copy)]
-pub struct Place {
+pub struct TransportOffset {
     /// Which of them.
     protocol: u8,
     /// Bytes from the frame's start.
@@ -23,7 +23,7 @@ const OFFSETS: u64 = 1 << 14;
 
 const PROTOCOL: u32 = 32;
 
-impl Place {
+impl TransportOffset {
     /// That of the cursor.
     #[inline(always)]
     pub(super) fn of(protocol: u8, cursor: &Cursor<'_>, ctx: &XdpContext) -> Self {
@@ -80,17 +80,19 @@ impl Frame for Shallow<'_> {
 
 #[inline(always)]
 pub(crate) fn stage<F: Family>(ctx: XdpContext, _: u64) -> u64 {
-    place::<F>(&ctx).map_or(0, Place::to_bits)
+    find::<F>(&ctx).map_or(0, TransportOffset::to_bits)
 }
 
 /// Of a first fragment too; nothing where there is no such header.
 #[inline(always)]
-fn place<F: Family>(ctx: &XdpContext) -> Option<Place> {
+fn find<F: Family>(ctx: &XdpContext) -> Option<TransportOffset> {
     let mut cursor = Cursor::new(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     match F::payload(&Shallow(ctx), ip, &mut cursor).protocol() {
-        Some(protocol @ (protocol::TCP | protocol::UDP)) => Some(Place::of(protocol, &cursor, ctx)),
+        Some(protocol @ (protocol::TCP | protocol::UDP)) => {
+            Some(TransportOffset::of(protocol, &cursor, ctx))
+        }
         _ => None,
     }
 }
@@ -104,5 +106,5 @@ pub(super) fn transport<F: Family + Stages>(ctx: &XdpContext) -> Option<Transpor
 /// The header, given the number that [`Stages::locate`] says.
 #[inline(always)]
 pub(super) fn located(ctx: &XdpContext, word: u64) -> Option<Transport<'_>> {
-    Place::from_bits(word).header(ctx).filter(|_| word != 0)
+    TransportOffset::from_bits(word).header(ctx).filter(|_| word != 0)
 }

@@ -6,21 +6,21 @@ use aya_ebpf::programs::XdpContext;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Chosen, KIND, NAT, NAT_OPEN, Place, Refusal, STRAY, Verdict, balance};
+use super::{Chosen, KIND, NAT, NAT_OPEN, Refusal, STRAY, TransportOffset, Verdict, balance};
 use crate::family::Family;
 use crate::frame::Cursor;
 
 #[inline(always)]
 pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let place = Place::from_bits(word);
+    let offset = TransportOffset::from_bits(word);
     // What has lost its header is no frontend's.
-    let word = handle::<F>(&ctx, place).unwrap_or(Verdict::Unbalanced).pack();
-    if place.is_sctp() { untranslated(word) } else { word }
+    let word = handle::<F>(&ctx, offset).unwrap_or(Verdict::Unbalanced).pack();
+    if offset.is_sctp() { untranslated(word) } else { word }
 }
 
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, place: Place) -> Option<Verdict> {
-    let transport = place.header(ctx)?;
+fn handle<F: Family>(ctx: &XdpContext, offset: TransportOffset) -> Option<Verdict> {
+    let transport = offset.header(ctx)?;
     let mut cursor = Cursor::new(ctx);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

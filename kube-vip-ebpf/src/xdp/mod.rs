@@ -85,7 +85,7 @@ pub(crate) mod vlan;
 
 pub use self::chosen::Chosen;
 pub use self::forward::Onward;
-pub use self::locate::Place;
+pub use self::locate::TransportOffset;
 pub use self::refuse::Refusal;
 
 /// What becomes of a frame.
@@ -130,7 +130,7 @@ pub enum Verdict {
     /// It is no plain TCP or UDP.
     Unusual,
     /// It is TCP, UDP or SCTP all the same; where its header is.
-    Located(Place),
+    Located(TransportOffset),
     /// It is a fragment, but not its packet's first.
     Follow,
     /// It is an ICMP error.
@@ -228,7 +228,7 @@ impl Verdict {
             Self::Decapsulate => DECAPSULATE,
             Self::Tunnel(onward) => TUNNEL | onward.pack(),
             Self::Unusual => UNUSUAL,
-            Self::Located(place) => LOCATED | place.to_bits(),
+            Self::Located(offset) => LOCATED | offset.to_bits(),
             Self::Follow => FOLLOW,
             Self::Error => ERROR,
             Self::Unbalanced => UNBALANCED,

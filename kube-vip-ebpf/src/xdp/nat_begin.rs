@@ -25,8 +25,8 @@ pub(crate) fn stage<F: Family + Stages>(ctx: XdpContext, word: u64) -> u64 {
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
 fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen, port: u16) -> Option<Verdict> {
-    let place = F::locate(ctx, 0);
-    let transport = locate::located(ctx, place)?;
+    let offset = F::locate(ctx, 0);
+    let transport = locate::located(ctx, offset)?;
     let mut cursor = Cursor::new(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
@@ -41,7 +41,7 @@ fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen, port: u16) -> Op
     }
     tell::<F>(&flow);
     // Found once more, the headers take no stack until here.
-    let transport = locate::located(ctx, core::hint::black_box(place))?;
+    let transport = locate::located(ctx, core::hint::black_box(offset))?;
     let mut cursor = Cursor::new(ctx);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

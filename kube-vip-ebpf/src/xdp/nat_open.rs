@@ -14,15 +14,9 @@ use crate::maps::{self, NODES};
 use crate::stage::Stages;
 use crate::{count, log};
 
-#[inline(always)]
-pub(crate) fn stage<F: Family + Stages>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
-
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let mut cursor = Cursor::new(ctx);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

@@ -14,15 +14,9 @@ use crate::frame::length;
 use crate::maps::{self, NODES};
 use crate::record;
 
-#[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
-
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (ethernet, ip, transport) = transport::packet::<F>(ctx)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     if transport.is_udp()

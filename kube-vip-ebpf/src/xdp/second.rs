@@ -27,15 +27,9 @@ const NOBODY_TOLD: u8 = 0;
 /// No host's place in the order of all.
 const NOBODYS: u32 = u32::MAX;
 
-#[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
-
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (ethernet, ip, transport) = transport::packet::<F>(ctx)?;
     let (ports, begins) = (transport.ports, transport.begins());
     if let Some(verdict) = on::<F>(ctx, ethernet, ip, ports, chosen, begins) {

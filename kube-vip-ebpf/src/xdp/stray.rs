@@ -6,20 +6,14 @@ use aya_ebpf::programs::XdpContext;
 use kube_vip_common::stats::Reason;
 
 use super::transport::{self, Transport};
-use super::{Action, Chosen, Verdict, deliver};
+use super::{Chosen, Verdict, deliver};
 use crate::family::Family;
 use crate::frame::length;
 use crate::{count, maps, record};
 
-#[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
-    let verdict = handle::<F>(&ctx, Chosen::unpack(word));
-    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
-}
-
 /// Nothing where the packet is not what the caller saw.
 #[inline(always)]
-fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport) = transport::packet::<F>(ctx)?;
     if !transport.begins() {
         let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);

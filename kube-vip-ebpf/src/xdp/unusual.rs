@@ -4,7 +4,7 @@
 use aya_ebpf::programs::XdpContext;
 use network_types::eth::EthHdr;
 
-use super::{Action, FIRST_FRAGMENT, Place, Verdict, error, fragments, is_anothers};
+use super::{Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_anothers};
 use crate::family::{Family, Payload, protocol};
 use crate::frame::Cursor;
 
@@ -36,7 +36,7 @@ fn handle<F: Family>(ctx: &XdpContext, first: &mut u64) -> Verdict {
     }
     match payload.protocol() {
         Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) => {
-            Verdict::Located(Place::of(protocol, &cursor, ctx))
+            Verdict::Located(TransportOffset::of(protocol, &cursor, ctx))
         }
         _ => Verdict::Unbalanced,
     }
