@@ -12,6 +12,7 @@ use kube_vip_kubernetes::Symbol;
 use super::records::{Flow, Link};
 use super::sync::Port;
 use super::tables::Recipe;
+use crate::plan::Frontend;
 use crate::view::Mac;
 
 /// A state of the maps. Nothing of it changes any more.
@@ -47,6 +48,8 @@ pub struct Balanced {
     pub from_node: bool,
     /// The client's address alone chooses the slot.
     pub by_client: bool,
+    /// As planned: with the backends that the table leaves out, and the host of each.
+    pub frontend: Arc<Frontend>,
     pub(super) recipe: Arc<Recipe>,
 }
 

@@ -69,6 +69,7 @@ impl Mirror {
             let balanced = Balanced {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,
+                frontend: Arc::clone(frontend),
                 recipe: Arc::clone(recipe),
             };
             Some((*port, balanced))
