@@ -136,7 +136,9 @@ impl Agent {
         // Switch.
         let applied = tokio::task::block_in_place(|| state.driver.apply(&desired.dataplane));
         if let (Some(peers), Ok(changes)) = (&state.peers, &applied)
-            && (*changes != Default::default() || state.desired.dataplane != desired.dataplane)
+            && (*changes != Default::default()
+                || state.desired.dataplane != desired.dataplane
+                || !state.failures.is_empty())
             && let Some(world) = state.driver.world(&desired.dataplane, &state.config)
         {
             let awaits_ipv6 = lacks_ipv6 && self.whole_programs.refused.is_none();
