@@ -15,8 +15,8 @@ use aya::programs::{TestRun as _, TestRunOptions};
 use kube_vip::config::Limits;
 use kube_vip::config::{Config, SAMPLE};
 use kube_vip::dataplane::{
-    Fence, Hand, Key, Mirror, Object, Port, Records, Server, Session, Term, Travels, boot_time,
-    counters, event, server,
+    Fence, Hand, Key, Mirror, Object, Port, Records, Server, Session, Term, Travels, World,
+    boot_time, counters, event, server,
 };
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
@@ -365,8 +365,19 @@ impl Kernel {
 
     /// The index into `NODES` of another host.
     pub(crate) fn node(&self, desired: &DataPlane, name: &str) -> u32 {
+        self.world(desired).nodes[name]
+    }
+
+    /// What an agent needs to talk with others, and the same records for a test to look at; once.
+    pub(crate) fn travels(&mut self) -> (Travels, Records) {
+        let maps = &mut self.object.maps;
+        maps.travels.take().zip(maps.records.iter_mut().find_map(Option::take)).expect("once")
+    }
+
+    /// What the maps say.
+    pub(crate) fn world(&self, desired: &DataPlane) -> World {
         let any = Config::parse(SAMPLE, "the sample", "host").expect("a configuration");
-        self.mirror.world(desired, &any).nodes[name]
+        self.mirror.world(desired, &any)
     }
 
     /// Translated flows that have changed since the last call.

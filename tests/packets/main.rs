@@ -10,6 +10,7 @@ mod abandoned;
 mod affinity;
 mod agent;
 mod arp;
+mod authority;
 mod balance;
 mod changes;
 mod decapsulate;

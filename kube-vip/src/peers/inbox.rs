@@ -1,15 +1,20 @@
 //! Takes what other agents say.
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use kube_vip_quorum::post::Receiver;
 use kube_vip_quorum::transport::Answering;
 use tokio::task::spawn_blocking;
 
 use super::Shared;
-use super::message::{Answer, Came, Message, Outcome, Stray, Translated, UNKNOWN};
-use crate::dataplane::{Flow, Link, Put, Recorded, Records, SysError, Translation, Uplink, World};
+use super::message::{Answer, Message, Outcome, Stray, Translated, UNKNOWN};
+use super::quarantine::{Quarantine, Record};
+use crate::dataplane::{
+    Flow, Key, Link, Put, Recorded, Records, SysError, Translation, Uplink, World,
+};
 use crate::view::Mac;
 
 /// Takes what other agents say.
@@ -19,96 +24,193 @@ impl Receiver for Inbox {
     fn receive(&self, from: &str, body: Vec<u8>) -> Answering {
         let (shared, from) = (Arc::clone(&self.0), from.to_owned());
         Box::pin(async move {
-            let life = shared.life;
             // Maps are written beside what answers hosts in time.
-            let outcome = spawn_blocking(move || shared.take(&from, &body)).await;
-            Some(Answer { outcome: outcome.ok()?, life }.encode())
+            let answer = spawn_blocking(move || shared.answer(&from, &body)).await;
+            Some(answer.ok()?.encode())
         })
     }
 }
 
+/// Judges the records in quarantine again after each change of owners or backends, for ever.
+pub(super) async fn review(shared: Arc<Shared>) {
+    let mut world = shared.world.subscribe();
+    loop {
+        let shared = Arc::clone(&shared);
+        let _ = spawn_blocking(move || shared.review()).await;
+        if world.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 impl Shared {
-    fn take(&self, from: &str, body: &[u8]) -> Outcome {
-        let world = self.world();
-        let taken = match Message::decode(body) {
-            Ok(Message::Greeting) => {
-                self.caught_up.greeted(from);
-                Ok(Outcome::Taken)
-            }
-            Ok(Message::Unready(questions)) => {
-                self.hear(from, questions);
-                Ok(Outcome::Taken)
-            }
-            // Its own data plane is not there yet.
-            Ok(_) if world.uplink.is_none() => Ok(Outcome::Later),
-            // It would be taken for what this host does not serve.
-            Ok(Message::Translations(records))
-                if world.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
-            {
-                Ok(Outcome::Later)
-            }
-            Ok(Message::Translations(records)) => self.take_translations(&world, &records),
-            Ok(Message::Strays(records)) => self.take_strays(&world, from, &records),
-            Ok(Message::Sessions(records)) => {
-                let now = Records::now();
-                let session = |it: &Came| Some(it.session(it.flow.port()?, now));
-                self.sessions.note(records.iter().filter_map(session), false);
-                Ok(Outcome::Taken)
+    fn answer(&self, from: &str, body: &[u8]) -> Answer {
+        let mut quarantines = self.quarantines();
+        let quarantine = quarantines.entry(from.to_owned()).or_default();
+        quarantine.expire();
+        if quarantine.begin_resync() {
+            self.caught_up.refused(from);
+        }
+        let outcome = match Message::decode(body) {
+            Ok(message) => {
+                self.take(from, message, quarantine).unwrap_or_else(|error| unwritten(from, &error))
             }
             Err(error) => {
                 tracing::warn!(from, "a message of another agent is not understood: {error}");
-                return Outcome::Strange;
+                Outcome::Strange
             }
         };
-        let outcome = taken.unwrap_or_else(|error| {
-            tracing::warn!(from, "what another host tells cannot be written: {error:#}");
-            Outcome::Later
-        });
         if outcome == Outcome::Later {
             self.caught_up.refused(from);
         }
-        outcome
+        // Agents of all versions repeat everything to a host whose life has changed.
+        Answer { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
     }
 
-    fn take_translations(
+    fn review(&self) {
+        for (from, quarantine) in self.quarantines().iter_mut() {
+            let records = quarantine.review(|role| self.authority().grants(from.into(), role));
+            let outcome = self.write(from, records).unwrap_or_else(|error| unwritten(from, &error));
+            if outcome == Outcome::Later {
+                quarantine.request_resync();
+            }
+        }
+    }
+
+    fn take(
         &self,
-        world: &World,
-        records: &[Translated],
+        from: &str,
+        message: Message,
+        quarantine: &mut Quarantine,
     ) -> Result<Outcome, SysError> {
+        let world = self.world();
+        let records = match message {
+            Message::Greeting => {
+                self.caught_up.greeted(from);
+                return Ok(Outcome::Taken);
+            }
+            Message::Unready(questions) => vec![Record::Unready(questions)],
+            // Its own data plane is not there yet.
+            _ if world.uplink.is_none() => return Ok(Outcome::Later),
+            // It would be taken for what this host does not serve.
+            Message::Translations(records)
+                if world.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
+            {
+                return Ok(Outcome::Later);
+            }
+            Message::Strays(_) if !world.nodes.contains_key(from) => return Ok(Outcome::Later),
+            Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
+            Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
+            Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
+        };
+        let (mut accepted, mut verdicts) = (Vec::new(), HashMap::new());
         for record in records {
-            let written = match translation(world, record) {
-                Some(translation) => {
-                    let keeps = world.owned.contains(&record.flow.vip.ip());
-                    self.records.put_translation(&translation, keeps)? == Put::Written
-                }
-                None => false,
+            let Some(role) = record.role() else {
+                count(&self.tally.refused, 1);
+                continue;
             };
-            let tally = if written { &self.tally.translations } else { &self.tally.refused };
-            tally.fetch_add(1, Ordering::Relaxed);
+            if *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role)) {
+                accepted.extend(quarantine.release(role));
+                accepted.push(record);
+                continue;
+            }
+            match &record {
+                Record::Translated(it) if self.is_refresh(from, it)? => accepted.push(record),
+                Record::Stray(it) if self.offer_old_stray(&world, from, it)? => {
+                    count(&self.tally.strays, 1);
+                }
+                _ => {
+                    count(&self.tally.refused, 1);
+                    quarantine.hold(role, record);
+                }
+            }
+        }
+        self.write(from, accepted)
+    }
+
+    /// Whether an owner tells of a recorded connection, which may outlast all memory of its backend.
+    fn is_refresh(&self, from: &str, told: &Translated) -> Result<bool, SysError> {
+        let Flow { client, vip, protocol } = told.flow;
+        if !self.authority().is_recent_owner(from.into(), vip.ip()) {
+            return Ok(false);
+        }
+        let recorded = self.records.translation(&Key::of(client, vip, protocol))?;
+        Ok(recorded.is_some_and(|it| (it.server, it.port) == (told.server, told.port)))
+    }
+
+    /// Writes a stray whose backend may have been removed before this agent started; whether it did.
+    fn offer_old_stray(&self, world: &World, from: &str, told: &Stray) -> Result<bool, SysError> {
+        let age = Duration::from_secs(told.age.into());
+        let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
+        let Some(node) = world.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
+        let (put, newer) = self.records.offer_stray(&recorded(told, Records::now()), *node)?;
+        self.correct(from, newer.into_iter().collect());
+        Ok(put == Put::Written)
+    }
+
+    /// Acts on accepted records.
+    fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
+        let now = Records::now();
+        let (mut strays, mut sessions) = (Vec::new(), Vec::new());
+        for record in records {
+            match record {
+                Record::Translated(it) => self.write_translation(&it)?,
+                Record::Stray(it) => strays.push(recorded(&it, now)),
+                Record::Session(it) => {
+                    sessions.extend(it.flow.port().map(|port| it.session(port, now)))
+                }
+                Record::Unready(questions) => self.hear(from, questions),
+            }
+        }
+        if !sessions.is_empty() {
+            self.sessions.note(sessions, false);
+        }
+        if !strays.is_empty() {
+            let Some(node) = self.world().nodes.get(from).copied() else {
+                return Ok(Outcome::Later);
+            };
+            self.correct(from, self.records.put_strays(&strays, node)?);
+            count(&self.tally.strays, strays.len());
         }
         Ok(Outcome::Taken)
     }
 
-    fn take_strays(&self, world: &World, from: &str, told: &[Stray]) -> Result<Outcome, SysError> {
-        let Some(node) = world.nodes.get(from) else { return Ok(Outcome::Later) };
-        let known =
-            |flow: &Flow| flow.port().is_some_and(|port| world.frontends.contains_key(&port));
-        let now = Records::now();
-        // What began before this host did began in its first second.
-        let since = |age| if age == UNKNOWN { 0 } else { now.saturating_sub(age).max(1) };
-        let used = told.iter().filter(|it| known(&it.flow));
-        let used: Vec<_> =
-            used.map(|it| Recorded { flow: it.flow, since: since(it.age) }).collect();
-        let newer = self.records.put_strays(&used, *node)?;
+    fn write_translation(&self, record: &Translated) -> Result<(), SysError> {
+        let world = self.world();
+        let written = match translation(&world, record) {
+            Some(translation) => {
+                let keeps = world.owned.contains(&record.flow.vip.ip());
+                self.records.put_translation(&translation, keeps)? == Put::Written
+            }
+            None => false,
+        };
+        count(if written { &self.tally.translations } else { &self.tally.refused }, 1);
+        Ok(())
+    }
+
+    /// Tells a host of newer connections with the ports of its strays.
+    fn correct(&self, host: &str, newer: Vec<Recorded>) {
         if !newer.is_empty()
-            && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == from)
+            && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
         {
             outbox.correct(newer);
         }
-        self.tally.strays.fetch_add(used.len() as u64, Ordering::Relaxed);
-        self.tally.refused.fetch_add((told.len() - used.len()) as u64, Ordering::Relaxed);
-        Ok(Outcome::Taken)
     }
+}
+
+fn count(counter: &AtomicU64, records: usize) {
+    counter.fetch_add(records as u64, Ordering::Relaxed);
+}
+
+fn unwritten(from: &str, error: &SysError) -> Outcome {
+    tracing::warn!(from, "what another host tells cannot be written: {error:#}");
+    Outcome::Later
+}
+
+/// A stray by this host's clock. A connection from before the boot began in the first second.
+fn recorded(stray: &Stray, now: u32) -> Recorded {
+    let since = if stray.age == UNKNOWN { 0 } else { now.saturating_sub(stray.age).max(1) };
+    Recorded { flow: stray.flow, since }
 }
 
 /// A translated flow as this host can use it; nothing where this host would not translate it.

@@ -8,9 +8,13 @@
 //!                 └──> agent/sessions ───────┘                                └─> AFFINITIES
 //! ```
 //!
+//! The inbox accepts a record only from a host with the role for it (`authority`); the others wait in
+//! `quarantine`.
+//!
 //! Nothing here is needed to own a VIP or to balance: where it is late or fails, connections that
 //! depend on it break, and `kube-vip status` says how late it is.
 
+mod authority;
 mod caught_up;
 mod courier;
 mod discovery;
@@ -19,6 +23,7 @@ mod inbox;
 mod listen;
 mod message;
 mod outbox;
+mod quarantine;
 mod readiness;
 mod strays;
 
@@ -34,12 +39,14 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use self::authority::Authority;
 use self::caught_up::CaughtUp;
 use self::discovery::Presence;
 pub(crate) use self::discovery::link_addresses;
 pub use self::discovery::{Discovery, services_leases};
 use self::outbox::Outbox;
 pub use self::outbox::Progress;
+use self::quarantine::Quarantine;
 pub use self::readiness::Said;
 use crate::dataplane::{Balanced, Port, Records, Sessions, Travels, World};
 
@@ -61,6 +68,9 @@ struct Shared {
     records: Records,
     sessions: Sessions,
     world: watch::Sender<Arc<World>>,
+    authority: Mutex<Authority>,
+    /// By sender. Locked while records are written, so that none overtakes an older one.
+    quarantines: Mutex<BTreeMap<String, Quarantine>>,
     outboxes: Mutex<BTreeMap<NodeId, (String, Arc<Outbox>)>>,
     /// Tells one life of an agent from the next: what was said to an earlier one may be forgotten.
     life: u64,
@@ -90,8 +100,8 @@ pub struct Report {
     pub translations: u64,
     /// Strays that other hosts told of, each time one was told.
     pub strays: u64,
-    /// Records that this host could not use: of ports that its file does not name, or in the place
-    /// of its own.
+    /// Records that this host did not use on arrival: from a host without the role for them, of ports
+    /// that its file does not name, or in the place of its own.
     pub refused: u64,
     /// Why this host and the others do not find each other.
     pub trouble: Option<String>,
@@ -106,6 +116,8 @@ impl Peers {
             records,
             sessions,
             world: watch::Sender::new(Arc::default()),
+            authority: Mutex::default(),
+            quarantines: Mutex::default(),
             outboxes: Mutex::default(),
             life: RandomState::new().build_hasher().finish(),
             moved: Notify::new(),
@@ -118,6 +130,7 @@ impl Peers {
         tasks.spawn(listen::run(Arc::clone(&shared), changes));
         tasks.spawn(listen::count(Arc::clone(&shared)));
         tasks.spawn(strays::run(Arc::clone(&shared)));
+        tasks.spawn(inbox::review(Arc::clone(&shared)));
         tasks.spawn(meet(Arc::clone(&shared)));
         Self { shared, presence: None, _tasks: tasks }
     }
@@ -160,7 +173,11 @@ impl Peers {
 
     /// What the maps say from now on.
     pub fn show(&self, world: World) {
+        // Locked until the world is in place too: accepted records are written by that.
+        let mut authority = self.shared.authority();
+        authority.observe(&world);
         let before = self.shared.world.send_replace(Arc::new(world));
+        drop(authority);
         let world = self.shared.world();
         if !world.owned.is_subset(&before.owned) {
             // The last owner may not have come to say everything to everybody.
@@ -171,6 +188,10 @@ impl Peers {
 
     /// What they say of these ports from now on.
     pub fn show_ports(&self, ports: Vec<(Port, Balanced)>) {
+        let mut authority = self.shared.authority();
+        for (port, balanced) in &ports {
+            authority.observe_frontend(*port, &balanced.frontend);
+        }
         self.shared.world.send_modify(|world| Arc::make_mut(world).frontends.extend(ports));
         self.shared.moved.notify_one();
     }
@@ -216,6 +237,14 @@ impl Shared {
 
     fn post(&self) -> Option<Post> {
         self.post.borrow().clone()
+    }
+
+    fn authority(&self) -> MutexGuard<'_, Authority> {
+        self.authority.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn quarantines(&self) -> MutexGuard<'_, BTreeMap<String, Quarantine>> {
+        self.quarantines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn outboxes(&self) -> MutexGuard<'_, BTreeMap<NodeId, (String, Arc<Outbox>)>> {

@@ -7,7 +7,7 @@ use kube_vip_common::stray::Stray;
 
 use super::super::sys::{self, SysError};
 use super::version::{Version, flow};
-use super::{FLOWS, Flow, Recorded, STRAYS};
+use super::{FLOWS, Flow, Put, Recorded, STRAYS};
 
 /// Hosts learn of a connection's age in whole seconds, and some time after it was said.
 const UNSURE: u32 = 3;
@@ -64,10 +64,7 @@ pub(super) fn put_strays<'a, V: Version>(
     let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
     for Recorded { flow, since } in told {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
-        let here = sys::lookup::<_, V::Endpoint>(flows.as_fd(), FLOWS, &key)?;
-        let here = here.and_then(|it| V::since(&it));
-        let other = sys::lookup::<_, Stray>(strays.as_fd(), STRAYS, &key)?;
-        let other = other.filter(|it| it.node != node).map(|it| it.since);
+        let (here, other) = rivals::<V>(flows, strays, &key, node)?;
         let last = here.max(other).unwrap_or(0);
         if is_newer(last, *since) {
             newer.push(Recorded { flow: *flow, since: last });
@@ -81,4 +78,33 @@ pub(super) fn put_strays<'a, V: Version>(
     }
     sys::update_batch(strays.as_fd(), STRAYS, &keys, &values)?;
     Ok(newer)
+}
+
+pub(super) fn offer_stray<V: Version>(
+    flows: &OwnedFd,
+    strays: &OwnedFd,
+    told: &Recorded,
+    node: u32,
+) -> Result<(Put, Option<Recorded>), SysError> {
+    let Recorded { flow, since } = *told;
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let (here, other) = rivals::<V>(flows, strays, &key, node)?;
+    if let Some(last) = here.max(other) {
+        return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
+    }
+    // Without an age the record gives way to any other host's.
+    sys::update(strays.as_fd(), STRAYS, &key, &Stray { node, since: 0 })?;
+    Ok((Put::Written, None))
+}
+
+/// When connections with the same ports began: one here, and one on another host than `node`.
+fn rivals<V: Version>(
+    flows: &OwnedFd,
+    strays: &OwnedFd,
+    key: &V::Tuple,
+    node: u32,
+) -> Result<(Option<u32>, Option<u32>), SysError> {
+    let here = sys::lookup::<_, V::Endpoint>(flows.as_fd(), FLOWS, key)?;
+    let other = sys::lookup::<_, Stray>(strays.as_fd(), STRAYS, key)?;
+    Ok((here.and_then(|it| V::since(&it)), other.filter(|it| it.node != node).map(|it| it.since)))
 }

@@ -168,12 +168,12 @@ impl Key {
     }
 }
 
-/// What became of a translation that another host told of.
+/// What became of a connection that another host told of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Put {
     /// It is written.
     Written,
-    /// There is one of this host's own in its place.
+    /// Another record stays in its place.
     Kept,
 }
 
@@ -295,6 +295,25 @@ impl Records {
             node,
         )?);
         Ok(newer)
+    }
+
+    /// As [`put_strays`](Self::put_strays), for a connection that cannot be verified: it displaces no
+    /// record.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub fn offer_stray(
+        &self,
+        told: &Recorded,
+        node: u32,
+    ) -> Result<(Put, Option<Recorded>), SysError> {
+        match told.flow.vip.ip() {
+            IpAddr::V4(_) => flows::offer_stray::<V4>(&self.flows4, &self.strays4, told, node),
+            IpAddr::V6(_) => {
+                flows::offer_stray::<V6>(&self.ipv6.flows, &self.ipv6.strays, told, node)
+            }
+        }
     }
 
     /// How many changes there was no room to tell of.
