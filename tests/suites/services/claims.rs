@@ -82,6 +82,17 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
 }
 
 #[test]
+fn an_agent_with_both_jobs_gives_no_service_its_control_planes_address() -> Result<()> {
+    Services::start(&[("cp_enable", "true"), ("address", PLANE)])?.explain(|cluster| {
+        cluster.run_pod("n1", "web")?;
+        cluster.serve("plane", "web", &annotated(PLANE))?;
+        cluster.expect_event("plane", "AddressRefused", "is the control plane's virtual IP")?;
+        ensure!(cluster.told("plane")?.is_empty(), "the Service is told to be somewhere");
+        Ok(())
+    })
+}
+
+#[test]
 fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()> {
     const OTHER: &str = "10.77.0.111";
     Services::start(&[])?.explain(|cluster| {
