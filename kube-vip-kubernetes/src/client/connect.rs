@@ -10,7 +10,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::way::{ADMIN, Context, Credentials, NoWay, Server, Surroundings, Wishes};
+use super::way::{ADMIN, Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
 
 /// What Kubernetes puts into a Pod.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -62,7 +62,7 @@ pub(super) async fn connect_with_all_rights(wishes: &Wishes) -> Option<Config> {
     follow(wishes, context).await.ok()
 }
 
-async fn follow(wishes: &Wishes, context: Context) -> Result<Config, ConnectError> {
+async fn follow(wishes: &Wishes, context: KubeContext) -> Result<Config, ConnectError> {
     let mut config = match context.credentials {
         Credentials::ServiceAccount => {
             Config::incluster().map_err(|source| ConnectError::ServiceAccount(Box::new(source)))?

@@ -17,4 +17,4 @@ pub(crate) use access::Occasional;
 pub(crate) use bounded::TooLong;
 pub use connect::{ConnectError, connect, own_namespace};
 pub(crate) use deputy::NoWayYet;
-pub use way::{Context, Credentials, NoWay, Server, Surroundings, Wishes};
+pub use way::{Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};

@@ -43,7 +43,7 @@ pub struct Surroundings {
 
 /// An API server and the credentials for it, as in the context of a kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Context {
+pub struct KubeContext {
     /// Who this host is there.
     pub credentials: Credentials,
     /// Where it is.
@@ -100,11 +100,11 @@ impl Wishes {
     /// # Errors
     ///
     /// There is none.
-    pub fn context(&self, there: &Surroundings) -> Result<Context, NoWay> {
+    pub fn context(&self, there: &Surroundings) -> Result<KubeContext, NoWay> {
         let exists = |path: &Path| there.files.iter().any(|file| file == path);
         let to = |path: &Path, server| {
             let credentials = Credentials::File(path.to_owned());
-            Ok(Context { credentials, server })
+            Ok(KubeContext { credentials, server })
         };
         let said = self.address.clone().map_or(Server::AsTheySay, Server::At);
         let home = there.home.as_deref();
@@ -121,7 +121,7 @@ impl Wishes {
             return to(path, said);
         }
         if there.in_cluster {
-            return Ok(Context { credentials: Credentials::ServiceAccount, server: said });
+            return Ok(KubeContext { credentials: Credentials::ServiceAccount, server: said });
         }
         let files = [own, Some(Path::new(ADMIN)), home].into_iter().flatten();
         let files = files.map(|path| path.display().to_string());
@@ -136,7 +136,7 @@ impl Wishes {
     }
 }
 
-impl Context {
+impl KubeContext {
     /// The same server as somebody who has all rights, for the time in which kubeadm's administrator has none.
     pub(super) fn with_all_rights(self) -> Option<Self> {
         let is_admin = self.credentials == Credentials::File(ADMIN.into());
@@ -156,8 +156,8 @@ mod tests {
         }
     }
 
-    fn file(path: &str, server: Server) -> Result<Context, NoWay> {
-        Ok(Context { credentials: Credentials::File(path.into()), server })
+    fn file(path: &str, server: Server) -> Result<KubeContext, NoWay> {
+        Ok(KubeContext { credentials: Credentials::File(path.into()), server })
     }
 
     #[test]
@@ -191,13 +191,13 @@ mod tests {
 
     #[test]
     fn only_kubeadms_administrator_has_somebody_with_all_rights_beside_him() {
-        let of = |path: &str| Context {
+        let of = |path: &str| KubeContext {
             credentials: Credentials::File(path.into()),
             server: Server::Alias { port: 6443 },
         };
         assert_eq!(of(ADMIN).with_all_rights(), Some(of(SUPER_ADMIN)));
         assert_eq!(of("/root/.kube/config").with_all_rights(), None);
-        let account = Context { credentials: Credentials::ServiceAccount, ..of(ADMIN) };
+        let account = KubeContext { credentials: Credentials::ServiceAccount, ..of(ADMIN) };
         assert_eq!(account.with_all_rights(), None);
     }
 

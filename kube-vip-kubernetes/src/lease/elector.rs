@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::api::{self, LeaseApi};
-use super::{Action, Answer, Candidate, Event, LeaseName, Many, Now, Request, Standing, Timing};
+use super::{Action, Candidate, Event, LeaseName, Many, Now, Request, Standing, Timing};
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
 use crate::elector::{Elector, Fence, Wish};
