@@ -56,7 +56,7 @@ pub(super) const TOOLS: [&str; 12] =
     ["sh", "ip", "bridge", "nft", "ping", "sleep", "cat", "find", "rm", "rmdir", "ethtool", "tc"];
 
 /// In MiB, of the machine's memory: a quarter of what a small board has.
-const MOST_TAKEN: u64 = 256;
+pub(super) const MOST_TAKEN: u64 = 256;
 
 pub(super) const AGENT: &str = "/kube-vip";
 const DONE: &str = "everything works";
@@ -67,13 +67,12 @@ const REFUSES: &str = "disable-modern=on,mrg_rxbuf=on,any_layout=off";
 /// The address of such a one.
 const SECOND: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
 
-/// On a machine with that kernel and so many MiB of memory.
-pub(super) fn everything_works_on(kernel: &str, memory: u32) -> Result<()> {
+fn everything_works_on(kernel: &str) -> Result<()> {
     let linux = Kernel::named(kernel)?;
-    let mut machine = Machine::new(&linux, &MODULES, &linux.tests()?)?;
+    let mut machine = Machine::new(&linux, &MODULES, &std::env::current_exe()?)?;
     machine.tools(&TOOLS)?;
-    machine.program(&linux.agent()?, Path::new(AGENT))?;
-    machine.memory(memory);
+    machine.program(&lab::program()?, Path::new(AGENT))?;
+    machine.memory(2048);
     let hosts = Topology::bridge(1, 1)?.and("x1")?;
     let cards =
         hosts.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")).chain([(SECOND, REFUSES)]);
@@ -103,19 +102,19 @@ fn arguments(test: &str) -> [String; 4] {
 #[test]
 #[ignore = "takes minutes"]
 fn everything_works_on_linux_5_10() -> Result<()> {
-    everything_works_on("5.10", 2048)
+    everything_works_on("5.10")
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn everything_works_on_linux_6_1() -> Result<()> {
-    everything_works_on("6.1", 2048)
+    everything_works_on("6.1")
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn everything_works_on_linux_6_12() -> Result<()> {
-    everything_works_on("6.12", 2048)
+    everything_works_on("6.12")
 }
 
 /// Not a test: the first process of a virtual machine.
@@ -224,7 +223,7 @@ pub(super) fn wait(agent: &mut Agent, what: &str, probe: impl Fn(&Value) -> bool
 }
 
 /// Whose address answers for a VIP.
-fn claims(client: &Host, vip: IpAddr, mac: Mac) -> Result<()> {
+pub(super) fn claims(client: &Host, vip: IpAddr, mac: Mac) -> Result<()> {
     let found = owner(client, vip)?;
     ensure!(found == mac, "{found} answers for {vip}, not {mac}");
     Ok(())

@@ -5,5 +5,6 @@ mod kernels {
     mod arm;
     mod confined;
     mod host;
+    mod pages;
     mod verifier;
 }

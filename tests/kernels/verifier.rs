@@ -15,7 +15,7 @@ const MOST_STACK: u32 = 512;
 /// Bytes of it before a tail call; the kernels' limit is 256.
 const MOST_BEFORE_TAIL_CALL: u32 = 224;
 
-fn object() -> Result<Vec<u8>> {
+pub(super) fn object() -> Result<Vec<u8>> {
     let directory = std::env::var_os("KUBE_VIP_BPF_DIR").map(PathBuf::from);
     let directory = directory
         .unwrap_or_else(|| PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/bpf")));

@@ -61,6 +61,7 @@ mod questions;
 mod reader;
 mod reaper;
 mod refusal;
+pub mod release;
 mod report;
 mod server;
 mod services;

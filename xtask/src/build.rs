@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 
 use crate::progress::{Step, size};
 use crate::toolchain::{self, ToolchainArgs};
@@ -116,38 +115,6 @@ pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Builds the agent and a test program for machines of another architecture, as quick to build as for this one;
-/// returns their paths. What both need is compiled once.
-pub(crate) fn with_tests_for(
-    target: &str,
-    linker: Option<&str>,
-    package: &str,
-    tests: &str,
-) -> Result<[PathBuf; 2]> {
-    let step = Step::start(&format!("building kube-vip and {tests} for {target}"), "to run there");
-    let mut cargo = cargo("build");
-    cargo.args(["--package", "kube-vip", "--bin", "kube-vip", "--package", package]);
-    cargo.args(["--test", tests, "--target", target, "--message-format=json-render-diagnostics"]);
-    if let Some(linker) = linker {
-        cargo.arg("--config").arg(format!("target.{target}.linker = {linker:?}"));
-    }
-    let said = child::hidden(&mut cargo, &format!("building for {target}"), "foreign")?;
-    let built = ["kube-vip", tests].map(|name| {
-        let found = said.lines().find_map(|line| executable(line, name));
-        found.with_context(|| format!("cargo has built no {name} for {target}"))
-    });
-    step.done("built");
-    let [agent, tests] = built;
-    Ok([agent?, tests?])
-}
-
-/// The program that cargo says it has made of that target, if this line is about it.
-fn executable(line: &str, name: &str) -> Option<PathBuf> {
-    let said: Value = serde_json::from_str(line).ok()?;
-    let is_it = said["target"]["name"] == name;
-    Some(said["executable"].as_str().filter(|_| is_it)?.into())
-}
-
 fn set_for_use(cargo: &mut Command, target: &str) {
     let folded = if target.starts_with(FOLDED.0) { &FOLDED.1[..] } else { &[] };
     let flags = FOR_USE.iter().chain(folded).map(|flag| (*flag).to_owned());
@@ -177,19 +144,4 @@ pub(crate) fn cargo(command: &str) -> Command {
         .env_remove("CARGO_BUILD_TARGET")
         .env_remove("KUBE_VIP_EBPF_OBJECT");
     cargo
-}
-
-#[cfg(test)]
-mod tests {
-    use super::executable;
-
-    #[test]
-    fn cargo_says_where_a_program_is() {
-        let line = r#"{"reason":"compiler-artifact","target":{"name":"a"},"executable":"/t/a-01"}"#;
-        assert_eq!(executable(line, "a"), Some("/t/a-01".into()));
-        assert_eq!(executable(line, "b"), None);
-        let library = line.replace(r#""/t/a-01""#, "null");
-        assert_eq!(executable(&library, "a"), None);
-        assert_eq!(executable("warning: unused", "a"), None);
-    }
 }

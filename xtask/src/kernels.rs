@@ -1,8 +1,8 @@
 //! The kernels that tests run in virtual machines: Debian's own, fetched once for all checkouts on this
 //! machine.
 
-pub(crate) mod arm;
 mod debian;
+pub(crate) mod release;
 
 use std::env;
 use std::env::consts::ARCH;
@@ -68,7 +68,7 @@ pub(crate) fn ensure_for(
     arguments: &[String],
     toolchain: ToolchainArgs,
 ) -> Result<Option<PathBuf>> {
-    if !are_needed(arguments, &TESTS) {
+    if !are_needed(arguments, PROGRAM, &TESTS) {
         return Ok(None);
     }
     let kernels = ensure(toolchain);
@@ -90,7 +90,7 @@ fn setup(needs: &[Need], toolchain: ToolchainArgs) -> Result<()> {
     setup::ensure(needs, toolchain).map(drop)
 }
 
-/// Tools for machines of another architecture, as packages of a release of Debian with all that they need.
+/// A root file system: packages of a Debian release, unpacked with their dependencies.
 #[derive(Clone, Copy, Debug)]
 struct Tools {
     name: &'static str,
@@ -115,9 +115,9 @@ impl Store {
         let fetched = kernels.iter().try_for_each(|kernel| store.kernel(kernel));
         let fetched = fetched.and_then(|()| tools.iter().try_for_each(|tools| store.tools(tools)));
         fetched.with_context(|| {
-            let names: Vec<_> = kernels.iter().map(|kernel| kernel.name).collect();
-            let names = names.join(", ");
-            format!("Linux {names} cannot be fetched; name a directory that has them in {VARIABLE}")
+            let names = kernels.iter().map(|it| it.name).chain(tools.iter().map(|it| it.name));
+            let names = names.collect::<Vec<_>>().join(", ");
+            format!("{names} cannot be fetched; name a directory that has them in {VARIABLE}")
         })?;
         // What is not used for long is removed from there.
         File::open(&store.directory)?.set_modified(SystemTime::now())?;
@@ -169,13 +169,13 @@ impl Store {
     }
 }
 
-/// Whether one of `tests`, which are beginnings of names, is among those that these arguments choose.
-fn are_needed(arguments: &[String], tests: &[&str]) -> bool {
+/// Whether one of `tests`, name prefixes in a test program, is among those that these arguments choose.
+fn are_needed(arguments: &[String], program: &str, tests: &[&str]) -> bool {
     let mut ours = arguments.iter().map(String::as_str).take_while(|word| *word != "--");
     while let Some(word) = ours.next() {
         let chosen = match word {
             "-p" | "--package" => ours.next() == Some(TESTS_PACKAGE),
-            "--test" => ours.next() == Some(PROGRAM),
+            "--test" => ours.next() == Some(program),
             flag if flag.starts_with('-') => true,
             name => tests.iter().any(|test| test.contains(name) || name.starts_with(test)),
         };
@@ -193,13 +193,13 @@ fn are_needed(arguments: &[String], tests: &[&str]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{TESTS, are_needed};
+    use super::{PROGRAM, TESTS, are_needed};
 
     #[test]
     fn kernels_are_fetched_where_their_tests_run() {
         let needed = |words: &str| {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
-            are_needed(&words, &TESTS)
+            are_needed(&words, PROGRAM, &TESTS)
         };
         for words in [
             "",

@@ -3,18 +3,21 @@
 mod bill;
 mod content;
 mod deb;
+mod manifests;
+mod program;
 mod rpm;
 pub(crate) mod target;
 
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use sha2::{Digest as _, Sha256};
 
 use self::content::Content;
 use self::target::Target;
+use crate::build::{self, Profile};
 use crate::image::{self, origin};
 use crate::progress::{Step, size};
 use crate::toolchain::ToolchainArgs;
@@ -27,8 +30,8 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 ///
 /// Builds the agent for x86-64, arm64 and armv7 as programs that run on any distribution, and leaves in
 /// target/package: these programs, packages for Debian's and Red Hat's families, one image for all three,
-/// a list of what is inside of them (`CycloneDX`) and the checksums of all. Nothing is published. The
-/// same commit gives the same files.
+/// the systemd unit, the Helm chart, the kustomize bases, an SBOM (`CycloneDX`) and the checksums of all.
+/// Nothing is published. The same commit gives the same files. A program of 15 MiB or more is an error.
 ///
 /// Compilers for the other architectures are installed if they are missing, which needs root; the
 /// standard library for them comes from rustup.
@@ -48,19 +51,28 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let targets = Target::ALL.into_iter().filter(|it| args.only.is_none_or(|only| only == *it));
     let targets: Vec<Target> = targets.collect();
-    target::prepare(&targets)?;
-    build_ebpf::ensure_agents(args.toolchain)?;
-    let origin = origin::find()?;
     let directory = paths::target().join("package");
+    make(&targets, &directory, args.toolchain)?;
+    println!("{}", directory.display());
+    Ok(())
+}
+
+/// Replaces the content of `directory` with the release files for `targets`.
+pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArgs) -> Result<()> {
+    target::prepare(targets)?;
+    build_ebpf::ensure_agents(toolchain)?;
+    let origin = origin::find()?;
     // What an earlier version has left is no part of this one.
-    let _ = fs::remove_dir_all(&directory);
-    fs::create_dir_all(&directory)
+    let _ = fs::remove_dir_all(directory);
+    fs::create_dir_all(directory)
         .with_context(|| format!("cannot make {}", directory.display()))?;
 
-    let texts = content::texts()?;
+    let texts = content::texts(&native_agent(targets)?)?;
     let mut agents = Vec::new();
-    for target in targets {
-        let agent = target.build()?;
+    for &target in targets {
+        let path = target.build()?;
+        let agent = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        program::check(&agent, target).with_context(|| format!("the program for {target}"))?;
         let step = Step::start(&format!("packing for {target}"), "program, deb and rpm");
         let content = Content::new(&agent, &texts);
         let files = [
@@ -87,10 +99,22 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     write(&directory.join(format!("kube-vip-{VERSION}-image.tar")), &image, false)?;
     let bill = bill::of_materials(origin.created)?;
     write(&directory.join(format!("kube-vip-{VERSION}.cdx.json")), bill.as_bytes(), false)?;
-    write(&directory.join("SHA256SUMS"), sums(&directory)?.as_bytes(), false)?;
+    for (name, bytes) in manifests::pack(origin.created)? {
+        write(&directory.join(name), &bytes, false)?;
+    }
+    write(&directory.join("SHA256SUMS"), sums(directory)?.as_bytes(), false)?;
     step.done(&size(image.len() as u64));
-    println!("{}", directory.display());
     Ok(())
+}
+
+/// An agent that runs on this machine, without an extra build if the release has one.
+fn native_agent(targets: &[Target]) -> Result<PathBuf> {
+    for target in targets {
+        if target.is_here()? {
+            return target.build();
+        }
+    }
+    build::agent(Profile::Debug, &["--package", "kube-vip"])
 }
 
 fn write(path: &Path, content: &[u8], is_program: bool) -> Result<()> {

@@ -11,7 +11,6 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::build::{self, Profile};
 use crate::crew::Outcome;
-use crate::kernels::arm;
 use crate::programs::{Notes, Program};
 use crate::progress::{Step, note};
 use crate::setup::{self, Need};
@@ -63,6 +62,9 @@ const UPGRADES: &str =
   cargo xtask test services::                one suite of the lab (root)
   cargo xtask test kernels::arm -- --ignored
                                              on ARM, in virtual machines; only if asked for (root)
+  cargo xtask test install:: -- --ignored    program, deb and rpm under systemd; only if asked for (root)
+  cargo xtask test cluster::install -- --ignored
+                                             image, chart and kustomize bases in a cluster (root)
   cargo xtask test cluster::                 real clusters, made with kubeadm; only if asked for (root)
   cargo xtask test -p kube-vip-tests         one package (root)
   cargo xtask test arp -- --nocapture        arguments after -- are the test runner's
@@ -125,10 +127,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         clusters::ensure(&args.arguments)?;
         let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
         variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
-        if let Some((kernels, foreign)) = arm::ensure_for(&args.arguments, args.toolchain)? {
-            variables.push((kernels::VARIABLE, kernels.into()));
-            variables.push((arm::VARIABLE, foreign.into()));
-        }
+        variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
     }
     if let Some(packets) = args.packets {
         variables.push(("KUBE_VIP_MODEL_PACKETS", packets.to_string().into()));

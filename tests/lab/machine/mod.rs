@@ -2,10 +2,11 @@
 //!
 //! A machine has no disk. Its files are what it is given, in memory, and its first process is a program
 //! of the host's, which calls [`first_process`] before anything else. What that writes is what
-//! [`Machine::run`] shows and returns.
+//! [`Machine::run`] shows and returns. A [`Guest`] runs a shell instead, and is tested from outside.
 
 mod architecture;
 mod archive;
+mod guest;
 mod inside;
 mod modules;
 
@@ -20,6 +21,7 @@ use anyhow::{Context as _, Result, bail};
 
 use self::architecture::Architecture;
 use self::archive::Archive;
+pub use self::guest::Guest;
 pub use self::inside::{end, first_process, is_here, run_to_end};
 use self::modules::Modules;
 
@@ -35,6 +37,14 @@ const MACHINE: &str = "kube_vip.machine";
 /// The name of the program inside, which the kernel starts.
 pub const PROGRAM: &str = "/init";
 
+/// The directory of a kernel or root file system that `cargo xtask test` has fetched from Debian.
+pub fn fetched(name: &str) -> Result<PathBuf> {
+    let all = env::var_os(KERNELS).with_context(|| {
+        format!("{KERNELS} names no directory with {name}; `cargo xtask test` fetches it")
+    })?;
+    Ok(Path::new(&all).join(name))
+}
+
 /// A kernel that machines run.
 #[derive(Clone, Debug)]
 pub struct Kernel {
@@ -48,13 +58,7 @@ pub struct Kernel {
 impl Kernel {
     /// The one of that name among those that are there.
     pub fn named(name: &str) -> Result<Self> {
-        let all = env::var_os(KERNELS).with_context(|| {
-            format!(
-                "{KERNELS} names no directory with kernels for virtual machines; \
-                 `cargo xtask test kernels::` fetches them"
-            )
-        })?;
-        let directory = Path::new(&all).join(name);
+        let directory = fetched(name)?;
         let only = |below: &str, start: &str| {
             let at = directory.join(below);
             let entries = fs::read_dir(&at).with_context(|| at.display().to_string())?;
@@ -68,17 +72,6 @@ impl Kernel {
         let modules = only("lib/modules", name.split('-').next().unwrap_or_default())?;
         let architecture = Architecture::of(name)?;
         Ok(Self { name: name.to_owned(), architecture, image, modules })
-    }
-
-    /// This program, compiled for its processor.
-    pub fn tests(&self) -> Result<PathBuf> {
-        let foreign = self.architecture.foreign("tests")?;
-        foreign.map_or_else(|| env::current_exe().context("where is this program?"), Ok)
-    }
-
-    /// The agent under test, compiled for its processor.
-    pub fn agent(&self) -> Result<PathBuf> {
-        self.architecture.foreign("agent")?.map_or_else(crate::program, Ok)
     }
 }
 
@@ -97,6 +90,13 @@ impl Machine {
     /// One with that kernel and these modules, if they are not part of it, whose first process is
     /// `program`.
     pub fn new(kernel: &Kernel, modules: &[&str], program: &Path) -> Result<Self> {
+        let mut machine = Self::without_program(kernel, modules)?;
+        machine.program(program, Path::new(PROGRAM))?;
+        Ok(machine)
+    }
+
+    /// The same without a first process, for [`Guest::boot`].
+    pub fn without_program(kernel: &Kernel, modules: &[&str]) -> Result<Self> {
         let mut files = Archive::default();
         for directory in ["/dev", "/proc", "/sys", "/run", "/tmp"] {
             files.directory(Path::new(directory));
@@ -110,15 +110,13 @@ impl Machine {
             }
         }
         files.file(&Path::new(MODULES).join("order"), order.as_bytes());
-        let mut machine = Self {
+        Ok(Self {
             kernel: kernel.clone(),
             files,
             memory: 768,
             devices: Vec::new(),
             environment: Vec::new(),
-        };
-        machine.program(program, Path::new(PROGRAM))?;
-        Ok(machine)
+        })
     }
 
     /// Gives it a file.
@@ -130,32 +128,26 @@ impl Machine {
     /// needs.
     pub fn program(&mut self, program: &Path, path: &Path) -> Result<()> {
         let stripped = env::temp_dir().join(format!("stripped-{}-{:p}", std::process::id(), self));
-        let architecture = self.kernel.architecture;
-        let strip = architecture.strip();
-        let output = Command::new(strip).arg("-o").arg(&stripped).arg(program).output();
-        let output = output.with_context(|| format!("running {strip} (Debian: binutils)"))?;
+        let output = Command::new("strip").arg("-o").arg(&stripped).arg(program).output();
+        let output = output.context("running strip (Debian: binutils)")?;
         // A script stays as it is.
         let content = fs::read(if output.status.success() { &stripped } else { program });
         let _ = fs::remove_file(&stripped);
         self.files.file(path, &content.with_context(|| program.display().to_string())?);
-        for (place, library) in architecture.libraries(program)? {
-            if !self.files.has(&place) {
+        for library in libraries(program)? {
+            if !self.files.has(&library) {
                 let content = fs::read(&library).with_context(|| library.display().to_string())?;
-                self.files.file(&place, &content);
+                self.files.file(&library, &content);
             }
         }
         Ok(())
     }
 
-    /// Gives it Debian's programs by their names: this machine's, where it can run them.
+    /// Gives it this machine's programs by their names.
     pub fn tools(&mut self, names: &[&str]) -> Result<()> {
-        let places: Vec<PathBuf> = match self.kernel.architecture.foreign("root")? {
-            Some(root) => ["usr/bin", "usr/sbin"].map(|place| root.join(place)).into(),
-            None => {
-                let path = env::var_os("PATH").unwrap_or_default();
-                env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from)).collect()
-            }
-        };
+        let path = env::var_os("PATH").unwrap_or_default();
+        let places: Vec<_> =
+            env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from)).collect();
         for name in names {
             let mut found = places.iter().map(|place| place.join(name));
             let found = found.find(|file| file.is_file());
@@ -180,15 +172,10 @@ impl Machine {
         self.environment.push(format!("{name}={value}"));
     }
 
-    /// Starts it and waits for its end; what it has written. Its first process gets these arguments.
-    pub fn run(self, arguments: &[impl AsRef<str>], patience: Duration) -> Result<String> {
-        let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
+    /// Completes a `nice` command to one that runs the machine, with its console on standard input and output.
+    fn qemu(self, mut command: Command, directory: &Path, arguments: &[&str]) -> Result<Command> {
         let Self { kernel, files, memory, devices, environment } = self;
-        let (output, input) = std::io::pipe().context("making a pipe")?;
-        let directory =
-            env::temp_dir().join(format!("machine-{}-{}", std::process::id(), kernel.name));
-        fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
-        let (archive, log) = (directory.join("files"), directory.join("errors"));
+        let archive = directory.join("files");
         fs::write(&archive, files.finish()).context("writing the machine's files")?;
         // The kernel hands on what it does not know: variables, and what follows the two dashes. Where the
         // machine has to wait for the processor, its timer seems not to work (`no_timer_check`).
@@ -199,7 +186,6 @@ impl Machine {
             arguments.join(" ")
         );
         // Where others need the processor they come first: this takes what is left.
-        let mut command = Command::new("nice");
         command
             .args(["-n", "19"])
             .args(kernel.architecture.qemu())
@@ -211,11 +197,21 @@ impl Machine {
             .arg(&kernel.image)
             .arg("-initrd")
             .arg(&archive)
-            .args(["-append", &line])
-            .stdin(Stdio::null())
-            .stdout(input)
-            .stderr(File::create(&log)?);
+            .args(["-append", &line]);
         crate::sys::before_exec(&mut command, die_with_parent);
+        Ok(command)
+    }
+
+    /// Starts it and waits for its end; what it has written. Its first process gets these arguments.
+    pub fn run(self, arguments: &[impl AsRef<str>], patience: Duration) -> Result<String> {
+        let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
+        let name = self.kernel.name.clone();
+        let (output, input) = std::io::pipe().context("making a pipe")?;
+        let directory = env::temp_dir().join(format!("machine-{}-{name}", std::process::id()));
+        fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
+        let log = directory.join("errors");
+        let mut command = self.qemu(Command::new("nice"), &directory, &arguments)?;
+        command.stdin(Stdio::null()).stdout(input).stderr(File::create(&log)?);
         let mut child = command.spawn().context("starting a virtual machine (nice, qemu)")?;
         drop(command);
         // Shown as it comes: a machine takes its time.
@@ -246,9 +242,20 @@ impl Machine {
         match status {
             Some(status) if status.success() => Ok(said),
             Some(status) => bail!("qemu ended with {status}: {errors}"),
-            None => bail!("Linux {} was not done within {patience:?}, see above", kernel.name),
+            None => bail!("Linux {name} was not done within {patience:?}, see above"),
         }
     }
+}
+
+/// The shared libraries of a program, with their loader.
+fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
+    let output = Command::new("ldd").arg(program).output().context("running ldd")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`, `/lib64/ld-linux-x86-64.so.2 (0x…)`.
+    let paths = text.lines().filter(|line| !line.contains("not found")).filter_map(|line| {
+        line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from)
+    });
+    Ok(paths.collect())
 }
 
 /// Between fork and exec: a test that is killed leaves no machine behind.

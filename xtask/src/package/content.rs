@@ -1,16 +1,16 @@
 //! The files of a package, the same in every distribution but for their places.
 
 use std::io::Write as _;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use flate2::{Compression, GzBuilder};
 
-use crate::build::{self, Profile};
 use crate::{child, paths};
 
 /// The systemd unit, as it is for programs that somebody installs by hand.
-const UNIT: &str = "manifests/kube-vip.service";
+pub(super) const UNIT: &str = "manifests/kube-vip.service";
 
 /// Commands that have a manual page of their own; the first page is the program's.
 const PAGES: [&str; 8] =
@@ -48,10 +48,9 @@ impl Content {
 }
 
 /// All that the program says of itself, and what has systemd run it.
-pub(super) fn texts() -> Result<Vec<(String, Vec<u8>)>> {
-    let program = build::agent(Profile::Debug, &["--package", "kube-vip"])?;
+pub(super) fn texts(program: &Path) -> Result<Vec<(String, Vec<u8>)>> {
     let said = |words: &[&str]| -> Result<Vec<u8>> {
-        Ok(child::output(Command::new(&program).args(words))?.into_bytes())
+        Ok(child::output(Command::new(program).args(words))?.into_bytes())
     };
     let unit = std::fs::read_to_string(paths::root().join(UNIT)).context(UNIT)?;
     // By hand it is another place, and the first lines say how.

@@ -1,11 +1,10 @@
 //! The architectures, by the names that each family of distributions has for them.
 
 use std::fmt;
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::ValueEnum;
 
 use crate::build;
@@ -28,7 +27,7 @@ impl Target {
     pub(super) const ALL: [Self; 3] = [Self::Amd64, Self::Arm64, Self::Armv7];
 
     /// Rust's name.
-    pub(crate) fn triple(self) -> &'static str {
+    fn triple(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64-unknown-linux-gnu",
             Self::Arm64 => "aarch64-unknown-linux-gnu",
@@ -78,19 +77,18 @@ impl Target {
         }
     }
 
-    fn is_here(self) -> Result<bool> {
+    pub(super) fn is_here(self) -> Result<bool> {
         Ok(toolchain::host()? == self.triple())
     }
 
     /// What links for it, where the usual linker does not.
-    pub(crate) fn linker(self) -> Result<Option<&'static str>> {
+    fn linker(self) -> Result<Option<&'static str>> {
         Ok((!self.is_here()?).then(|| self.compiler().0))
     }
 
-    /// The agent's program.
-    pub(super) fn build(self) -> Result<Vec<u8>> {
-        let program = build::agent_for(self.triple(), self.linker()?)?;
-        fs::read(&program).with_context(|| format!("cannot read {}", program.display()))
+    /// Builds the release program and returns its path.
+    pub(crate) fn build(self) -> Result<PathBuf> {
+        build::agent_for(self.triple(), self.linker()?)
     }
 }
 

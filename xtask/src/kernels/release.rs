@@ -1,0 +1,122 @@
+//! Prepares the tests of release files: the files themselves, and the Debian systems that run them.
+
+use std::ffi::OsString;
+
+use anyhow::Result;
+
+use super::{Kernel, PROGRAM, Store, Tools, are_needed};
+use crate::package::{self, target::Target};
+use crate::setup::Need;
+use crate::toolchain::ToolchainArgs;
+use crate::{clusters, paths};
+
+/// Names the directory with the release files.
+const VARIABLE: &str = "KUBE_VIP_PACKAGE";
+
+const RELEASE: &str = "trixie";
+
+/// Ignored tests with common prerequisites.
+struct Group {
+    program: &'static str,
+    prefix: &'static str,
+    target: Target,
+    kernels: &'static [Kernel],
+    tools: &'static [Tools],
+}
+
+const GROUPS: [Group; 4] = [
+    Group {
+        program: "install",
+        prefix: "install::",
+        target: Target::Amd64,
+        kernels: &[],
+        tools: &[Tools {
+            name: "systemd-amd64",
+            release: RELEASE,
+            architecture: "amd64",
+            packages: &["?essential", "rpm", "systemd"],
+        }],
+    },
+    Group {
+        program: "cluster",
+        prefix: "cluster::install::",
+        target: Target::Amd64,
+        kernels: &[],
+        tools: &[],
+    },
+    Group {
+        program: PROGRAM,
+        prefix: "kernels::arm::arm64",
+        target: Target::Arm64,
+        kernels: &[
+            Kernel::of("6.12-arm64", RELEASE, "arm64", "linux-image-cloud-arm64"),
+            Kernel::of("6.12-arm64-16k", RELEASE, "arm64", "linux-image-arm64-16k"),
+        ],
+        tools: &[busybox("busybox-arm64", "arm64")],
+    },
+    Group {
+        program: PROGRAM,
+        prefix: "kernels::arm::armv7",
+        target: Target::Armv7,
+        kernels: &[Kernel::of("6.12-armv7", RELEASE, "armhf", "linux-image-armmp")],
+        tools: &[busybox("busybox-armv7", "armhf")],
+    },
+];
+
+const fn busybox(name: &'static str, architecture: &'static str) -> Tools {
+    Tools { name, release: RELEASE, architecture, packages: &["busybox-static"] }
+}
+
+/// Prepares the groups that these arguments of `cargo test` select; returns their environment.
+pub(crate) fn ensure_for(
+    arguments: &[String],
+    toolchain: ToolchainArgs,
+) -> Result<Vec<(&'static str, OsString)>> {
+    let (mut variables, mut targets) = (Vec::new(), Vec::new());
+    for group in selected(arguments) {
+        if !group.kernels.is_empty() {
+            super::setup(&[Need::Machines, Need::Arm], toolchain)?;
+        }
+        variables.push((super::VARIABLE, Store::with(group.kernels, group.tools)?.into()));
+        targets.push(group.target);
+    }
+    targets.dedup();
+    if !targets.is_empty() {
+        // A complete release in target/package must survive a test of one architecture.
+        let directory = paths::target().join("xtask/package");
+        package::make(&targets, &directory, toolchain)?;
+        variables.push((VARIABLE, directory.into()));
+    }
+    Ok(variables)
+}
+
+fn selected(arguments: &[String]) -> impl Iterator<Item = &'static Group> {
+    let ignored = arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored");
+    GROUPS.iter().filter(move |group| {
+        let runs = group.program != "cluster" || clusters::are_asked_for(arguments);
+        ignored && runs && are_needed(arguments, group.program, &[group.prefix])
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::selected;
+
+    #[test]
+    fn only_selected_tests_are_prepared() {
+        for (words, expected) in [
+            ("kernels::arm -- --ignored", "kernels::arm::arm64 kernels::arm::armv7"),
+            ("kernels::arm::armv7_serves -- --include-ignored", "kernels::arm::armv7"),
+            ("install:: -- --ignored", "install::"),
+            ("--test install -- --ignored", "install::"),
+            ("cluster::install -- --ignored", "cluster::install::"),
+            ("", ""),
+            ("cluster::", ""),
+            ("kernels::host -- --ignored", ""),
+        ] {
+            let arguments: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
+            let prefixes: Vec<_> = selected(&arguments).map(|group| group.prefix).collect();
+            assert_eq!(prefixes.join(" "), expected, "{words}");
+        }
+    }
+}
