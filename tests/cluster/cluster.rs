@@ -4,6 +4,7 @@ mod agents;
 mod api_servers;
 mod daemon_set;
 mod hardening;
+mod install;
 mod leftovers;
 mod making;
 mod migration;

@@ -16,7 +16,7 @@ use std::net::Ipv4Addr;
 
 pub(crate) use clients::Seen;
 pub(crate) use server::{POD_SERVER, serve};
-pub(crate) use site::{Site, Way};
+pub(crate) use site::{Site, VIP, Way};
 
 /// Where nodes send what is for elsewhere; nothing answers there but the machine itself.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);

@@ -10,12 +10,12 @@ use super::shared::{NODES, on_cluster};
 use crate::rig::POD_SERVER;
 
 /// Where the Service is to be; not the control plane's address.
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
+pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A Pod on each node that says its name, and a Service for them.
-fn web() -> String {
+pub(super) fn web() -> String {
     format!(
         "apiVersion: apps/v1
 kind: DaemonSet

@@ -15,10 +15,10 @@ use super::node::Node;
 use super::release::Release;
 use super::{GATEWAY, agent, kubeadm, server, typed};
 
-/// The control plane's address.
 /// An earlier kubeadm looks for a kubelet of its own release and for crictl, and does without both.
 const LENIENT: &str = "kubeadm() { command kubeadm \"$@\" --skip-phases preflight; }\n";
 
+/// The control plane's address.
 pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 100));
 
 /// Where the kubelet finds the agent.
@@ -60,7 +60,7 @@ pub(crate) struct Site {
     join: Option<String>,
     manifests: Vec<String>,
     // Last, so that all else has ended before.
-    _lab: Lab,
+    lab: Lab,
 }
 
 impl Site {
@@ -75,25 +75,28 @@ impl Site {
     }
 
     fn with(release: &Release) -> Result<Self> {
+        let mut site = Self::wired(release)?;
+        let directory = site.lab.directory();
+        symlink(program()?, directory.join("programs/kube-vip"))?;
+        site.images.push(agent::pack(&directory.join("kube-vip.tar"))?);
+        if let Some(go) = agent::go_program() {
+            site.images.push(agent::pack_go(&go, &directory.join("go.tar"))?);
+        }
+        Ok(site)
+    }
+
+    fn wired(release: &Release) -> Result<Self> {
         let lab = Lab::bridge(3, 1)?;
         lab.wire().shell(&format!("ip addr add {GATEWAY}/24 dev br0"))?;
         let programs = lab.directory().join("programs");
         fs::create_dir_all(&programs)?;
         kubeadm::install(release, &programs)?;
-        symlink(program()?, programs.join("kube-vip"))?;
         let nodes = ["n1", "n2", "n3"];
         let nodes = nodes.map(|name| Node::new(&lab, name, &programs, release.pause()?));
         let nodes = nodes.into_iter().collect::<Result<_>>()?;
         let kubernetes = lab.directory().join("kubernetes.tar");
         release.pack(&kubernetes)?;
-        let mut images = vec![
-            kubernetes,
-            agent::pack(&lab.directory().join("kube-vip.tar"))?,
-            server::pack(&lab.directory().join("server.tar"))?,
-        ];
-        if let Some(go) = agent::go_program() {
-            images.push(agent::pack_go(&go, &lab.directory().join("go.tar"))?);
-        }
+        let images = vec![kubernetes, server::pack(&lab.directory().join("server.tar"))?];
         Ok(Self {
             nodes,
             client: lab.host("c1").clone(),
@@ -101,7 +104,7 @@ impl Site {
             is_earlier: false,
             join: None,
             manifests: Vec::new(),
-            _lab: lab,
+            lab,
         })
     }
 
@@ -139,12 +142,26 @@ impl Site {
 
     /// Makes n1 the first node of a cluster, by what people are told to type there.
     pub(crate) fn init(&mut self, way: Way) -> Result<()> {
-        self.install("n1")?;
         let mut commands = way.commands()?;
         if self.is_earlier {
             commands.insert_str(0, LENIENT);
         }
-        let output = self.node("n1").shell(&commands)?;
+        self.init_by(&commands)
+    }
+
+    /// A cluster of n1 alone, with neither an agent nor its image.
+    pub(crate) fn without_agent() -> Result<Self> {
+        let mut site = Self::wired(&Release::find()?)?;
+        let address = site.node("n1").address();
+        site.init_by(&format!(
+            "kubeadm init --control-plane-endpoint {address} --apiserver-cert-extra-sans {VIP}"
+        ))?;
+        Ok(site)
+    }
+
+    fn init_by(&mut self, commands: &str) -> Result<()> {
+        self.install("n1")?;
+        let output = self.node("n1").shell(commands)?;
         self.join = Some(kubeadm::join_command(&output)?);
         // The table of connections is the machine's: in a node kube-proxy may not change its size, and ends.
         self.node("n1").shell(

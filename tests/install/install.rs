@@ -1,0 +1,124 @@
+//! Each form is installed, serves, is upgraded over itself and removed.
+
+use anyhow::{Context as _, Result, ensure};
+use lab::{
+    BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Lab, Server, Topology, Transport,
+    VIPS, backends, eventually, owner,
+};
+use serde_json::Value;
+
+use crate::container::{Container, PATIENCE};
+
+/// An administrator's commands.
+struct Form {
+    install: &'static str,
+    upgrade: &'static str,
+    /// Keeps the configuration and the state.
+    remove: &'static str,
+    purge: &'static str,
+}
+
+const PURGE: &str = "rm -r /etc/kube-vip /var/lib/kube-vip";
+
+#[test]
+#[ignore = "needs a release build"]
+fn static_program() -> Result<()> {
+    run(&Form {
+        install: "sha256sum -c SHA256SUMS
+            install kube-vip-*-linux-amd64 /usr/local/bin/kube-vip
+            cp kube-vip.service /etc/systemd/system",
+        upgrade: "install kube-vip-*-linux-amd64 /usr/local/bin/kube-vip
+            systemctl restart kube-vip",
+        remove: "systemctl disable --now kube-vip
+            kube-vip cleanup --all
+            rm /usr/local/bin/kube-vip /etc/systemd/system/kube-vip.service",
+        purge: PURGE,
+    })
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn deb() -> Result<()> {
+    run(&Form {
+        install: "dpkg --install kube-vip_*_amd64.deb",
+        upgrade: "dpkg --install kube-vip_*_amd64.deb",
+        remove: "dpkg --remove kube-vip",
+        purge: "dpkg --purge kube-vip",
+    })
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn rpm() -> Result<()> {
+    run(&Form {
+        install: "rpm --install kube-vip-*.x86_64.rpm; rpm --verify kube-vip",
+        upgrade: "rpm --reinstall kube-vip-*.x86_64.rpm",
+        remove: "rpm --erase kube-vip",
+        purge: PURGE,
+    })
+}
+
+fn run(form: &Form) -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
+    let system = Container::boot(lab.host("n1"))?;
+    life_cycle(form, &lab, &system).with_context(|| system.log())
+}
+
+fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
+    let (node, other) = (lab.host("n1"), lab.host("x1"));
+    let _servers = [Server::on_port(node, BACKEND_PORT)?, Server::on_port(other, BACKEND_PORT)?];
+    let client = Client::start(lab.host("c1"))?;
+    let (network, files) = (node.snapshot()?, system.files()?);
+
+    system.shell(form.install)?;
+    let state = system.shell("systemctl show --value -p ActiveState kube-vip")?;
+    ensure!(state.trim() == "inactive", "without a configuration the unit is {state}");
+    let web = Balancer::new("web", Transport::Tcp, 80, backends([node, other], BACKEND_PORT));
+    let extra = "election: quorum\nsecretFile: /etc/kube-vip/secret\n".to_owned();
+    let config = Config { extra, ..Config::of(lab, node, &[web]) };
+    system.shell(&format!(
+        "mkdir -p /etc/kube-vip; kube-vip secret /etc/kube-vip/secret
+         cat >/etc/kube-vip/config.yaml <<'END'\n{config}END
+         systemctl enable --now kube-vip"
+    ))?;
+    serves(system, &client)?;
+    system.shell("systemctl reload kube-vip; touch /var/lib/kube-vip/kept")?;
+
+    upgrade(form, system, &client).context("the upgrade")?;
+
+    system.shell(form.remove)?;
+    ensure!(VIPS.iter().all(|vip| owner(client.host(), *vip).is_err()), "a VIP is still answered");
+    network.expect_same(&node.snapshot()?)?;
+    system.shell("ls /etc/kube-vip/config.yaml /var/lib/kube-vip/kept")?;
+    system.shell(form.purge)?;
+    let changed = &files ^ &system.files()?;
+    ensure!(changed.is_empty(), "paths that came or went: {changed:#?}");
+    Ok(())
+}
+
+fn serves(system: &Container, client: &Client) -> Result<()> {
+    eventually(PATIENCE, "both backends serve by XDP", || {
+        let status: Value = serde_json::from_str(&system.shell("kube-vip status -o json")?)?;
+        ensure!(status["ready"] == true && status["uplinks"][0]["xdp"] == "native", "{status:#}");
+        for vip in VIPS {
+            owner(client.host(), vip)?;
+            let report = client.connect(Burst::new((vip, 80), 40))?;
+            report.expect_all(40)?;
+            ensure!(report.by_host.len() == 2, "{report}");
+        }
+        Ok(())
+    })
+}
+
+fn upgrade(form: &Form, system: &Container, client: &Client) -> Result<()> {
+    let open = |vip| Connection::open(client.host(), (vip, 80).into());
+    let mut held = VIPS.repeat(8).into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    held.iter_mut().try_for_each(|connection| connection.echo("before"))?;
+    let pid = || system.shell("systemctl show --value -p MainPID kube-vip");
+    let old = pid()?;
+    system.shell(form.upgrade)?;
+    ensure!(pid()? != old, "the old process still runs");
+    system.shell("systemctl is-enabled kube-vip")?;
+    serves(system, client)?;
+    held.iter_mut().try_for_each(|connection| connection.echo("after"))
+}
