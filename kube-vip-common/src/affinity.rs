@@ -2,6 +2,8 @@
 //!
 //! With session affinity a client's address chooses its slot, and a slot may change hands whenever a
 //! backend comes or goes. The keys are [`Client`](crate::rate::Client)s.
+//!
+//! Only clients whose slot has moved have an entry: entries for all would cost a lookup for every packet.
 
 use crate::assert_size;
 use crate::table::Slot;

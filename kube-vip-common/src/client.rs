@@ -1,4 +1,6 @@
 //! `CLIENTS`: where sockets of this host were led, so that they see the VIP they asked for.
+//!
+//! This is one LRU map, not per-socket storage, because a socket may talk to several VIPs.
 
 use crate::address::Address;
 use crate::assert_size;

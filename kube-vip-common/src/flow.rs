@@ -4,6 +4,11 @@
 //! All are keyed by the full tuple of the packets they are looked up for: a flow by
 //! client → VIP, its reply by backend → client. A connection that a client made straight to the
 //! backend has another tuple and is never touched.
+//!
+//! A record holds the backend's address as well as its id, because the id may be reused.
+//!
+//! A record stops counting two seconds after a FIN or RST, since another host may have the next connection with the
+//! same ports. A port that is reused sooner, while its slot moves away and back, can meet the old record.
 
 use crate::assert_size;
 

@@ -1,4 +1,7 @@
 //! `LEASES`: until when this host owns what it owns.
+//!
+//! A released lease keeps the moment of release as its end, so that people and tests can compare who owned what,
+//! and when.
 
 use crate::assert_size;
 

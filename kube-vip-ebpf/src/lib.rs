@@ -2,8 +2,7 @@
 //! of this host ask for ([`cgroup`]).
 //!
 //! Each stage is a file and can be read alone. Packet bytes are reached through [`frame`], maps
-//! through [`maps`]; those two, [`count`], [`helpers`], [`next`] and `cgroup::socket` hold all the
-//! `unsafe` there is.
+//! through [`maps`]; most `unsafe` code is in those two.
 #![no_std]
 #![expect(
     clippy::needless_pass_by_value,

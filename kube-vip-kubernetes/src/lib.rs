@@ -6,9 +6,9 @@
 
 mod allowance;
 pub mod annotation;
+mod campaign;
 pub mod client;
 mod contest;
-mod cow_map;
 mod elector;
 pub mod etcd;
 pub mod events;
@@ -24,11 +24,10 @@ pub mod pools;
 pub mod requests;
 pub mod secrets;
 pub mod services;
-mod symbol;
 mod trouble;
 mod watching;
 
-pub use cow_map::CowMap;
+pub use campaign::Action;
 pub use elector::{Elector, Fence, Part};
 pub use kube::Client;
-pub use symbol::Symbol;
+use kube_vip_base::{CowMap, Symbol};

@@ -2,6 +2,8 @@
 //!
 //! One that went on where it was would hear nothing of a server whose memory was restored from a
 //! backup: versions there begin again from a lower one.
+//!
+//! Plain lists cost the API server less than streaming lists: 60 against 170 ms for 1,000 Services.
 
 use std::fmt::Display;
 use std::pin::Pin;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub use kube_vip_base::TimingError;
 use serde::{Deserialize, Serialize};
 
 /// A moment in nanoseconds of `CLOCK_BOOTTIME`, the clock that the kernel programs compare
@@ -89,18 +90,6 @@ impl Default for Timing {
             election: Duration::from_millis(60),
         }
     }
-}
-
-/// A setting that does not go with the others, and the way out.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{setting}: {value:?} {problem}")]
-pub struct TimingError {
-    /// Which setting.
-    pub setting: &'static str,
-    /// What it was set to.
-    pub value: Duration,
-    /// Why that does not work, and what would.
-    pub problem: String,
 }
 
 impl Timing {

@@ -10,10 +10,10 @@ use serde::Serialize;
 
 use crate::address::Addresses;
 use crate::dataplane;
+use crate::host::netlink::delete_clsact;
 use crate::plan::HeldAddress;
 use crate::publish::{self, InstanceLock, LockError};
 use crate::source::links;
-use crate::source::netlink::delete_clsact;
 
 pub use self::running::Running;
 

@@ -11,9 +11,9 @@ use kube_vip_quorum::transport::Secrets;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
-use crate::announce::frames;
 use crate::config::Config;
 use crate::dataplane::cgroup::root::mounts;
+use crate::host::frames;
 pub use crate::netfilter::conntrack;
 pub use crate::peers::fuzzing::peer;
 pub use crate::proxy::fuzzing::http;
@@ -110,7 +110,8 @@ pub fn netlink(bytes: &[u8]) {
         return;
     };
     if let NetlinkPayload::InnerMessage(message) = message.payload {
-        source::read(message);
+        let _ = source::neighbours::read(&message);
+        let _ = source::links::assemble(vec![message.clone()], vec![message]);
     }
 }
 

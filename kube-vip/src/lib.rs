@@ -1,43 +1,37 @@
 //! The agent: it learns what is (sources), decides what should be (plan) and makes it so (drivers).
 //!
 //! ```text
-//! source ──> View ──plan()──> Desired ──> drivers: address, dataplane, announce, publish
+//! sources, election ──> View ──plan()──> Desired ──> drivers: address, proxy, dataplane, announce, report
 //! ```
 //!
-//! Nothing flows back but observations, which become part of the next [`view::View`].
+//! Nothing flows back but observations, which become part of the next [`view::View`]. Only [`agent`] starts and connects
+//! the parts; `tests/layers.rs` says which module may use which.
 
 pub mod address;
 pub mod agent;
 pub mod announce;
 pub mod cleanup;
 pub mod cli;
-pub mod config;
 pub mod dataplane;
-pub mod early;
 pub mod election;
 pub mod explain;
-mod files;
 #[doc(hidden)]
 pub mod fuzzing;
-mod instance;
+pub mod host;
 pub mod logging;
-pub mod manifest;
-mod memory;
 mod netfilter;
 pub mod observe;
+mod peer_annotation;
 pub mod peers;
-pub mod plan;
-mod private;
+pub mod preflight;
 pub mod proxy;
 pub mod publish;
-mod requests;
-mod reuse;
-mod rights;
-pub mod settings;
+pub mod report;
 pub mod source;
-mod status;
-pub mod view;
-mod words;
+
+pub use kube_vip_config::{config, file, manifest, settings};
+use kube_vip_config::{instance, text};
+pub use kube_vip_plan::{plan, view};
 
 #[cfg(test)]
 mod testing;

@@ -1,5 +1,7 @@
 //! Helpers of unit tests.
 
+pub(crate) mod namespace;
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 

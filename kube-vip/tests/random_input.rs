@@ -17,7 +17,7 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
     files.sort_unstable();
     let mut seeds: Vec<_> = files.iter().map(|file| fs::read(file).expect("a file")).collect();
     if name == "config" {
-        seeds.push(include_bytes!("../src/config/sample.yaml").to_vec());
+        seeds.push(kube_vip_config::file::SAMPLE.as_bytes().to_vec());
     }
     seeds
 }

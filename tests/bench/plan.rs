@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use kube_vip::config::{Backend, Config, Place, Protocol, Service};
+use kube_vip::config::{Backend, Config, Protocol, Service, TransportAddr, Vip};
 use kube_vip::plan::{Last, plan, replan};
 use kube_vip::view::{Hop, Link, Mac, Standing, View};
 use kube_vip_kubernetes::services::Name;
@@ -63,7 +63,7 @@ pub(crate) fn measure() -> Result<Samples> {
 fn beginning() -> Result<View> {
     let mut config = Config::parse(FILE, "bench", "n1")?;
     // What the file has is not on the Services' addresses.
-    config.load_balancers[0].vips = Some(config.vips.clone());
+    config.load_balancers[0].vips = Some(config.vips.addresses().copied().collect());
     let mac = |host| Mac([2, 0, 0, 0, 0, host]);
     let link =
         Link { index: 2, mac: mac(1), mtu: 1500, up: true, carrier: true, ..Link::default() };
@@ -79,7 +79,7 @@ fn vip(number: u16) -> IpAddr {
     Ipv4Addr::new(10, 2, high, low).into()
 }
 
-fn place(number: u16) -> Place {
+fn place(number: u16) -> TransportAddr {
     (vip(number), 80, Protocol::Tcp)
 }
 
@@ -94,7 +94,7 @@ fn come(view: &mut View, number: u16) {
     };
     balancer.backends = [1, 2, 3].map(pod).into();
     balancer.vips = Some(vec![vip]);
-    config.vips.push(vip);
+    config.vips.insert(vip, Vip::default());
     config.services.push(Arc::new(Service {
         name: Name { namespace: "shop".into(), name: vip.to_string().into() },
         uid: "".into(),
@@ -116,7 +116,7 @@ fn own(view: &mut View, number: u16) {
 fn go(view: &mut View, number: u16) {
     let vip = vip(number);
     let config = Arc::make_mut(&mut view.config);
-    config.vips.retain(|it| *it != vip);
+    config.vips.remove(&vip);
     config.services.retain(|it| !it.vips.contains(&vip));
     view.ports.remove(&place(number));
     view.standings.remove(&vip);

@@ -14,7 +14,7 @@ use kube_vip::config::{Affinity, Limits, Protocol, TableSize};
 use kube_vip::dataplane::{Mirror, Object};
 use kube_vip::plan::{Backend, DataPlane, Frontend, Way};
 use kube_vip::view::Mac;
-use kube_vip_kubernetes::CowMap;
+use kube_vip_base::CowMap;
 
 use crate::frames::{ACK, Segment};
 use crate::kernel::{Hook, Variant, program};

@@ -93,8 +93,8 @@ impl Contender {
     }
 
     /// Whether it can own. If not, it gives the lease back.
-    pub fn set_fit(&self, fit: bool) {
-        self.elector.iter().for_each(|elector| elector.set_fit(fit));
+    pub fn set_eligible(&self, fit: bool) {
+        self.elector.iter().for_each(|elector| elector.set_eligible(fit));
     }
 
     /// The host's name.

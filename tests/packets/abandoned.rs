@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kube_vip::dataplane::boot_time;
+use kube_vip::host::boot_time;
 use kube_vip_common::clock::{EXPIRY, SILENCE};
 use kube_vip_common::stats::Reason;
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use kube_vip::dataplane::{Port, Session};
+use kube_vip::config::TransportAddr;
+use kube_vip::dataplane::Session;
 use kube_vip_common::frontend::Affinity;
 
 use super::cluster::*;
@@ -33,7 +34,12 @@ fn client(v6: bool, number: u16) -> IpAddr {
 }
 
 /// The backend that each client's next connection comes to.
-fn led(kernel: &mut Kernel, port: Port, backends: &[At], source: u16) -> BTreeMap<IpAddr, At> {
+fn led(
+    kernel: &mut Kernel,
+    port: TransportAddr,
+    backends: &[At],
+    source: u16,
+) -> BTreeMap<IpAddr, At> {
     let v6 = port.0.is_ipv6();
     let go = |number| {
         let client = client(v6, number);

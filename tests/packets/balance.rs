@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use kube_vip::dataplane::Port;
+use kube_vip::config::TransportAddr;
 use kube_vip::plan::{Frontend, Way};
 use kube_vip_common::frontend::{Affinity, Protocol};
 use kube_vip_common::hash;
@@ -72,7 +72,7 @@ fn clients(v6: bool, number: usize, round: usize) -> Vec<(IpAddr, u16)> {
 fn compare(
     kernel: &mut Kernel,
     desired: &Frontends,
-    port: Port,
+    port: TransportAddr,
     number: usize,
     round: usize,
 ) -> BTreeSet<SocketAddr> {

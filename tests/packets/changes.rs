@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube_vip::dataplane::{Port, Server, server};
+use kube_vip::config::TransportAddr;
+use kube_vip::dataplane::server;
 use kube_vip::plan::{DataPlane, Frontend, Way};
 use kube_vip_common::frontend::Protocol;
 
@@ -36,7 +37,7 @@ impl Dice {
 }
 
 /// The backends that are to be in the kernel, and whether they are down.
-fn expected(desired: &DataPlane) -> BTreeMap<Server, bool> {
+fn expected(desired: &DataPlane) -> BTreeMap<TransportAddr, bool> {
     let mut backends = BTreeMap::new();
     for ((.., protocol), frontend) in desired.frontends.iter() {
         for (address, backend) in &frontend.backends {
@@ -61,14 +62,14 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
         for _ in 0..=dice.below(3) {
             let v6 = dice.below(2) == 1;
             let protocol = [Protocol::Tcp, Protocol::Udp][dice.below(2)];
-            let port: Port = (vip(v6), PORT + dice.below(3) as u16, protocol);
+            let port: TransportAddr = (vip(v6), PORT + dice.below(3) as u16, protocol);
             match dice.below(5) {
                 0 => desired.frontends.remove(&port),
                 _ => desired.frontends.insert(port, dice.frontend(v6).into()),
             }
             changed.insert(port);
         }
-        let changed: Vec<Port> = changed.into_iter().collect();
+        let changed: Vec<TransportAddr> = changed.into_iter().collect();
         // Pods come and go without anything else.
         if changed
             .iter()
@@ -80,7 +81,7 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
             kernel.apply(&desired);
         }
         assert_eq!(kernel.backends(), expected(&desired), "step {step}");
-        let ports: BTreeSet<Port> = desired.frontends.keys().copied().collect();
+        let ports: BTreeSet<TransportAddr> = desired.frontends.keys().copied().collect();
         assert_eq!(kernel.frontends(), ports, "step {step}");
         let backends = desired.frontends.values().flat_map(|frontend| &frontend.backends);
         let mut here = backends.filter(|(_, backend)| backend.way == Way::Here);

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use kube_vip::config::PortRange;
-use kube_vip::dataplane::Port;
+use kube_vip::config::{PortRange, TransportAddr};
 use kube_vip::plan::{Backend, DataPlane, Frontend, NextHop, Node, Through, Vip, Way};
 use kube_vip::view::Mac;
 use kube_vip_common::frontend::{Affinity, Protocol};
@@ -78,7 +77,7 @@ impl At {
     }
 }
 
-pub(crate) type Frontends = BTreeMap<Port, Frontend>;
+pub(crate) type Frontends = BTreeMap<TransportAddr, Frontend>;
 
 /// A frontend with these backends.
 pub(crate) fn frontend(v6: bool, backends: &[At]) -> Frontend {
@@ -92,11 +91,11 @@ pub(crate) fn frontend(v6: bool, backends: &[At]) -> Frontend {
     }
 }
 
-pub(crate) fn tcp(v6: bool) -> Port {
+pub(crate) fn tcp(v6: bool) -> TransportAddr {
     (vip(v6), PORT, Protocol::Tcp)
 }
 
-pub(crate) fn udp(v6: bool) -> Port {
+pub(crate) fn udp(v6: bool) -> TransportAddr {
     (vip(v6), PORT, Protocol::Udp)
 }
 

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use aya::maps::{HashMap, Map, MapData, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions};
-use kube_vip::config::Limits;
-use kube_vip::config::{Config, SAMPLE};
+use kube_vip::config::{Config, Limits, TransportAddr};
 use kube_vip::dataplane::{
-    Fence, Hand, Key, Mirror, Object, Port, Records, Server, Session, Term, Travels, boot_time,
-    counters, event, server,
+    ClockWriter, Fence, Key, Mirror, Object, Records, Session, Term, Travels, World, counters,
+    event, server,
 };
+use kube_vip::file::SAMPLE;
+use kube_vip::host::boot_time;
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
 use kube_vip_common::address::MacAddress;
@@ -167,7 +168,7 @@ impl Kernel {
     }
 
     /// Has others serve these ports, and changes nothing else.
-    pub(crate) fn follow(&mut self, desired: &DataPlane, changed: &[Port]) {
+    pub(crate) fn follow(&mut self, desired: &DataPlane, changed: &[TransportAddr]) {
         let maps = &mut self.object.maps;
         self.mirror.follow(maps, desired, changed, CLOSED).expect("maps are written");
     }
@@ -224,7 +225,7 @@ impl Kernel {
 
     /// Moves the clock, as an agent does.
     pub(crate) fn wind_clock(&mut self) {
-        Hand::new(self.object.maps.clock.take()).set().expect("clock");
+        ClockWriter::new(self.object.maps.clock.take()).set().expect("clock");
     }
 
     /// Sets the clock.
@@ -320,7 +321,7 @@ impl Kernel {
     }
 
     /// The backends in the maps, and whether they are down.
-    pub(crate) fn backends(&self) -> BTreeMap<Server, bool> {
+    pub(crate) fn backends(&self) -> BTreeMap<TransportAddr, bool> {
         let map = &self.object.maps.backends;
         let all = (1..map.len()).filter_map(|id| map.get(&id, 0).ok());
         let used = all.filter(|backend| backend.flags & IN_USE != 0);
@@ -334,7 +335,7 @@ impl Kernel {
     }
 
     /// The balanced ports in the maps.
-    pub(crate) fn frontends(&self) -> BTreeSet<Port> {
+    pub(crate) fn frontends(&self) -> BTreeSet<TransportAddr> {
         let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
         let keys = self.object.maps.frontends.keys().filter_map(Result::ok);
         keys.map(|key| {
@@ -345,7 +346,7 @@ impl Kernel {
     }
 
     /// What arrived for a frontend.
-    pub(crate) fn frontend(&self, port: &Port) -> Traffic {
+    pub(crate) fn frontend(&self, port: &TransportAddr) -> Traffic {
         let id = self.mirror.frontend_id(port).expect("frontend");
         counters::frontend(&self.object.maps, id)
     }
@@ -365,8 +366,19 @@ impl Kernel {
 
     /// The index into `NODES` of another host.
     pub(crate) fn node(&self, desired: &DataPlane, name: &str) -> u32 {
+        self.world(desired).nodes[name]
+    }
+
+    /// What an agent needs to talk with others, and the same records for a test to look at; once.
+    pub(crate) fn travels(&mut self) -> (Travels, Records) {
+        let maps = &mut self.object.maps;
+        maps.travels.take().zip(maps.records.iter_mut().find_map(Option::take)).expect("once")
+    }
+
+    /// What the maps say.
+    pub(crate) fn world(&self, desired: &DataPlane) -> World {
         let any = Config::parse(SAMPLE, "the sample", "host").expect("a configuration");
-        self.mirror.world(desired, &any).nodes[name]
+        self.mirror.world(desired, &any)
     }
 
     /// Translated flows that have changed since the last call.

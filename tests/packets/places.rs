@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kube_vip::dataplane::Port;
+use kube_vip::config::TransportAddr;
 use kube_vip_common::frontend::{FrontendKey, Protocol, place};
 use kube_vip_common::stats::Reason;
 use kube_vip_common::table::TableSize;
@@ -24,7 +24,7 @@ fn twins(v6: bool) -> [u16; 2] {
     panic!("no two ports share a place");
 }
 
-fn port(v6: bool, port: u16) -> Port {
+fn port(v6: bool, port: u16) -> TransportAddr {
     (vip(v6), port, Protocol::Tcp)
 }
 

@@ -1,5 +1,5 @@
 //! What the Go program's own tests ask of Services by ARP, one after the other in one cluster: three nodes
-//! with a real API server. `docs/compatibility.md` says which of its tests each of these stands for.
+//! with a real API server. `docs/develop.md` maps its tests to the suites here.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};

@@ -55,10 +55,10 @@ impl Field {
         let ours = self.ours.iter().position(|one| one.name() == old);
         let aside = aside && ours.is_some();
         let others = || self.ours.iter().filter(|one| aside && one.name() != old);
-        others().for_each(|one| one.set_fit(false));
+        others().for_each(|one| one.set_eligible(false));
         match (ours, dies) {
             (Some(one), true) => self.ours[one].kill(),
-            (Some(one), false) => self.ours[one].set_fit(false),
+            (Some(one), false) => self.ours[one].set_eligible(false),
             (None, true) => self.client_go.kill()?,
             (None, false) => self.client_go.release()?,
         }
@@ -75,10 +75,10 @@ impl Field {
             Ok(next.host.clone())
         })?;
         let took = begun.elapsed();
-        self.ours.iter().filter(|_| aside).for_each(|one| one.set_fit(true));
+        self.ours.iter().filter(|_| aside).for_each(|one| one.set_eligible(true));
         match (ours, dies) {
             (Some(one), true) => self.ours[one].restart()?,
-            (Some(one), false) => self.ours[one].set_fit(true),
+            (Some(one), false) => self.ours[one].set_eligible(true),
             (None, true) => self.client_go.restart()?,
             (None, false) => {}
         }

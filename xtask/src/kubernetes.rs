@@ -129,7 +129,10 @@ fn built(build: Build) -> Result<PathBuf> {
     );
     let mut compile = go::command(&go);
     compile
-        .args(["build", "-trimpath", "-ldflags", &format!("-s -w {}", version(&source)?), "-o"])
+        // The compiler would spend much of its time on garbage, and on debug information that the linker drops.
+        .envs([("GOGC", "800"), ("GOMEMLIMIT", "3GiB")])
+        .args(["build", "-trimpath", "-gcflags=all=-dwarf=false"])
+        .args(["-ldflags", &format!("-s -w {}", version(&source)?), "-o"])
         .arg(made.join(name))
         .arg(package)
         .current_dir(&source);

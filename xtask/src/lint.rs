@@ -1,20 +1,23 @@
 //! `cargo xtask lint`: what a reviewer should not have to say.
 
+mod background;
+
 use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+pub(crate) use self::background::Background;
 use crate::progress::{Step, note};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::{Kind, ToolchainArgs};
-use crate::{build, build_ebpf, child, lint_tables, paths};
+use crate::{build, build_ebpf, child, links, lint_tables, paths};
 
 /// Checks form, lints and licences of both workspaces; warnings are errors
 ///
 /// Runs, for the user-space workspace and for the eBPF workspace: rustfmt, and clippy with warnings
 /// denied (for the programs with the clippy of the compiler that builds them, for their own
-/// target). Then compares the lint tables of both, and runs cargo-deny (licences, banned and
+/// target). Then checks links, compares the lint tables of both, and runs cargo-deny (licences, banned and
 /// duplicate crates, sources) if it is installed. Known vulnerabilities are looked up only with
 /// --advisories, because that needs the network.
 ///
@@ -44,7 +47,12 @@ const OK: &str = "ok";
 pub(crate) fn run(args: &Args) -> Result<()> {
     let needs = [Need::Toolchain, Need::Linker, Need::BpfClippy];
     let tools = setup::ensure(&needs, args.toolchain)?;
-    let checks: [Check<'_>; 6] = [
+    let checks: [Check<'_>; 7] = [
+        (
+            "links",
+            "in Markdown files, and from the source into them",
+            Box::new(|| links::check().map(|()| OK)),
+        ),
         ("lint tables", "both workspaces must have the same", Box::new(tables)),
         ("rustfmt", "user space", Box::new(|| format(args.fix, "Cargo.toml"))),
         ("rustfmt", "kernel programs", Box::new(|| format(args.fix, "kube-vip-ebpf/Cargo.toml"))),
@@ -115,6 +123,11 @@ fn bpf_clippy(tools: &Tools) -> Result<&'static str> {
 }
 
 fn deny(advisories: bool) -> Result<&'static str> {
+    if !advisories {
+        note(
+            "advisories are not looked up: no package registry has their database; --advisories fetches it",
+        );
+    }
     let there = paths::find_program("cargo-deny").is_some();
     if !there {
         note("cargo-deny is not installed: nobody looked at licences and bans of dependencies.");

@@ -18,6 +18,7 @@ mod image;
 mod kernels;
 mod kubernetes;
 mod linker;
+mod links;
 mod lint;
 mod lint_tables;
 mod lookups;

@@ -160,6 +160,18 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
     Ok(program)
 }
 
+/// The directories that the agent is compiled from, without its kernel programs.
+const SOURCES: [&str; 8] = [
+    "kube-vip",
+    "kube-vip-base",
+    "kube-vip-common",
+    "kube-vip-config",
+    "kube-vip-kubernetes",
+    "kube-vip-plan",
+    "kube-vip-quorum",
+    "manifests",
+];
+
 /// All that goes into such an agent.
 fn variant_inputs(tools: &setup::Tools, file: &str) -> Result<Fingerprint> {
     let mut inputs = Fingerprint::default();
@@ -169,15 +181,10 @@ fn variant_inputs(tools: &setup::Tools, file: &str) -> Result<Fingerprint> {
     for name in ["Cargo.toml", "Cargo.lock", file] {
         inputs.file(name, &paths::root().join(name))?;
     }
-    const SOURCES: [&str; 6] = [
-        "kube-vip",
-        "kube-vip-common",
-        "kube-vip-ebpf",
-        "kube-vip-kubernetes",
-        "kube-vip-quorum",
-        "manifests",
-    ];
-    SOURCES.iter().try_for_each(|name| inputs.tree(name, &paths::root().join(name)))?;
+    SOURCES
+        .iter()
+        .chain(&["kube-vip-ebpf"])
+        .try_for_each(|name| inputs.tree(name, &paths::root().join(name)))?;
     Ok(inputs)
 }
 
@@ -192,18 +199,9 @@ fn copy_workspace(tree: &Path, changes: &[Mutation]) -> Result<()> {
             write(&tree.join(part), &fs::read(path)?)?;
         }
     }
-    const DIRECTORIES: [&str; 8] = [
-        "kube-vip",
-        "kube-vip-common",
-        "kube-vip-kubernetes",
-        "kube-vip-quorum",
-        "manifests",
-        "tests",
-        "xtask",
-        "fuzz",
-    ];
-    DIRECTORIES
+    SOURCES
         .iter()
+        .chain(&["tests", "xtask", "fuzz"])
         .try_for_each(|dir| copy(&root.join(dir), &tree.join(dir), changes, Path::new(dir)))
 }
 

@@ -11,13 +11,13 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::build::{self, Profile};
 use crate::crew::Outcome;
-use crate::kernels::arm;
 use crate::programs::{Notes, Program};
 use crate::progress::{Step, note};
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{
-    again, build_ebpf, chance, clusters, crew, kernels, kubernetes, mutation, privilege, programs,
+    again, build_ebpf, chance, clusters, crew, kernels, kubernetes, lint, mutation, privilege,
+    programs,
 };
 
 /// The packages whose tests make namespaces or load programs.
@@ -51,7 +51,7 @@ const UPGRADES: &str =
 /// Sets up what is missing, compiles the kernel programs and the agent, then runs `cargo test` for
 /// the workspace. Packet tests send packets through the real programs in the kernel; lab tests make
 /// hosts as network namespaces and run real agents in them. Both need root, so this does. Without
-/// root, `--unit` runs the rest.
+/// root, `--unit` runs the rest. A run of everything includes `cargo xtask lint`, as one more test.
 ///
 /// The test runner's output is shown as it comes; the last line is `N passed, M failed`. The exit
 /// code is 0 only if all passed. A few lab tests that have failed are run once more by themselves, since
@@ -63,6 +63,9 @@ const UPGRADES: &str =
   cargo xtask test services::                one suite of the lab (root)
   cargo xtask test kernels::arm -- --ignored
                                              on ARM, in virtual machines; only if asked for (root)
+  cargo xtask test install:: -- --ignored    program, deb and rpm under systemd; only if asked for (root)
+  cargo xtask test cluster::install -- --ignored
+                                             image, chart and kustomize bases in a cluster (root)
   cargo xtask test cluster::                 real clusters, made with kubeadm; only if asked for (root)
   cargo xtask test -p kube-vip-tests         one package (root)
   cargo xtask test arp -- --nocapture        arguments after -- are the test runner's
@@ -125,10 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         clusters::ensure(&args.arguments)?;
         let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
         variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
-        if let Some((kernels, foreign)) = arm::ensure_for(&args.arguments, args.toolchain)? {
-            variables.push((kernels::VARIABLE, kernels.into()));
-            variables.push((arm::VARIABLE, foreign.into()));
-        }
+        variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
     }
     if let Some(packets) = args.packets {
         variables.push(("KUBE_VIP_MODEL_PACKETS", packets.to_string().into()));
@@ -157,6 +157,8 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let (waiting, others): (Vec<_>, Vec<_>) =
         programs.iter().partition(|it| WAITING.contains(&it.name().as_str()) && crew::takes(it));
     let (last, first): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.name() == LAST);
+    let is_everything = !args.unit && args.arguments.is_empty();
+    let linter = is_everything.then(|| lint::Background::start(args.toolchain)).transpose()?;
     first.into_iter().try_for_each(|program| run_program(program, &mut summary))?;
     if !waiting.is_empty() {
         let step = Step::start("testing the lab", "several at once; output in target/xtask/tests");
@@ -170,6 +172,11 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         note(
             "not run, as nobody asked for them: tests with real clusters, cargo xtask test cluster::",
         );
+    }
+    match linter.map(lint::Background::finish).transpose()? {
+        Some(true) => summary.passed += 1,
+        Some(false) => summary.failed += 1,
+        None => {}
     }
     if summary.passed + summary.failed == 0 {
         bail!("no test ran; does `{}` match the name of any?", args.arguments.join(" "));

@@ -1,4 +1,6 @@
 //! To a backend: the address that a system call names is exchanged for one.
+//!
+//! Without session affinity the slot is random: the source port is not known yet, so there is no flow to hash.
 
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::client::{ClientEnd, TO_BACKEND, TO_VIP};

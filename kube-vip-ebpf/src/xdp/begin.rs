@@ -1,6 +1,11 @@
 //! A flow begins. Until its client proves that it exists what is recorded of it has a place of its
 //! own: a TCP client proves it by the handshake's last segment (`xdp/stray.rs`), a UDP client by a
 //! packet after the first reply (`xdp/open.rs`).
+//!
+//! An SCTP client proves it by the tag of the INIT ACK.
+//!
+//! Where a connection's slot has another backend by now, a SYN with exactly its addresses and ports begins a new
+//! flow and breaks the old one.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::stats::Reason;

@@ -1,5 +1,7 @@
 //! Fragments of one packet go the same way. The first one has ports and is handled like a packet;
 //! what it has become then is remembered, and done to the others.
+//!
+//! Later fragments do not appear in the traffic counters.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::fragment::{ARRIVED, Fate, FragmentKey};

@@ -1,5 +1,7 @@
 //! How many new connections a client may open at a frontend that limits them, counted where their
 //! flows are recorded: a datagram does not say elsewhere whether it begins something.
+//!
+//! The time is the kernel's: the agent's `CLOCK` stops after a crash, which would lock all clients out.
 
 use kube_vip_common::rate::Client;
 use kube_vip_common::stats::Reason;

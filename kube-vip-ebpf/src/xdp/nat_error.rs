@@ -1,5 +1,8 @@
 //! ICMP errors about packets of translated flows, from either end or from a router between: they
 //! go where the flow's packets of that direction go, and quote what the other end sent.
+//!
+//! Errors reach the client with the VIP as their source, since the client need not know the routers behind it.
+//! `traceroute` shows the VIP for each of those hops.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::settings::TRANSLATES;

@@ -1,4 +1,7 @@
 //! What a backend sends to the source address of a translated flow: it goes to the client.
+//!
+//! All hosts that elect look for such replies, because after a failover neighbours may still send them to the
+//! previous owner.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::nat::FIRST_PORT;

@@ -1,5 +1,8 @@
 //! Who may use a frontend that is not for everybody: asked where a flow begins, since one that goes on was
 //! let in.
+//!
+//! The backend's host checks, or the owner where it translates. An owner that only forwards has no flow state and
+//! would have to check every packet.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::frontend::RESTRICTED;

@@ -1,5 +1,7 @@
 //! etcd, by its JSON gateway: the same questions as by gRPC, over HTTP. Servers from 3.4 on have it
 //! unless it was switched off.
+//!
+//! The `etcd-client` crate would need gRPC and `protoc`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -115,13 +117,13 @@ impl Endpoints {
 
 /// What is stood for: all keys that begin so.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct KeyPrefix {
     /// The election's name; a key is this, a slash and the number of a lease.
     election: String,
     name: String,
 }
 
-impl Place {
+impl KeyPrefix {
     /// As the Go program has it: `NAMESPACE-LEASE`, and the node's name.
     pub fn new(election: String, name: String) -> Self {
         Self { election, name }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  candidate   what to do next (pure)
-//!  elector     the clock and the fence around it
+//!  elector     its requests, for `campaign`
 //!  gateway     etcd, by its JSON gateway
 //! ```
 
@@ -18,4 +18,4 @@ mod tests;
 
 pub use candidate::{Action, Answer, Candidate, Entry, Event, Request};
 pub use elector::{Settings, stand};
-pub use gateway::{Endpoints, Place, SetupError};
+pub use gateway::{Endpoints, KeyPrefix, SetupError};

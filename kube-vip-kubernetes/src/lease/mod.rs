@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  record    what a Lease says          candidate   what to do next (pure)
-//!  timing    15, 10 and 2 seconds       elector     the clocks and the fence around it
+//!  timing    15, 10 and 2 seconds       elector     its requests and its watch, for `campaign`
 //!  name      which Lease                api         the API server
 //!  several   Leases that addresses       many        what many Leases share
 //!            are spread over
@@ -10,7 +10,7 @@
 //!                  stands for
 //! ```
 //!
-//! `docs/kubernetes.md` says what this promises and why that holds.
+//! `docs/design.md#lease-and-etcd` says what this promises and why that holds.
 
 mod api;
 mod candidate;

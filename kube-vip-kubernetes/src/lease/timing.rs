@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use kube_vip_base::TimingError;
+
 /// No clock runs more than this many percent faster or slower than true time.
 const DRIFT_PERCENT: u32 = 1;
 
@@ -29,18 +31,6 @@ impl Default for Timing {
             retry: Duration::from_secs(2),
         }
     }
-}
-
-/// A length of time that does not go with the others, and the way out.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{setting}: {value:?} {problem}")]
-pub struct TimingError {
-    /// Which one.
-    pub setting: &'static str,
-    /// What it was set to.
-    pub value: Duration,
-    /// Why that does not work, and what would.
-    pub problem: String,
 }
 
 impl Timing {

@@ -57,7 +57,7 @@ impl Holder {
     }
 
     /// Whether this host can answer for VIPs; the leader moves them away from one that cannot.
-    pub fn set_fit(&mut self, fit: bool) {
+    pub fn set_eligible(&mut self, fit: bool) {
         self.fit = fit;
     }
 

@@ -334,7 +334,7 @@ impl Inner {
     /// Gives back what is held, then hands over the leadership.
     pub(super) async fn leave(self: &Arc<Self>) {
         self.leaving.store(true, Ordering::Relaxed);
-        self.holder().set_fit(false);
+        self.holder().set_eligible(false);
         self.ask.notify_one();
         let emptied = async {
             loop {

@@ -260,9 +260,9 @@ impl Node {
     }
 
     /// Whether this host can answer for VIPs: its uplink has a carrier. If not, others get them.
-    pub fn set_fit(&self, fit: bool) {
+    pub fn set_eligible(&self, fit: bool) {
         let leaving = self.inner.leaving.load(Ordering::Relaxed);
-        self.inner.holder().set_fit(fit && !leaving);
+        self.inner.holder().set_eligible(fit && !leaving);
         self.inner.ask.notify_one();
     }
 

@@ -258,7 +258,7 @@ async fn host_without_carrier_gives_its_vip_away() {
     hosts.start_all().await;
     hosts.settled(3).await;
     let owner = hosts.kernels.owner(vip(1)).unwrap();
-    hosts.node(&owner).set_fit(false);
+    hosts.node(&owner).set_eligible(false);
     hosts.until("moved", |it| it.kernels.owner(vip(1)).is_some_and(|it| it != owner)).await;
     assert!(hosts.standing(&owner).holding.is_empty());
 }

@@ -115,15 +115,15 @@ impl Process {
 
     /// A planned stop: give back what is held, then name a successor.
     pub(crate) fn leave(&mut self, now: Boot) -> Effects {
-        self.holder.set_fit(false);
+        self.holder.set_eligible(false);
         self.leaving = Some(now.plus(Duration::from_millis(300)));
         let mut effects = Effects::default();
         self.ask(now, &mut effects);
         effects
     }
 
-    pub(crate) fn set_fit(&mut self, fit: bool) {
-        self.holder.set_fit(fit && self.leaving.is_none());
+    pub(crate) fn set_eligible(&mut self, fit: bool) {
+        self.holder.set_eligible(fit && self.leaving.is_none());
     }
 
     pub(crate) fn move_to(&mut self, vip: IpAddr, name: &str, now: Boot) {

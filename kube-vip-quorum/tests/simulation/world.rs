@@ -519,7 +519,7 @@ impl World {
             }
             Fault::Carrier { machine, fit } => {
                 self.step(machine, |process, _| {
-                    process.set_fit(fit);
+                    process.set_eligible(fit);
                     Effects::default()
                 });
             }

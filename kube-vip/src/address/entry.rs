@@ -7,7 +7,7 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, CacheInfo,
 };
 
-use crate::source::links::local_address;
+use crate::host::netlink::local_address;
 
 /// `IFA_PROTO` (Linux 5.18): who put it there. The kernel's own numbers end at 3.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);

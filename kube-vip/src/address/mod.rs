@@ -24,10 +24,10 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use self::entry::Entry;
+use crate::host::memory::pack;
+use crate::host::netlink::{NetlinkError, Requests};
 use crate::instance::tag;
-use crate::memory::pack;
 use crate::plan::HeldAddress;
-use crate::source::netlink::{NetlinkError, Requests};
 
 /// An address that is not as it should be.
 #[derive(Debug, thiserror::Error)]
@@ -78,17 +78,6 @@ pub struct Report {
     pub foreign: Vec<HeldAddress>,
     /// What is not as it should be.
     pub errors: Vec<AddressError>,
-}
-
-impl Report {
-    /// Adds what was done and found later.
-    pub fn extend(&mut self, later: Self) {
-        self.added.extend(later.added);
-        self.removed.extend(later.removed);
-        // All are looked at each time.
-        self.foreign = later.foreign;
-        self.errors.extend(later.errors);
-    }
 }
 
 /// Seconds that an address stays without an agent, where it is to go by itself: longer than an agent

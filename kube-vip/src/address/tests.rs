@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::source::testing::{Peer, in_namespace, ip, sysctl};
+use crate::testing::namespace::{Peer, in_namespace, ip, sysctl};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
 

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use tracing::{error, info, warn};
 
-use super::{Agent, State};
-use crate::config::{
-    Config, ConfigError, Limits, LoadBalancer, Place, check_change, check_host, check_host_ports,
-    unfit_vip,
-};
+use super::state::{Agent, State};
+use crate::config::{Config, ConfigError, Limits, LoadBalancer, TransportAddr};
 use crate::plan::{self, HeldAddress};
+use crate::preflight::{
+    check_change, check_host, check_host_ports, find_vip_interfaces, keep_uplinks, unfit_vip,
+    use_first_names,
+};
 use crate::publish::VipLocks;
 use crate::source::Change;
 use crate::source::links::Links;
@@ -33,7 +34,7 @@ impl Agent {
     }
 
     /// Has others serve these ports of Services. Says whether nothing else follows from that, as nearly always.
-    async fn follow_pods(&mut self, changed: Vec<(Place, Arc<LoadBalancer>)>) -> bool {
+    async fn follow_pods(&mut self, changed: Vec<(TransportAddr, Arc<LoadBalancer>)>) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
         let before = changed.iter().filter_map(|(place, _)| state.view.ports.get(place));
@@ -49,12 +50,12 @@ impl Agent {
             self.find_ways(state);
             return false;
         }
-        let places: Vec<Place> = changed.iter().map(|(place, _)| *place).collect();
+        let places: Vec<TransportAddr> = changed.iter().map(|(place, _)| *place).collect();
         state.view.ports.extend(changed);
         let dataplane = &state.desired.dataplane;
-        match tokio::task::block_in_place(|| state.driver.follow(dataplane, &places)) {
+        match tokio::task::block_in_place(|| state.drivers.dataplane.follow(dataplane, &places)) {
             Ok((changes, ports)) => {
-                if let Some(peers) = &state.peers {
+                if let Some(peers) = &state.drivers.peers {
                     peers.show_ports(ports);
                 }
                 changes.tell();
@@ -70,37 +71,33 @@ impl Agent {
     /// Has the ways found to all hosts and backends that need one.
     fn find_ways(&self, state: &State) {
         let ports = self.next_ports.as_ref().unwrap_or(&state.view.ports);
-        let now = plan::wanted(&state.config, ports);
-        self.wanted.send_if_modified(|wanted| {
-            let changed = *wanted != now;
-            *wanted = now;
-            changed
-        });
+        self.sources.resolve(&state.config, ports);
     }
 
     /// Goes by a changed configuration, or refuses it whole.
     async fn configure(&mut self, read: Result<Config, ConfigError>) {
         let state = Arc::clone(&self.state);
         let mut state = state.lock().await;
-        let links = without(self.links.borrow_and_update().clone(), &state.desired.addresses);
+        let links =
+            without(self.sources.links.borrow_and_update().clone(), &state.desired.addresses);
         // Of thousands of Services no copy is made where none will be needed.
-        let may_be_unfit =
+        let may_be_deferred =
             |new: &&Config| state.cluster.is_none() || check_host(new, &links).is_err();
-        self.unfit = read.as_ref().ok().filter(may_be_unfit).cloned();
+        self.deferred = read.as_ref().ok().filter(may_be_deferred).cloned();
         match read.map_err(anyhow::Error::from).and_then(|mut new| {
-            let whole = fit_services(&mut new, &links, &mut self.locks);
+            let whole = prune_services(&mut new, &links, &mut self.locks);
             if state.cluster.is_some() {
-                new.keep_uplinks(&self.written, &links);
+                keep_uplinks(&mut new, &self.written, &links);
             }
             check_host(&new, &links)?;
             check_host_ports(&new)?;
             check_change(&new, &self.written)?;
-            self.locks.change(new.vips.iter().copied())?;
-            self.whole = whole;
+            self.locks.change(new.vips.addresses().copied())?;
+            self.unpruned = whole;
             Ok(new)
         }) {
             Ok(mut new) => {
-                self.unfit = None;
+                self.deferred = None;
                 for warning in new.warnings().difference(&self.written.warnings()) {
                     warn!("{warning}");
                 }
@@ -121,38 +118,38 @@ impl Agent {
     /// Goes by a configuration that has been checked.
     fn follow(&mut self, state: &mut State, new: Config) {
         info!("{} has changed: taken up", state.config_path.display());
-        self.checks.send_replace(plan::checks(&new));
+        self.sources.check(&new);
         if let Some(vacancy) = &self.vacancy {
-            vacancy.ask(&new, &self.links.borrow());
+            vacancy.ask(&new, &self.sources.links.borrow());
         }
-        self.written = Arc::new(new);
-        self.election.take_up(&self.written);
-        self.know_hosts(state);
+        let before = std::mem::replace(&mut self.written, Arc::new(new));
+        self.election.configure(&before, &self.written);
+        self.add_members(state);
         state.refused = None;
     }
 
     /// Takes up what this host could not serve and now can: a file that named an interface without an address, for
     /// one, or Services' addresses that another instance had.
     pub(super) async fn try_again(&mut self) {
-        if let Some(unfit) = self.unfit.take() {
-            self.configure(Ok(unfit)).await;
+        if let Some(deferred) = self.deferred.take() {
+            self.configure(Ok(deferred)).await;
             return;
         }
-        let Some(whole) = &self.whole else { return };
+        let Some(whole) = &self.unpruned else { return };
         let held = Arc::clone(&self.state.lock().await.desired.addresses);
-        let links = without(self.links.borrow().clone(), &held);
+        let links = without(self.sources.links.borrow().clone(), &held);
         let mut new = whole.clone();
-        fit_services(&mut new, &links, &mut self.locks);
-        let places = |config: &Config| (config.vips.clone(), config.vip_interfaces.clone());
-        if places(&new) != places(&self.written) {
+        prune_services(&mut new, &links, &mut self.locks);
+        if new.vips != self.written.vips {
             let whole = whole.clone();
             self.configure(Ok(whole)).await;
         }
     }
 
     /// Adds the hosts to the configuration that take part and that the file does not name.
-    pub(super) fn know_hosts(&self, state: &mut State) {
-        let unnamed = self.election.unnamed();
+    pub(super) fn add_members(&mut self, state: &mut State) {
+        let unnamed =
+            self.election.member().map(|it| it.unnamed(&self.written)).unwrap_or_default();
         let mut config = Arc::clone(&self.written);
         if !unnamed.is_empty() {
             Arc::make_mut(&mut config).remote_peers.extend(unnamed);
@@ -178,14 +175,14 @@ fn without(mut links: Links, held: &BTreeSet<HeldAddress>) -> Links {
 
 /// Finds the interfaces of Services' addresses, and takes those out that this host cannot serve, so that the
 /// others are. What there was before, where that may come out in another way later.
-pub(super) fn fit_services(
+pub(super) fn prune_services(
     config: &mut Config,
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
-    config.use_first_names(links);
-    let before = (!config.vip_interfaces.is_empty()).then(|| config.clone());
-    config.find_vip_interfaces(links);
+    use_first_names(config, links);
+    let before = config.vips.interfaces().next().map(|_| config.clone());
+    find_vip_interfaces(config, links);
     let whole = config.leave_out(|config, vip| {
         let taken = || locks.take(vip).err().map(|error| error.to_string());
         unfit_vip(vip, config, links).or_else(taken)

@@ -1,14 +1,15 @@
 //! The end of an agent: what it owns goes to others, and the host is left as it was found, or with its data plane.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::warn;
+use tracing::{info, warn};
 
-use super::Agent;
-use super::reconcile::report;
+use super::kubernetes::Cluster;
+use super::state::{Agent, Phase};
+use crate::peers::Peers;
 
 /// What this host owns is taken over within this time, or ends by itself.
 const HAND_OVER: Duration = Duration::from_secs(1);
@@ -19,71 +20,73 @@ const FLUSH: Duration = Duration::from_millis(500);
 /// What others have sent on its way here when they hear of the end arrives within this time.
 const PARTING: Duration = Duration::from_millis(100);
 
+/// What an agent leaves on the host.
+#[derive(Clone, Copy)]
+pub(super) enum Ending {
+    /// Nothing.
+    Clear,
+    /// Its data plane. Ownership runs out by its deadline, unless the next agent extends it.
+    Keep,
+}
+
 impl Agent {
     /// Lets the other hosts have what this one owns, and takes it out of addresses and maps.
-    pub(super) async fn hand_over(&mut self) {
-        self.leaving = true;
-        self.election.set_fit(false, |_| true);
+    async fn hand_over(&mut self) {
+        self.phase = Phase::Leaving;
+        let state = Arc::clone(&self.state).lock_owned().await;
+        self.set_eligibility(&state, &state.view);
+        drop(state);
         let deadline = Instant::now() + HAND_OVER;
         loop {
-            let owns = self.election.owns();
+            let owns = self.election.summary().can_hand_over;
             // What was given up a moment ago is taken out and told of too.
             self.reconcile().await;
             if !owns {
                 break;
             }
-            if timeout_at(deadline, self.election.changed()).await.is_err() {
+            if timeout_at(deadline, self.election.changed(self.last_turn)).await.is_err() {
                 warn!("nobody has taken over what this host owns: it ends by its deadline");
                 break;
             }
         }
-        let peers = self.state.lock().await.peers.clone();
+        let peers = self.state.lock().await.drivers.peers.clone();
         if let Some(peers) = peers {
             peers.flush(FLUSH).await;
         }
     }
 
-    /// Leaves everything as it is but what only an agent may do. Ownership runs out by its deadline,
-    /// unless the next agent goes on with it.
-    pub(super) async fn keep(mut self) {
+    /// Ends the agent.
+    pub(super) async fn end(mut self, ending: Ending) {
+        self.hand_over().await;
+        match ending {
+            Ending::Clear => info!("ending: the host is left as it was found"),
+            Ending::Keep => info!(
+                "ending: the data plane stays for the next agent (`kube-vip cleanup` removes it)"
+            ),
+        }
         self.election.stop().await;
         self.whole_programs.settle().await;
-        self.announcer.apply(&BTreeSet::new(), Duration::from_secs(1));
-        // What is not pinned, and filters at clsact, would go with the driver.
-        std::mem::forget(self.state);
-    }
-
-    /// Takes back everything that was done to the host.
-    pub(super) async fn leave(mut self) {
-        self.election.stop().await;
-        self.whole_programs.settle().await;
-        // The others stop forwarding here before what they forward would be lost.
-        if !self.targets.borrow().peers.is_empty() {
-            self.voice.goodbye().await;
-            sleep(PARTING).await;
-        }
-        let nothing = BTreeSet::new();
-        self.announcer.apply(&nothing, Duration::from_secs(1));
-        // Addresses before the fence: without it the kernel would answer for what is still there.
-        let ended = self.state.lock().await.driver.fence().give_up_all();
-        if let Err(error) = ended {
-            warn!("{error}");
-        }
-        for error in report(self.addresses.clear().await) {
-            warn!("{error}");
-        }
-        let qdiscs = match Arc::try_unwrap(self.state) {
-            Ok(state) => state.into_inner().driver.close(),
-            Err(_) => {
-                warn!("somebody still reads the status: programs are left to the next start");
-                BTreeSet::new()
+        let mut state = self.state.lock().await;
+        match ending {
+            Ending::Clear => {
+                // The peers stop forwarding here before their packets would be lost.
+                if self.sources.probes_anybody() {
+                    self.sources.notifier.goodbye().await;
+                    sleep(PARTING).await;
+                }
+                state.drivers.close().await;
+                self.parameters.close();
             }
-        };
-        self.parameters.close();
-        for ifindex in qdiscs {
-            if let Err(error) = crate::source::netlink::delete_clsact(ifindex).await {
-                warn!("clsact stays behind on interface {ifindex}: {error}");
+            Ending::Keep => {
+                state.drivers.stop_announcing().await;
+                // Objects without a pin, and filters at clsact, would go with their driver.
+                std::mem::forget(Arc::clone(&self.state));
             }
         }
+        // The API server may take a second, for which no probe is to be answered and no lock held.
+        drop((self.sources, self.pages, self.locks, self.heartbeat));
+        let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
+        let peers = state.drivers.peers.take().and_then(Arc::into_inner);
+        tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)));
     }
 }

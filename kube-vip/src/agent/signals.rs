@@ -8,7 +8,7 @@ use tokio::sync::watch;
 /// SIGTERM and SIGINT. One listener has to hear them from an agent's first moment to its last: the first
 /// process of a container is not ended by those that nobody listens for, and what comes between two listeners
 /// is lost.
-pub struct Signals {
+pub(super) struct Signals {
     /// The first of them, once there is one.
     told: watch::Receiver<Option<SignalKind>>,
 }
@@ -18,7 +18,7 @@ impl Signals {
     ///
     /// # Errors
     /// The kernel refuses a handler.
-    pub fn listen() -> io::Result<Self> {
+    pub(super) fn listen() -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let (tell, told) = watch::channel(None);
@@ -33,14 +33,14 @@ impl Signals {
     }
 
     /// Waits until the agent is to end, and says by which signal.
-    pub async fn end(&mut self) -> SignalKind {
+    pub(super) async fn end(&mut self) -> SignalKind {
         let told = self.told.wait_for(Option::is_some).await.ok().and_then(|by| *by);
         // The listener ends with the runtime only.
         told.unwrap_or(SignalKind::terminate())
     }
 
     /// The first of them, once there is one, for whoever is in the middle of something long.
-    pub fn told(&self) -> watch::Receiver<Option<SignalKind>> {
+    pub(super) fn told(&self) -> watch::Receiver<Option<SignalKind>> {
         self.told.clone()
     }
 }

@@ -7,8 +7,9 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tracing::{error, info};
 
+use super::sources::update;
 use crate::config::{Config, is_network};
-use crate::source::duplicates::{self, Answer, Answers, Place, Questions};
+use crate::source::duplicates::{self, Answer, Answers, Questions, Segment};
 use crate::source::links::Links;
 use crate::view::{Link, Mac, Standing, Standings};
 
@@ -36,19 +37,15 @@ impl Vacancy {
         // Those of Services were asked for before they got here.
         let of_services: HashSet<&IpAddr> =
             config.services.iter().flat_map(|it| &it.vips).collect();
-        let vips = config.vips.iter().filter(|vip| !of_services.contains(vip));
+        let vips = config.vips.addresses().filter(|vip| !of_services.contains(vip));
         let open = vips.filter(|vip| config.conflict_detection && !self.settled.contains(vip));
-        let addresses: BTreeMap<IpAddr, Place> = open
+        let addresses: BTreeMap<IpAddr, Segment> = open
             .filter_map(|vip| Some((*vip, place(*vip, links.get(config.interface_of(vip)?)?)?)))
             .collect();
         let further = config.link_addresses.values().flatten();
         let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses).chain(further);
         let questions = Questions { addresses, nodes: nodes.copied().collect() };
-        self.questions.send_if_modified(|asked| {
-            let changed = *asked != questions;
-            *asked = questions;
-            changed
-        });
+        update(&self.questions, questions);
     }
 
     /// Waits until more is known.
@@ -58,13 +55,13 @@ impl Vacancy {
         }
     }
 
-    /// Leaves out what this host is to own and somebody else has, or may have. `is_first` says whether a grant is the
-    /// first of all.
-    pub(super) fn judge(&mut self, standings: &mut Standings, is_first: impl Fn(u64) -> bool) {
+    /// Leaves out what this host is to own and somebody else has, or may have. `first_epoch` is that of a VIP's
+    /// first owner.
+    pub(super) fn judge(&mut self, standings: &mut Standings, first_epoch: u64) {
         let asked: Vec<IpAddr> = self.questions.borrow().addresses.keys().copied().collect();
         for vip in asked {
             let is_new = match standings.get(&vip) {
-                Some(Standing::Owner { epoch }) => is_first(*epoch),
+                Some(Standing::Owner { epoch }) => *epoch == first_epoch,
                 Some(Standing::Follower { owner: Some(_) }) => false,
                 Some(Standing::Follower { owner: None }) | None => continue,
             };
@@ -109,10 +106,10 @@ fn taken(vip: IpAddr, mac: Mac) -> String {
 }
 
 /// Where others would answer for an address; nothing where it is behind a router.
-fn place(vip: IpAddr, link: &Link) -> Option<Place> {
+fn place(vip: IpAddr, link: &Link) -> Option<Segment> {
     let network = link.addresses.iter().find(|it| is_network(it) && it.contains(&vip))?.trunc();
     let (interface, mac) = (link.index, link.mac);
-    (mac != Mac::default()).then_some(Place { interface, mac, network })
+    (mac != Mac::default()).then_some(Segment { interface, mac, network })
 }
 
 #[cfg(test)]
@@ -136,7 +133,7 @@ mod tests {
         };
         vacancy.ask(&config, &links);
         let mut standings: Standings = [(VIP, standing)].into();
-        vacancy.judge(&mut standings, |it| it == epoch);
+        vacancy.judge(&mut standings, epoch);
         let owns = matches!(standings.get(&VIP), Some(Standing::Owner { .. }));
         let asks = !vacancy.questions.borrow().addresses.is_empty();
         assert_eq!(vacancy.notice().is_some(), !vacancy.taken.is_empty());

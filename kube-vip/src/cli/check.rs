@@ -112,7 +112,7 @@ fn values(settings: &Settings) -> Map<String, Value> {
             Kind::Bool | Kind::Number(..) | Kind::Object => {
                 serde_json::from_str(text).unwrap_or(Value::Null)
             }
-            Kind::List => crate::words::list(text).collect(),
+            Kind::List => crate::text::words::list(text).collect(),
             Kind::Text | Kind::Word(_) | Kind::Duration => json!(text),
         };
         (value.setting.name.to_owned(), json!({ "value": typed, "from": value.source() }))

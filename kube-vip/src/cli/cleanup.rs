@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 
 use super::output::{self, Format};
 use crate::cleanup::{self, Cleaned};
-use crate::{logging, publish};
+use crate::logging;
 
 /// Take out of this host what an agent left that was killed, or kept its data plane when it ended
 ///
@@ -35,7 +35,7 @@ pub(super) struct Cleanup {
 impl Cleanup {
     pub(super) fn run(self) -> anyhow::Result<()> {
         logging::init(logging::Format::default(), Some("warn"))?;
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()

@@ -48,7 +48,7 @@ struct Drained {
 impl Drain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { host, undo, instance, output } = self;
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let instance = instance.name(&dir);
         let host = match host {
             Some(host) => host,

@@ -47,7 +47,7 @@ impl Explain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { protocol, client, vip, instance, output } = self;
         let packet = packet(protocol, &client, &vip)?;
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let instance = instance.name(&dir);
         let status = publish::fetch(&dir, &instance)?;
         has_programs(&status)?;

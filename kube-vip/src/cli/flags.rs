@@ -2,8 +2,10 @@
 //!
 //! Booleans are Go's: `--arp` or `--arp=true`, never with a space.
 
-use crate::config::{Given, Key};
-use crate::{settings, words};
+use kube_vip_config::file::{Given, Key};
+
+use crate::settings;
+use crate::text::words;
 
 /// The old program's flags for what is in the configuration file
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -3,12 +3,10 @@
 use anyhow::anyhow;
 
 use super::{output, runtime};
-use crate::agent::{self, Signals};
 use crate::dataplane::can_pin;
-use crate::publish::{AgentSocket, run_dir};
+use crate::host::rights;
 use crate::settings::{self, Flags, Settings};
-use crate::source::kubernetes;
-use crate::{logging, requests, rights};
+use crate::{agent, logging};
 
 /// Run the agent in Kubernetes: a virtual IP for the API servers
 ///
@@ -75,32 +73,5 @@ pub(super) fn start(
 /// Everything the manager does begins here.
 fn run(manager: settings::Manager) -> anyhow::Result<()> {
     rights::give_up(!can_pin());
-    runtime::run(async {
-        let keep = manager.keeps_data_plane;
-        let mut signals = Signals::listen()?;
-        let mut early = tokio::select! {
-            early = kubernetes::early(&manager) => early,
-            _ = signals.end() => return Ok(()),
-        };
-        // It may wait for the API server. Who has the socket already is named when that is needed.
-        let socket = AgentSocket::bind(&run_dir(), &kubernetes::instance(&manager)).await.ok();
-        let answer = async {
-            match &socket {
-                Some(socket) => socket.serve(requests::reply_early).await,
-                None => std::future::pending().await,
-            }
-        };
-        let result = tokio::select! {
-            source = kubernetes::source(manager) => source.map(Some),
-            _ = signals.end() => Ok(None),
-            () = answer => Ok(None),
-        };
-        drop(socket);
-        let result = match result {
-            Ok(Some(source)) => agent::run(source, keep, &mut early, &mut signals).await,
-            other => other.map(drop),
-        };
-        early.discard().await;
-        result
-    })
+    runtime::run(agent::run_manager(manager))
 }

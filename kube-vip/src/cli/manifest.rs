@@ -7,7 +7,7 @@ use anyhow::{anyhow, ensure};
 use super::output;
 use crate::manifest::{self, DEFAULT_IMAGE, Feature, Options, Rbac, to_yaml};
 use crate::settings::{self, Flags, Settings};
-use crate::words;
+use crate::text::words;
 
 /// Print a Kubernetes manifest that runs kube-vip with these settings
 #[derive(Debug, clap::Args)]

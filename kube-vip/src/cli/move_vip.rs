@@ -53,7 +53,7 @@ struct Moved {
 impl Move {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { vip, host, instance, output } = self;
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let instance = instance.name(&dir);
         let before = publish::fetch(&dir, &instance)?;
         let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();

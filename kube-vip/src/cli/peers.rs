@@ -53,7 +53,7 @@ enum What {
 
 impl Peers {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let instance = &self.instance.name(&dir);
         match self.what {
             What::List { output } => {

@@ -1,8 +1,9 @@
 //! `kube-vip sample`
 
+use kube_vip_config::file::{Given, MANIFEST, SAMPLE};
+
 use super::flags::Flags;
 use super::output;
-use crate::config::{Given, MANIFEST, SAMPLE};
 
 /// Print something to begin with
 #[derive(Debug, clap::Args)]

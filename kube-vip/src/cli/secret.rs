@@ -8,8 +8,8 @@ use anyhow::{Context as _, ensure};
 use kube_vip_quorum::transport::{Secret, Secrets};
 
 use super::output;
-use crate::config::read_file;
-use crate::private;
+use crate::host::private;
+use crate::text::read_file;
 
 /// Make a new secret for the hosts to share
 ///

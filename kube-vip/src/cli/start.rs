@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use kube_vip_config::file::{Given, Key};
+
 use super::flags::{ClusterFlags, Flags, WatchFlags};
 use super::runtime;
-use crate::agent::{self, Signals};
-use crate::config::{Given, Key, Origin};
 use crate::dataplane::can_pin;
-use crate::early::Early;
-use crate::source::Source;
-use crate::{logging, rights, settings, words};
+use crate::host::rights;
+use crate::source::file::Origin;
+use crate::text::words;
+use crate::{agent, logging, settings};
 
 /// Run the agent on this host, in the foreground
 ///
@@ -77,13 +78,8 @@ impl Start {
              one to begin with), or say with flags what stands in one (`kube-vip start --help`)"
         );
         let config = origin.load()?;
-        let keep = self.keep_on_exit;
         rights::give_up(!can_pin());
-        runtime::run(async {
-            let mut signals = Signals::listen()?;
-            let source = Source::file(origin, config);
-            agent::run(source, keep, &mut Early::default(), &mut signals).await
-        })
+        runtime::run(agent::run_file(origin, config, self.keep_on_exit))
     }
 
     /// The flags for the manager, if that is meant. Up to 0.7 the old program's manifests had `start`

@@ -48,7 +48,7 @@ impl StatusCommand {
         if self.alive {
             return self.look();
         }
-        let dir = publish::run_dir();
+        let dir = crate::host::run_dir();
         let one = || publish::fetch(&dir, &self.instance.name(&dir));
         output::print(match self.output {
             Format::Table | Format::Wide => {
@@ -66,7 +66,7 @@ impl StatusCommand {
 
     fn look(&self) -> anyhow::Result<()> {
         let silence =
-            publish::silence(&publish::run_dir(), self.instance.named())?.unwrap_or_default();
+            publish::silence(&crate::host::run_dir(), self.instance.named())?.unwrap_or_default();
         let seconds = silence.as_secs();
         ensure!(silence < PATIENCE, "the agent's main loop has not come round for {seconds} s");
         Ok(())

@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 
 use super::clock;
 use super::records::{Flow, Key, Records};
-use super::sync::Port;
 use super::sys::SysError;
 use super::tables::Recipe;
+use crate::config::TransportAddr;
 
 /// Clients that are remembered, of all ports together. Of more those are forgotten that came longest ago.
 const MOST: usize = 1 << 16;
@@ -31,7 +31,7 @@ const AGAIN: u32 = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     /// The port it connected to.
-    pub port: Port,
+    pub port: TransportAddr,
     /// Its address.
     pub client: IpAddr,
     /// The backend.
@@ -55,9 +55,9 @@ struct Shared {
 
 #[derive(Default)]
 struct Book {
-    ports: BTreeMap<Port, Clients>,
+    ports: BTreeMap<TransportAddr, Clients>,
     /// Ports whose clients' entries may be others by now.
-    due: BTreeSet<Port>,
+    due: BTreeSet<TransportAddr>,
     /// Of clients that came here, what other hosts have yet to be told.
     news: Vec<Session>,
 }
@@ -87,7 +87,7 @@ struct Last {
 
 /// The entries that clients of a port are to have.
 pub(super) struct Entries {
-    pub(super) port: Port,
+    pub(super) port: TransportAddr,
     /// Nothing where the port has no session affinity any more.
     pub(super) size: Option<TableSize>,
     pub(super) by_client: BTreeMap<IpAddr, Affinity>,
@@ -99,7 +99,7 @@ impl Sessions {
     }
 
     /// Has clients of a port stay with their backends for so long, by this table.
-    pub(super) fn follow(&self, port: Port, timeout: Duration, recipe: &Arc<Recipe>) {
+    pub(super) fn follow(&self, port: TransportAddr, timeout: Duration, recipe: &Arc<Recipe>) {
         let mut book = self.book();
         let clients = book.ports.entry(port).or_default();
         clients.timeout = timeout.as_secs() as u32;
@@ -110,7 +110,7 @@ impl Sessions {
     }
 
     /// Forgets a port.
-    pub(super) fn forget(&self, port: &Port) {
+    pub(super) fn forget(&self, port: &TransportAddr) {
         let mut book = self.book();
         if book.ports.remove(port).is_some() {
             book.due.insert(*port);
@@ -140,12 +140,12 @@ impl Sessions {
     }
 
     /// Has these given once more: they could not be written.
-    pub(super) fn remain_due(&self, ports: impl Iterator<Item = Port>) {
+    pub(super) fn remain_due(&self, ports: impl Iterator<Item = TransportAddr>) {
         self.book().due.extend(ports);
     }
 
     /// The ports that have session affinity.
-    pub fn ports(&self) -> BTreeSet<Port> {
+    pub fn ports(&self) -> BTreeSet<TransportAddr> {
         self.book().ports.keys().copied().collect()
     }
 
@@ -227,7 +227,7 @@ impl Sessions {
 impl Book {
     /// Whether somebody is to have an entry who has none.
     fn note(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
-        let mut moved = BTreeMap::<Port, Vec<Session>>::new();
+        let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
         let mut strayed = false;
         for session in found {
             let Some(clients) = self.ports.get_mut(&session.port) else { continue };
@@ -304,13 +304,13 @@ fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
 }
 
 impl Last {
-    fn of(self, port: Port, client: IpAddr) -> Session {
+    fn of(self, port: TransportAddr, client: IpAddr) -> Session {
         Session { port, client, server: self.server, seen: self.seen }
     }
 }
 
 impl Clients {
-    fn entries(&mut self, port: Port) -> Entries {
+    fn entries(&mut self, port: TransportAddr) -> Entries {
         let by_client = match &self.recipe {
             Some(recipe) if !self.last.is_empty() => {
                 let last = self.last.iter().map(|(client, last)| last.of(port, *client));
@@ -356,7 +356,8 @@ mod tests {
     use super::super::tables::Entry;
     use super::*;
 
-    const PORT: Port = (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)), 80, Protocol::Tcp);
+    const PORT: TransportAddr =
+        (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100)), 80, Protocol::Tcp);
     const DAY: Duration = Duration::from_secs(86400);
 
     fn server(number: u8) -> SocketAddr {

@@ -34,8 +34,8 @@ impl Parameters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::testing::{Peer, in_namespace};
     use crate::testing::TempDir;
+    use crate::testing::namespace::{Peer, in_namespace};
 
     #[test]
     fn only_a_host_with_several_uplinks_needs_it_and_gets_it_back() {

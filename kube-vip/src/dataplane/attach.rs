@@ -50,7 +50,7 @@ pub enum Role {
 }
 
 /// Where something is attached.
-pub(super) struct Place<'a> {
+pub(super) struct AttachOptions<'a> {
     pub(super) pins: Option<&'a Pins>,
     /// Tells this instance's filters from another's.
     pub(super) tag: u32,
@@ -102,7 +102,7 @@ impl Attachment {
     /// the reason for it, a native program is not tried.
     pub(super) fn new(
         object: &mut Object,
-        place: &Place<'_>,
+        place: &AttachOptions<'_>,
         uplink: &Uplink,
         role: Role,
         generic: Option<String>,
@@ -123,7 +123,7 @@ impl Attachment {
     }
 
     /// Attaches what is not attached yet: whoever was in the place may have left it.
-    pub(super) fn complete(&mut self, object: &mut Object, place: &Place<'_>) {
+    pub(super) fn complete(&mut self, object: &mut Object, place: &AttachOptions<'_>) {
         self.tried = Instant::now();
         let mut reasons: Vec<_> = self.uplink.reason.iter().chain(&self.generic).cloned().collect();
         if self.ingress == Ingress::None && self.role == Role::Uplink {

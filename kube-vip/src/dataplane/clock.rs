@@ -1,23 +1,23 @@
-//! The hand that moves `CLOCK`.
+//! The writer of `CLOCK`.
 
 use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::clock::{Clock, SILENCE};
 
-use super::boot_time::boot_time;
+use crate::host::boot_time;
 
 /// What the clock is set to now.
 pub(super) fn seconds() -> u32 {
     (boot_time() / 1_000_000_000) as u32
 }
 
-/// The one hand there is. Where there are no kernel programs it moves nothing.
-pub struct Hand {
+/// The only writer of `CLOCK`. Without kernel programs it does nothing.
+pub struct ClockWriter {
     clock: Option<Array<MapData, Clock>>,
     last: Option<u32>,
 }
 
-impl Hand {
-    /// The hand of the clock in that map.
+impl ClockWriter {
+    /// The writer of the clock in that map.
     pub fn new(clock: Option<Array<MapData, Clock>>) -> Self {
         Self { clock, last: None }
     }
@@ -28,9 +28,9 @@ impl Hand {
     ///
     /// What the kernel said.
     pub fn set(&mut self) -> Result<bool, MapError> {
-        let Some(hand) = &mut self.clock else { return Ok(false) };
+        let Some(clock_writer) = &mut self.clock else { return Ok(false) };
         let seconds = seconds();
-        hand.set(0, Clock { seconds }, 0)?;
+        clock_writer.set(0, Clock { seconds }, 0)?;
         let last = self.last.replace(seconds);
         Ok(last.is_some_and(|last| seconds.saturating_sub(last) >= SILENCE))
     }

@@ -1,7 +1,6 @@
 //! Reads what the programs counted.
 
-use aya::maps::PerCpuArray;
-use aya::maps::{MapData, PerCpuValues};
+use aya::maps::{MapData, PerCpuArray, PerCpuValues};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 
 use super::maps::Maps;

@@ -13,27 +13,25 @@ use tracing::{info, warn};
 use super::affinity::Sessions;
 use super::attach::{Attachment, Egress, Ingress, chain};
 use super::cgroup::Sockets;
-use super::claims::{self, OwnClients, Way};
-use super::clock::Hand;
+use super::claims::{self, FenceHook, OwnClients};
+use super::clock::ClockWriter;
 use super::closed::ClosedPort;
-use super::counters;
 use super::first::Begun;
 use super::interfaces::{Interfaces, Means};
 use super::leases::{Fence, FenceError};
 use super::object::{LoadError, Object, Unloaded, XDP, refused};
 use super::pins::{Leftover, Pins, TablePins};
 use super::records::{Records, Travels};
-use super::remedy;
 use super::ruled::Ruled;
-use super::sharing;
 use super::strength::Strength;
-use super::sync::{Changes, MANY, Mirror, Port, Server, SyncError};
+use super::sync::{Changes, MANY, Mirror, SyncError};
 use super::takeover::{leave_layout, pinned_layout, read_layout, take_over};
 use super::whole::{Loaded, Loading};
 use super::world::{Balanced, World};
-use crate::config::{Config, Limits, LocalClients};
+use super::{counters, remedy, sharing};
+use crate::config::{Config, Limits, LocalClients, TransportAddr};
+use crate::host::capabilities;
 use crate::instance::tag;
-use crate::observe::capabilities;
 use crate::plan::DataPlane;
 
 /// The data plane of one instance on this host.
@@ -89,7 +87,7 @@ pub enum DriverError {
 }
 
 /// What the programs tell of their own accord.
-pub struct Voices {
+pub struct RingBuffers {
     /// `EVENTS`.
     pub events: Option<RingBuf<MapData>>,
     /// Log lines.
@@ -219,15 +217,16 @@ impl Driver {
     }
 
     /// The hand that moves the clock, once.
-    pub fn hand(&mut self) -> Hand {
-        Hand::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
+    pub fn clock_writer(&mut self) -> ClockWriter {
+        ClockWriter::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
     }
 
     /// What the programs tell of their own accord and nobody listens to yet.
-    pub fn voices(&mut self) -> Option<Voices> {
+    pub fn ring_buffers(&mut self) -> Option<RingBuffers> {
         let object = &mut self.kernel.as_mut()?.object;
-        let voices = Voices { events: object.maps.events.take(), logger: object.logger.take() };
-        (voices.events.is_some() || voices.logger.is_some()).then_some(voices)
+        let ring_buffers =
+            RingBuffers { events: object.maps.events.take(), logger: object.logger.take() };
+        (ring_buffers.events.is_some() || ring_buffers.logger.is_some()).then_some(ring_buffers)
     }
 
     /// The records of connections, once, for whoever finds out where clients are.
@@ -310,8 +309,8 @@ impl Driver {
     pub fn follow(
         &mut self,
         desired: &DataPlane,
-        changed: &[Port],
-    ) -> Result<(Changes, Vec<(Port, Balanced)>), DriverError> {
+        changed: &[TransportAddr],
+    ) -> Result<(Changes, Vec<(TransportAddr, Balanced)>), DriverError> {
         let Some(kernel) = &mut self.kernel else { return Ok((self.apply(desired)?, Vec::new())) };
         let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
         let changes = kernel.mirror.follow(&mut kernel.object.maps, desired, changed, closed)?;
@@ -370,8 +369,8 @@ impl Driver {
     pub fn unruled(&self) -> Option<&str> {
         let ruled = self.ruled.as_ref()?;
         match ruled.way() {
-            Some(Way::Egress) => None,
-            Some(Way::Output) => Some("this kernel judges only what it sends itself"),
+            Some(FenceHook::Egress) => None,
+            Some(FenceHook::Output) => Some("this kernel judges only what it sends itself"),
             None => ruled.trouble(),
         }
     }
@@ -382,7 +381,7 @@ impl Driver {
     }
 
     /// What arrived for a frontend.
-    pub fn frontend_traffic(&self, port: &Port) -> Traffic {
+    pub fn frontend_traffic(&self, port: &TransportAddr) -> Traffic {
         let count = |kernel: &Kernel| {
             let id = kernel.mirror.frontend_id(port)?;
             Some(counters::frontend(&kernel.object.maps, id))
@@ -391,7 +390,7 @@ impl Driver {
     }
 
     /// What went to a backend and came back.
-    pub fn backend_traffic(&self, backend: &Server) -> BackendTraffic {
+    pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
         let count = |kernel: &Kernel| {
             let id = kernel.mirror.backend_id(backend)?;
             Some(counters::backend(&kernel.object.maps, id))

@@ -74,8 +74,8 @@ fn losing_its_way(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::testing::{Peer, in_namespace, sysctl};
     use crate::testing::TempDir;
+    use crate::testing::namespace::{Peer, in_namespace, sysctl};
 
     fn read(path: &str) -> String {
         fs::read_to_string(format!("/proc/sys/net/{path}")).unwrap().trim().to_owned()

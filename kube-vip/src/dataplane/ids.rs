@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::memory::pack;
+use crate::host::memory::pack;
 
 /// Gives each key a number below a limit and keeps it as long as the key is there.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use kube_vip_common::address::MacAddress;
 use kube_vip_common::node;
 use tracing::{info, warn};
 
-use super::attach::{Attachment, Ingress, Place, Role};
+use super::attach::{AttachOptions, Attachment, Ingress, Role};
 use super::object::Object;
 use super::pins::Pins;
 use super::sync::SyncError;
@@ -128,7 +128,7 @@ impl Interfaces {
         let old = self.attachments.remove(name);
         let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
         let before = old.as_ref().map(state);
-        let place = Place { pins: means.pins, tag: means.tag, name };
+        let place = AttachOptions { pins: means.pins, tag: means.tag, name };
         let attachment = match old {
             Some(mut old) => {
                 let lost = means.pins.is_some_and(|pins| old.notice(pins));

@@ -3,6 +3,9 @@
 //! An election *offers* terms, over and over, and the driver *takes up* the grant that they belong to
 //! once everything is in place for it. Only then do terms get into the kernel, at once when they are
 //! offered, whatever else the agent is busy with. What was given up stays so, whoever offers.
+//!
+//! A killed agent's lease ends when its successor starts, because the new process does not know what the old one
+//! was granted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,10 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::lease::{LEASES, Lease};
 
-use super::boot_time::boot_time;
 use super::claims::Claims;
 use super::sys::read_batches;
-use crate::memory::pack;
+use crate::host::boot_time;
+use crate::host::memory::pack;
 
 /// A handle; all copies are the same fence.
 #[derive(Clone)]
@@ -27,7 +30,7 @@ pub struct Fence {
 struct Inner {
     leases: Leases,
     /// By VIP.
-    known: BTreeMap<IpAddr, Known>,
+    known: BTreeMap<IpAddr, LeaseState>,
     /// Places whose lease was ended here, and not begun since: the kernel need not be asked again.
     ended: BTreeSet<u32>,
 }
@@ -43,7 +46,7 @@ enum Leases {
 }
 
 #[derive(Default)]
-struct Known {
+struct LeaseState {
     offered: Option<Term>,
     /// Its number, and the grant that was taken up.
     taken_up: Option<(u32, u64)>,
@@ -243,7 +246,7 @@ impl Fence {
 impl Inner {
     /// Writes the term that is offered, where its grant is the one that was taken up.
     fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
-        let Some(Known { offered: Some(term), taken_up: Some((index, epoch)) }) =
+        let Some(LeaseState { offered: Some(term), taken_up: Some((index, epoch)) }) =
             self.known.get(vip)
         else {
             return Ok(());

@@ -10,12 +10,12 @@ use std::time::Instant;
 
 use kube_vip_common::frontend::Protocol;
 
-use super::sync::Port;
+use crate::config::TransportAddr;
 use crate::netfilter::{Filter, FilterError};
 use crate::plan::{Backend, DataPlane, Way};
 
 /// A backend of a port.
-type Member = (Port, SocketAddr);
+type Member = (TransportAddr, SocketAddr);
 
 /// The backends as they were last.
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub(super) struct Leavers {
 impl Leavers {
     /// Ends what has to end.
     pub(super) fn end(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
-        let members = |wanted: fn(&Port, &Backend) -> bool| -> BTreeSet<Member> {
+        let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
             let frontends = desired.frontends.iter();
             let members = frontends.flat_map(|(port, frontend)| {
                 let some =

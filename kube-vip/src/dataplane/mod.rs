@@ -3,7 +3,6 @@
 mod affinity;
 mod arp_announce;
 mod attach;
-mod boot_time;
 pub(crate) mod cgroup;
 mod claims;
 mod clock;
@@ -45,11 +44,10 @@ pub(crate) use pins::can_pin;
 
 pub use affinity::{Session, Sessions};
 pub use attach::{Attachment, Egress, Ingress};
-pub use boot_time::boot_time;
 pub use cgroup::Sockets;
-pub use clock::Hand;
-pub use driver::{Balancer, Driver, DriverError, Voices};
-pub use dry_run::{Action, Chosen, DryRun, DryRunError, Known, Live, NextHop, Outcome};
+pub use clock::ClockWriter;
+pub use driver::{Balancer, Driver, DriverError, RingBuffers};
+pub use dry_run::{Action, Chosen, DryRun, DryRunError, FlowRecord, Live, NextHop, Outcome};
 pub use first::{Begun, First};
 pub use ids::Full;
 pub use leases::{Fence, FenceError, LeaseError, Term};
@@ -60,7 +58,7 @@ pub use records::{Flow, Key, Link, Put, Recorded, Records, Translation, Travels}
 pub(crate) use remedy::find as remedy;
 pub use removal::{Left, left_instances, remove_left};
 pub use strength::Strength;
-pub use sync::{Changes, Mirror, Port, Server, SyncError, server};
+pub use sync::{Changes, Mirror, SyncError, server};
 pub use sys::{SysError, poll};
 pub use whole::{Loaded, Loading, Whole};
 pub use world::{Balanced, Uplink, World};

@@ -17,7 +17,7 @@ use super::maps::{self, COUNTED_FIRST, MAP_NAMES, Maps, map_fd};
 use super::sys::{self, MapInfo, map_info};
 use super::undisturbed::undisturbed;
 use crate::config::Limits;
-use crate::memory;
+use crate::host::memory;
 
 /// The ELF object, aligned as its parser needs.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));

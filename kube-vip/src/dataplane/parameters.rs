@@ -9,8 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use nix::net::if_::if_nametoindex;
 use tracing::warn;
 
-use crate::publish::open_private;
-use crate::source::netlink::set_ipv4_parameter;
+use crate::host::netlink::set_ipv4_parameter;
+use crate::host::run_dir;
 
 /// The parameters that were changed.
 pub(crate) struct Parameters {
@@ -67,7 +67,7 @@ impl Parameters {
         let line = |(path, old): (&PathBuf, &String)| format!("{} {old}\n", path.display());
         let text: String = self.changed.iter().map(line).collect();
         // Before the change: whoever comes after a crash in between finds it.
-        let written = open_private(&self.record).and_then(|mut file| {
+        let written = run_dir::open(&self.record).and_then(|mut file| {
             file.set_len(0)?;
             file.write_all(text.as_bytes())
         });
@@ -125,8 +125,8 @@ pub(super) fn name(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::testing::{Peer, in_namespace};
     use crate::testing::TempDir;
+    use crate::testing::namespace::{Peer, in_namespace};
 
     #[test]
     fn a_record_that_somebody_else_has_written_leads_nowhere() {

@@ -11,7 +11,7 @@ use kube_vip_common::frontend::{Frontend, FrontendKey, Listed, PLACES, place};
 
 use super::maps::Maps;
 use super::sys::{SysError, update_batch};
-use crate::memory::pack;
+use crate::host::memory::pack;
 
 /// Who has which place; nobody in new maps.
 #[derive(Default)]

@@ -2,7 +2,8 @@
 
 use super::cgroup::root;
 use super::pins::Pins;
-use crate::observe::capabilities::{FOR_PROGRAMS, missing_for_programs};
+use crate::host::capabilities::missing_for_programs;
+use crate::manifest::capabilities::FOR_PROGRAMS;
 
 /// Nothing where no right is missing.
 pub(crate) fn find() -> Option<String> {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use kube_vip_common::lease::LEASES;
 use tracing::warn;
 
-use super::claims::{Balanced, Claims, Judged, Way};
+use super::claims::{Balanced, Claims, FenceHook, Judged};
 use super::driver::DriverError;
 use super::ids::Ids;
 use super::leases::Fence;
@@ -50,7 +50,7 @@ impl Ruled {
     }
 
     /// Where the kernel asks the rules, if they are in force.
-    pub(super) fn way(&self) -> Option<Way> {
+    pub(super) fn way(&self) -> Option<FenceHook> {
         self.claims.as_ref()?.way()
     }
 

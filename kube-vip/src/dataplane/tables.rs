@@ -39,7 +39,7 @@ pub(super) struct Recipe {
     /// The backends, in any order.
     backends: Arc<[Backend]>,
     /// Where each of them is in the maps.
-    places: Box<[Place]>,
+    places: Box<[SlotTarget]>,
 }
 
 /// The list of backends may say more than a table depends on.
@@ -53,7 +53,7 @@ impl Eq for Recipe {}
 
 /// A backend in the maps.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct SlotTarget {
     backend: u32,
     node: u16,
     is_down: bool,
@@ -84,7 +84,8 @@ impl Recipe {
             let backends = entries.iter().map(backend);
             backends.map(|(address, port, weight)| Backend { address, port, weight, node: None })
         };
-        let place = |it: &Entry| Place { backend: it.backend, node: it.node, is_down: it.is_down };
+        let place =
+            |it: &Entry| SlotTarget { backend: it.backend, node: it.node, is_down: it.is_down };
         Self {
             size,
             seed,
@@ -97,7 +98,7 @@ impl Recipe {
     pub(super) fn entries(&self) -> impl Iterator<Item = Entry> {
         self.backends.iter().zip(&self.places).map(|(backend, place)| {
             let Backend { address, port, weight, .. } = *backend;
-            let Place { backend, node, is_down } = *place;
+            let SlotTarget { backend, node, is_down } = *place;
             Entry { address, port, weight, is_down, backend, node }
         })
     }

@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use kube_vip_base::Symbol;
 use kube_vip_common::hash;
 use kube_vip_common::node::THIS_NODE;
-use kube_vip_kubernetes::Symbol;
 
 use super::records::{Flow, Link};
-use super::sync::Port;
 use super::tables::Recipe;
+use crate::config::TransportAddr;
+use crate::plan::Frontend;
 use crate::view::Mac;
 
 /// A state of the maps. Nothing of it changes any more.
 #[derive(Clone, Default)]
 pub struct World {
     /// The balanced ports.
-    pub frontends: BTreeMap<Port, Balanced>,
+    pub frontends: BTreeMap<TransportAddr, Balanced>,
     /// The ways of translated packets, by index into `NODES`: over IPv4 and over IPv6.
     pub ways: BTreeMap<u16, [Option<Link>; 2]>,
     /// Index into `NODES` of each other host that takes part, by id.
@@ -47,6 +48,8 @@ pub struct Balanced {
     pub from_node: bool,
     /// The client's address alone chooses the slot.
     pub by_client: bool,
+    /// As planned: with the backends that the table leaves out, and the host of each.
+    pub frontend: Arc<Frontend>,
     pub(super) recipe: Arc<Recipe>,
 }
 
@@ -74,7 +77,7 @@ impl World {
     }
 
     /// The number of a port's backend, and the way there where it is known.
-    pub fn backend(&self, port: &Port, server: SocketAddr) -> Option<(u32, Option<Link>)> {
+    pub fn backend(&self, port: &TransportAddr, server: SocketAddr) -> Option<(u32, Option<Link>)> {
         let mut entries = self.frontends.get(port)?.recipe.entries();
         let entry = entries.find(|it| (it.address, it.port) == (server.ip(), server.port()))?;
         let [v4, v6] = self.ways.get(&entry.node).copied().unwrap_or_default();

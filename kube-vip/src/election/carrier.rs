@@ -4,21 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::settings::Unlinked;
+
 /// A host without link that may own VIPs all the same lets others come first for so long.
 const OTHERS_FIRST: Duration = Duration::from_secs(3);
 
-/// What a host does while its uplink is down; unless said it owns nothing then.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unlinked {
-    /// It keeps what it owns for so long.
-    pub patience: Duration,
-    /// It owns what nobody else does, for its own processes.
-    pub alone: bool,
-}
-
 /// The uplink as it was so far.
 #[derive(Debug)]
-pub struct Carrier {
+pub(super) struct Carrier {
     unlinked: Unlinked,
     /// It had a link when it was looked at last.
     was_up: bool,
@@ -33,12 +26,12 @@ struct Down {
 
 impl Carrier {
     /// Nothing is known yet.
-    pub fn new(unlinked: Unlinked) -> Self {
+    pub(super) fn new(unlinked: Unlinked) -> Self {
         Self { unlinked, was_up: false, down: None }
     }
 
     /// Whether this host may own VIPs now; `others` is whether another one is known to own them.
-    pub fn lets_own(&mut self, linked: bool, others: bool, now: Instant) -> bool {
+    pub(super) fn lets_own(&mut self, linked: bool, others: bool, now: Instant) -> bool {
         let was_up = std::mem::replace(&mut self.was_up, linked);
         if linked {
             self.down = None;
@@ -52,7 +45,7 @@ impl Carrier {
     }
 
     /// How long nothing has to happen for the answer to become another one.
-    pub fn changes_in(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
         let Down { since, patience } = self.down?;
         let times = [patience, patience + OTHERS_FIRST];
         times

@@ -5,13 +5,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::error;
 
-use super::PATIENCE;
+use super::{Election, PATIENCE, Summary};
 use crate::config::Config;
-use crate::dataplane::{Fence, Term, boot_time};
+use crate::dataplane::{Fence, Term};
+use crate::host::boot_time;
 use crate::view::{Standing, Standings};
 
 /// How long ownership outlasts its last extension: past it the programs fall silent by themselves.
@@ -23,31 +26,65 @@ pub const EXTENSION: Duration = Duration::from_secs(1);
 /// The only grant there is.
 const EPOCH: u64 = 1;
 
-/// What the main loop tells at each turn.
-#[derive(Clone, Debug)]
-pub struct Pulse {
-    /// The VIPs that the file gives this host.
-    pub vips: Vec<IpAddr>,
-    /// They end only when taken back.
-    pub forever: bool,
-    /// When it told.
-    pub at: Instant,
+/// Extends the ownership that the file gives this host while the main loop lives.
+pub struct Fixed {
+    owned: watch::Sender<Owned>,
+    fence: Fence,
+    extension: JoinHandle<()>,
 }
 
-impl Pulse {
-    /// As the file has it.
-    pub fn of(config: &Config) -> Self {
-        let standings = standings(config);
-        let owned = standings.iter().filter(|(_, it)| matches!(it, Standing::Owner { .. }));
-        Self {
-            vips: owned.map(|(vip, _)| *vip).collect(),
-            forever: config.single_node,
-            at: Instant::now(),
-        }
+impl Fixed {
+    /// Offers the first terms. `heartbeat` is when the main loop came round last.
+    pub fn start(config: &Config, fence: Fence, heartbeat: watch::Receiver<Instant>) -> Self {
+        let owned = watch::Sender::new(Owned::of(config));
+        owned.borrow().offer(&fence);
+        let extension = tokio::spawn(extend(fence.clone(), owned.subscribe(), heartbeat));
+        Self { owned, fence, extension }
+    }
+}
+
+impl Election for Fixed {
+    fn configure(&mut self, _before: &Config, config: &Config) {
+        self.owned.send_replace(Owned::of(config));
+        // A new VIP need not wait for the next extension.
+        self.owned.borrow().offer(&self.fence);
     }
 
-    /// Offers a term of each, from now.
-    pub fn offer(&self, fence: &Fence) {
+    fn standings(&self, config: &Config) -> Standings {
+        let standing = match is_owner(config) {
+            true => Standing::Owner { epoch: EPOCH },
+            false => Standing::Follower { owner: None },
+        };
+        config.vips.addresses().map(|vip| (*vip, standing)).collect()
+    }
+
+    fn summary(&self) -> Summary {
+        Summary { first_epoch: EPOCH, ..Summary::default() }
+    }
+
+    /// The terms run on, so that the next agent can extend them.
+    fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
+        self.extension.abort();
+        Box::pin(async {})
+    }
+}
+
+/// The VIPs that the file gives this host.
+#[derive(Clone, Debug)]
+struct Owned {
+    vips: Vec<IpAddr>,
+    /// Their terms have no end.
+    forever: bool,
+}
+
+impl Owned {
+    fn of(config: &Config) -> Self {
+        let vips = config.vips.addresses().filter(|_| is_owner(config));
+        Self { vips: vips.copied().collect(), forever: config.single_node }
+    }
+
+    /// Offers a term for each VIP, from now.
+    fn offer(&self, fence: &Fence) {
         let end = boot_time() + TERM.as_nanos() as u64;
         let term = Term { epoch: EPOCH, until: if self.forever { u64::MAX } else { end } };
         for vip in &self.vips {
@@ -58,28 +95,21 @@ impl Pulse {
     }
 }
 
-/// Extends ownership in the kernel while the main loop lives; ends when it does.
-pub async fn extend(fence: Fence, mut pulse: watch::Receiver<Pulse>) {
+fn is_owner(config: &Config) -> bool {
+    config.single_node || config.start_as_leader
+}
+
+async fn extend(fence: Fence, owned: watch::Receiver<Owned>, heartbeat: watch::Receiver<Instant>) {
     let mut ticks = interval(EXTENSION);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if pulse.has_changed().is_err() {
+        if owned.has_changed().is_err() {
             return;
         }
-        let pulse = pulse.borrow_and_update().clone();
-        if pulse.at.elapsed() <= PATIENCE {
-            pulse.offer(&fence);
+        if heartbeat.borrow().elapsed() <= PATIENCE {
+            let owned = owned.borrow().clone();
+            owned.offer(&fence);
         }
     }
-}
-
-/// Where this host stands.
-pub fn standings(config: &Config) -> Standings {
-    let standing = if config.single_node || config.start_as_leader {
-        Standing::Owner { epoch: EPOCH }
-    } else {
-        Standing::Follower { owner: None }
-    };
-    config.vips.iter().map(|vip| (*vip, standing)).collect()
 }

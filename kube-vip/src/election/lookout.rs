@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use kube_vip_quorum::node::Lookout;
 
-use crate::announce::{PacketSocket, Wire as _, frames};
 use crate::config::Config;
+use crate::host::{PacketSocket, Wire as _, frames};
 use crate::observe::conflicts::Claim;
 use crate::source::links;
 use crate::view::Mac;
@@ -43,7 +43,7 @@ impl Heard {
 /// Asks on the first uplink who has the VIPs.
 pub(super) fn on(config: &Config, heard: &Heard) -> Lookout {
     let (interface, heard) = (config.interface.clone(), heard.clone());
-    let vips: Arc<[IpAddr]> = config.vips.iter().take(ENOUGH).copied().collect();
+    let vips: Arc<[IpAddr]> = config.vips.addresses().take(ENOUGH).copied().collect();
     Lookout::new(move || {
         let (interface, vips, heard) = (interface.clone(), Arc::clone(&vips), heard.clone());
         Box::pin(async move {

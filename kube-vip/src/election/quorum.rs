@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::future::BoxFuture;
 use kube_vip_quorum::cluster::Vip;
 use kube_vip_quorum::grant::Lease;
 use kube_vip_quorum::node::{self, Bootstrap, Node, Order, OrderError, Orders, Settings};
@@ -17,15 +18,19 @@ use kube_vip_quorum::time::{Boot, Clock};
 use kube_vip_quorum::transport::Keyring;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::PATIENCE;
 use super::absences::Absences;
+use super::carrier::Carrier;
 use super::lookout::{self, Heard};
 use super::secret::{self, Follower};
-use crate::config::{self, Config, Peer, Quorum};
-use crate::dataplane::{Fence, Term, boot_time};
+use super::watchdog::watch_over;
+use super::{Election, Eligibility, Priority, Summary, Turn};
+use crate::config::{self, Config, Owner, Peer, Quorum, ServicePorts};
+use crate::dataplane::{Fence, Term};
+use crate::host::boot_time;
 use crate::observe::conflicts::Claim;
+use crate::settings::Unlinked;
 use crate::view::{Standing, Standings};
 
 /// A host that may begin a new cluster looks for one that long first.
@@ -50,10 +55,12 @@ pub struct Member {
     post: watch::Sender<Option<Post>>,
     receiver: Option<Arc<dyn Receiver>>,
     reserve: bool,
+    /// Of the first uplink.
+    carrier: Carrier,
     /// Whether this host can answer for VIPs.
-    fit: watch::Sender<bool>,
+    eligible: watch::Sender<bool>,
     /// When the main loop came round last.
-    beaten: watch::Receiver<Instant>,
+    heartbeat: watch::Receiver<Instant>,
     watch: JoinHandle<()>,
     /// Some backends had not been looked at for long enough when the others were told last.
     unsure: bool,
@@ -66,7 +73,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Takes part from now on. `beaten` is when the agent last came round.
+    /// Takes part from now on. `heartbeat` is when the agent last came round.
     ///
     /// # Errors
     /// The secret, the state directory or the port does not work.
@@ -74,7 +81,8 @@ impl Member {
         config: &Config,
         quorum: &Quorum,
         fence: Fence,
-        beaten: watch::Receiver<Instant>,
+        unlinked: Unlinked,
+        heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         let protection = secret::protection(&quorum.secret)?;
         let addresses = addresses(&config.local_peer);
@@ -110,8 +118,8 @@ impl Member {
         let (standing, applied) = (node.standing(), node.applied());
         let orders = watch::Sender::new(Some(node.orders()));
         let post = watch::Sender::new(Some(node.post()));
-        let fit = watch::Sender::new(false);
-        let watch = tokio::spawn(watch_over(tell(&node), fit.subscribe(), beaten.clone()));
+        let eligible = watch::Sender::new(false);
+        let watch = tokio::spawn(watch_over(tell(&node), eligible.subscribe(), heartbeat.clone()));
         Ok(Self {
             secret: Follower::new(&quorum.secret, &settings.protection),
             settings,
@@ -123,30 +131,15 @@ impl Member {
             post,
             receiver: None,
             reserve: false,
-            fit,
-            beaten,
+            carrier: Carrier::new(unlinked),
+            eligible,
+            heartbeat,
             watch,
             unsure: false,
             revived: Instant::now(),
             absences: quorum.discovered.then(Absences::default),
             heard,
         })
-    }
-
-    /// Where this host stands.
-    pub fn standings(&self, config: &Config) -> Standings {
-        let (standing, applied) = (self.standing.borrow(), self.applied.borrow());
-        let cluster = &applied.cluster;
-        let of = |vip| {
-            if let Some(epoch) = standing.holding.get(vip) {
-                return Standing::Owner { epoch: *epoch };
-            }
-            // What is assigned to this host is not owned before it is granted.
-            let host = cluster.assignments.get(vip).and_then(|it| cluster.hosts.get(&it.node));
-            let host = host.filter(|host| host.name != self.settings.name);
-            Standing::Follower { owner: host.map(|host| (&host.name).into()) }
-        };
-        config.vips.iter().map(|vip| (*vip, of(vip))).collect()
     }
 
     /// What this host is among the others.
@@ -203,32 +196,91 @@ impl Member {
         unnamed
     }
 
-    /// A number that stands for the secret that the hosts share, where they share one.
-    pub fn secret(&self) -> Option<u64> {
-        self.settings.protection.keyring().map(Keyring::seed)
-    }
-
-    /// A note, where others on this host can read that secret.
-    pub fn exposed(&self) -> Option<String> {
-        self.secret.exposed()
-    }
-
     /// A way to the leader.
     pub fn orders(&self) -> watch::Receiver<Option<Orders>> {
         self.orders.subscribe()
     }
 
-    /// Waits until the standings may be others.
-    pub async fn changed(&mut self) {
-        tokio::select! {
-            changed = self.standing.changed() => if changed.is_err() { std::future::pending().await },
-            changed = self.applied.changed() => if changed.is_err() { std::future::pending().await },
+    /// Goes by hosts that were found. They may join, because this host knows them, unless somebody
+    /// has removed them; who is missing is not removed before [`Self::miss`] says so.
+    fn find(&mut self, before: &Config, config: &Config) {
+        let told = before.start_as_leader && before.remote_peers == config.remote_peers;
+        self.settings.bootstrap = match config.start_as_leader {
+            false => Bootstrap::Never,
+            true if told => return,
+            // There are others: they have to agree.
+            true => Bootstrap::AllAgree,
+        };
+        if let Some(node) = &self.node {
+            node.set_bootstrap(self.settings.bootstrap);
         }
     }
 
-    /// The VIPs and peers of a changed file. Hosts that it names and did not name before may join,
+    /// Has hosts removed that have been missing for long and are silent.
+    fn miss(&mut self, config: &Config) {
+        if self.absences.is_none() {
+            return;
+        }
+        // Before the others have been found nobody is missing.
+        let missing: Vec<String> = match config.remote_peers.is_empty() {
+            true => Vec::new(),
+            false => self.unnamed(config).into_iter().map(|peer| peer.id).collect(),
+        };
+        let Some(absences) = &mut self.absences else { return };
+        let lasting = absences.note(&missing, Instant::now());
+        let orders: Vec<_> = lasting.into_iter().map(|host| Order::Retire { host }).collect();
+        if let (Some(way), false) = (self.orders.borrow().clone(), orders.is_empty()) {
+            tokio::spawn(change_hosts(way, orders));
+        }
+    }
+
+    /// Somebody else claims a VIP.
+    pub fn hear(&self, claim: &Claim) {
+        self.heard.note(claim);
+    }
+
+    /// Takes part again, if this host's log has ended.
+    async fn revive(&mut self) {
+        let failed = self.node.is_none() || self.standing.borrow().failed;
+        if !failed || self.revived.elapsed() < REVIVAL {
+            return;
+        }
+        self.revived = Instant::now();
+        self.watch.abort();
+        self.orders.send_replace(None);
+        self.post.send_replace(None);
+        match self.node.take().map(Arc::try_unwrap) {
+            Some(Ok(node)) => node.abort().await,
+            // The task that watches has not ended yet.
+            Some(Err(node)) => {
+                self.node = Some(node);
+                return;
+            }
+            None => {}
+        }
+        match start(&self.settings, &self.fence).await {
+            Ok(node) => {
+                tracing::info!("taking part again");
+                (self.standing, self.applied) = (node.standing(), node.applied());
+                node.set_reserve(self.reserve);
+                self.orders.send_replace(Some(node.orders()));
+                if let Some(receiver) = &self.receiver {
+                    node.set_receiver(Arc::clone(receiver));
+                }
+                self.post.send_replace(Some(node.post()));
+                let (eligible, heartbeat) = (self.eligible.subscribe(), self.heartbeat.clone());
+                self.watch = tokio::spawn(watch_over(tell(&node), eligible, heartbeat));
+                self.node = Some(node);
+            }
+            Err(error) => tracing::error!("cannot take part again yet: {error:#}"),
+        }
+    }
+}
+
+impl Election for Member {
+    /// Hosts that the file names and did not name before may join,
     /// those that it names no more are removed.
-    pub fn take_up(&mut self, before: &Config, config: &Config) {
+    fn configure(&mut self, before: &Config, config: &Config) {
         if let (config::Election::Quorum(old), config::Election::Quorum(new)) =
             (&before.election, &config.election)
             && old.secret != new.secret
@@ -260,104 +312,83 @@ impl Member {
         }
     }
 
-    /// Goes by hosts that were found. They may join, because this host knows them, unless somebody
-    /// has removed them; who is missing is not removed before [`Self::miss`] says so.
-    fn find(&mut self, before: &Config, config: &Config) {
-        let told = before.start_as_leader && before.remote_peers == config.remote_peers;
-        self.settings.bootstrap = match config.start_as_leader {
-            false => Bootstrap::Never,
-            true if told => return,
-            // There are others: they have to agree.
-            true => Bootstrap::AllAgree,
-        };
-        if let Some(node) = &self.node {
-            node.set_bootstrap(self.settings.bootstrap);
-        }
-    }
-
-    /// Has hosts removed that have been missing for long and are silent.
-    pub fn miss(&mut self, config: &Config) {
-        if self.absences.is_none() {
-            return;
-        }
-        // Before the others have been found nobody is missing.
-        let missing: Vec<String> = match config.remote_peers.is_empty() {
-            true => Vec::new(),
-            false => self.unnamed(config).into_iter().map(|peer| peer.id).collect(),
-        };
-        let Some(absences) = &mut self.absences else { return };
-        let lasting = absences.note(&missing, Instant::now());
-        let orders: Vec<_> = lasting.into_iter().map(|host| Order::Retire { host }).collect();
-        if let (Some(way), false) = (self.orders.borrow().clone(), orders.is_empty()) {
-            tokio::spawn(change_hosts(way, orders));
-        }
-    }
-
-    /// Somebody else claims a VIP.
-    pub fn hear(&self, claim: &Claim) {
-        self.heard.note(claim);
-    }
-
-    /// Takes part again, if this host's log has ended.
-    pub async fn revive(&mut self) {
-        let failed = self.node.is_none() || self.standing.borrow().failed;
-        if !failed || self.revived.elapsed() < REVIVAL {
-            return;
-        }
-        self.revived = Instant::now();
-        self.watch.abort();
-        self.orders.send_replace(None);
-        self.post.send_replace(None);
-        match self.node.take().map(Arc::try_unwrap) {
-            Some(Ok(node)) => node.abort().await,
-            // The task that watches has not ended yet.
-            Some(Err(node)) => {
-                self.node = Some(node);
-                return;
+    fn standings(&self, config: &Config) -> Standings {
+        let (standing, applied) = (self.standing.borrow(), self.applied.borrow());
+        let cluster = &applied.cluster;
+        let of = |vip| {
+            if let Some(epoch) = standing.holding.get(vip) {
+                return Standing::Owner { epoch: *epoch };
             }
-            None => {}
-        }
-        match start(&self.settings, &self.fence).await {
-            Ok(node) => {
-                tracing::info!("taking part again");
-                (self.standing, self.applied) = (node.standing(), node.applied());
-                node.set_reserve(self.reserve);
-                self.orders.send_replace(Some(node.orders()));
-                if let Some(receiver) = &self.receiver {
-                    node.set_receiver(Arc::clone(receiver));
-                }
-                self.post.send_replace(Some(node.post()));
-                let (fit, beaten) = (self.fit.subscribe(), self.beaten.clone());
-                self.watch = tokio::spawn(watch_over(tell(&node), fit, beaten));
-                self.node = Some(node);
-            }
-            Err(error) => tracing::error!("cannot take part again yet: {error:#}"),
+            // What is assigned to this host is not owned before it is granted.
+            let host = cluster.assignments.get(vip).and_then(|it| cluster.hosts.get(&it.node));
+            let host = host.filter(|host| host.name != self.settings.name);
+            Standing::Follower { owner: host.map(|host| (&host.name).into()) }
+        };
+        config.vips.addresses().map(|vip| (*vip, of(vip))).collect()
+    }
+
+    fn summary(&self) -> Summary {
+        Summary {
+            can_hand_over: !self.standing.borrow().holding.is_empty(),
+            leads: None,
+            first_epoch: 1,
+            seed: self.settings.protection.keyring().map(Keyring::seed),
+            notice: self.secret.exposed(),
+            changes_in: self.carrier.changes_in(Instant::now()),
         }
     }
 
-    /// Whether this host can answer for VIPs now.
-    pub fn set_fit(&mut self, fit: bool) {
-        self.fit.send_if_modified(|old| std::mem::replace(old, fit) != fit);
+    fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
+        let is_anothers = |it: &Standing| matches!(it, Standing::Follower { owner: Some(_) });
+        let others = self.standings(config).values().any(is_anothers);
+        let linked = eligibility.has_carrier(&config.interface);
+        let eligible = self.carrier.lets_own(linked, others, Instant::now())
+            && eligibility.fenced
+            && !eligibility.leaving;
+        self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
-    /// Whether this host serves less than others, which then get VIPs before it.
-    pub fn set_reserve(&mut self, reserve: bool) {
-        self.reserve = reserve;
+    fn set_priority(&mut self, _config: &Config, priority: Priority<'_>) {
+        self.reserve = priority.degraded || priority.catching_up;
         if let Some(node) = &self.node {
-            node.set_reserve(reserve);
+            node.set_reserve(self.reserve);
         }
     }
 
-    /// Hands over what this host owns, and ends.
-    pub async fn stop(self) {
-        let Self { node, watch, .. } = self;
-        watch.abort();
-        let _ = watch.await;
-        match node.map(Arc::try_unwrap) {
-            Some(Ok(node)) => node.stop().await,
-            Some(Err(_)) => tracing::warn!("what this host owns ends by its deadline"),
-            None => {}
-        }
+    fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            self.revive().await;
+            self.miss(config);
+        })
+    }
+
+    fn changed(&mut self, _last: Turn) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let changed = tokio::select! {
+                changed = self.standing.changed() => changed,
+                changed = self.applied.changed() => changed,
+            };
+            if changed.is_err() {
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+
+    fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Self { node, watch, .. } = *self;
+            watch.abort();
+            let _ = watch.await;
+            match node.map(Arc::try_unwrap) {
+                Some(Ok(node)) => node.stop().await,
+                Some(Err(_)) => tracing::warn!("what this host owns ends by its deadline"),
+                None => {}
+            }
+        })
+    }
+
+    fn member(&mut self) -> Option<&mut Member> {
+        Some(self)
     }
 }
 
@@ -365,7 +396,7 @@ async fn start(settings: &Settings, fence: &Fence) -> anyhow::Result<Arc<Node>> 
     let (clock, writer) = (Arc::new(KernelClock), Arc::new(Writer(fence.clone())));
     let node = Node::start(settings.clone(), clock, writer).await?;
     // Not before the main loop says so.
-    node.set_fit(false);
+    node.set_eligible(false);
     Ok(Arc::new(node))
 }
 
@@ -391,32 +422,7 @@ async fn change_hosts(orders: Orders, changes: Vec<Order>) {
 
 fn tell(node: &Arc<Node>) -> impl Fn(bool) + Send + use<> {
     let node = Arc::clone(node);
-    move |fit| node.set_fit(fit)
-}
-
-/// Says whether this host can answer for VIPs: not before its data plane is there, and not with an
-/// agent that hangs while this task goes on.
-pub(super) async fn watch_over(
-    tell: impl Fn(bool) + Send,
-    mut able: watch::Receiver<bool>,
-    beaten: watch::Receiver<Instant>,
-) {
-    let mut told = false;
-    loop {
-        let fit = *able.borrow_and_update();
-        let hangs = beaten.borrow().elapsed() > PATIENCE;
-        if hangs && told {
-            tracing::error!("the agent has not come round for {PATIENCE:?}: other hosts take over");
-        }
-        let now = fit && !hangs;
-        if std::mem::replace(&mut told, now) != now {
-            tell(now);
-        }
-        tokio::select! {
-            changed = able.changed() => if changed.is_err() { return },
-            () = sleep(Duration::from_secs(1)) => {}
-        }
-    }
+    move |eligible| node.set_eligible(eligible)
 }
 
 /// The kernel programs' time.
@@ -442,8 +448,11 @@ impl node::Fence for Writer {
 }
 
 fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
-    let of = |vip| Vip { prefer: config.preferences.get(vip).cloned().unwrap_or_default() };
-    config.vips.iter().map(|vip| (*vip, of(vip))).collect()
+    let elected = config.vips.iter().filter_map(|(address, vip)| {
+        let Owner::Hosts { prefer } = &vip.owner else { return None };
+        Some((*address, Vip { prefer: prefer.clone() }))
+    });
+    elected.collect()
 }
 
 fn addresses(peer: &Peer) -> Vec<SocketAddr> {
@@ -454,7 +463,10 @@ fn peer(peer: &Peer) -> node::Peer {
     node::Peer { name: peer.id.clone(), addresses: addresses(peer) }
 }
 
-/// Checks the secret.
-pub(super) fn check(quorum: &Quorum) -> anyhow::Result<()> {
+/// Checks the secret, before anything is changed on the host.
+///
+/// # Errors
+/// There is no secret that protects the hosts' messages, or it is malformed.
+pub fn check(quorum: &Quorum) -> anyhow::Result<()> {
     secret::protection(&quorum.secret).map(drop)
 }

@@ -11,8 +11,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::config::{SecretSource, read_file};
-use crate::private::exposure;
+use crate::config::SecretSource;
+use crate::host::private::exposure;
+use crate::text::read_file;
 
 /// Names the secret, where the file does not.
 const VARIABLE: &str = "vip_secret";

@@ -37,7 +37,7 @@ pub struct Explanation {
     /// What is on record of the connection.
     pub record: Option<Record>,
     /// What becomes of the packet.
-    pub way: Way,
+    pub way: Decision,
     /// What would have been counted.
     #[serde(serialize_with = "names")]
     pub counters: Vec<Reason>,
@@ -99,7 +99,7 @@ pub enum Record {
 /// What becomes of a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Way {
+pub enum Decision {
     /// To a backend on this host.
     Delivered {
         /// The destination that the packet gets.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kube_vip_common::stats::Reason;
 
-use super::{Backend, Explanation, Frontend, Owner, Protocol, Record, Way};
+use super::{Backend, Decision, Explanation, Frontend, Owner, Protocol, Record};
 use crate::publish::BackendWay;
 
 impl Display for Explanation {
@@ -74,34 +74,34 @@ impl Explanation {
 
     fn way(&self) -> String {
         match &self.way {
-            Way::Delivered { backend, client: None } => {
+            Decision::Delivered { backend, client: None } => {
                 format!("delivered here: its destination becomes {backend}")
             }
-            Way::Delivered { backend, client: Some(client) } => {
+            Decision::Delivered { backend, client: Some(client) } => {
                 format!("delivered here: its destination becomes {backend}, its source {client}")
             }
-            Way::Forwarded { host, mac, interface, tunnel: false } => {
+            Decision::Forwarded { host, mac, interface, tunnel: false } => {
                 let host = host.as_deref().unwrap_or("another host");
                 format!("to {host} ({mac}) through {interface}; addresses and ports stay")
             }
-            Way::Forwarded { host, interface, .. } => {
+            Decision::Forwarded { host, interface, .. } => {
                 let host = host.as_deref().unwrap_or("another host");
                 format!("to {host} through {interface}, in a tunnel; addresses and ports stay")
             }
-            Way::Translated { source, destination, interface } => {
+            Decision::Translated { source, destination, interface } => {
                 format!("translated: from {source} to {destination}, through {interface}")
             }
-            Way::Answered => format!("answered here{}", self.why()),
-            Way::Passed if self.counters.is_empty() => {
+            Decision::Answered => format!("answered here{}", self.why()),
+            Decision::Passed if self.counters.is_empty() => {
                 "up to the kernel, untouched, as if kube-vip were not there".to_owned()
             }
-            Way::Passed if self.counters == [Reason::PassedUp] => format!(
+            Decision::Passed if self.counters == [Reason::PassedUp] => format!(
                 "up to the kernel, which has the address: to whatever listens there, or to kube-proxy \
                  ({})",
                 Reason::PassedUp.name()
             ),
-            Way::Passed => format!("up to the kernel{}", self.why()),
-            Way::Dropped => format!("dropped{}", self.why()),
+            Decision::Passed => format!("up to the kernel{}", self.why()),
+            Decision::Dropped => format!("dropped{}", self.why()),
         }
     }
 
@@ -116,7 +116,7 @@ impl Explanation {
 
     /// What happens at the next host.
     fn there(&self) -> Option<String> {
-        let Way::Forwarded { host, .. } = &self.way else { return None };
+        let Decision::Forwarded { host, .. } = &self.way else { return None };
         let host = host.as_deref().unwrap_or("that host");
         if self.counters.contains(&Reason::StrayLed) {
             return Some(format!("{host} has said that it has this connection, and delivers it"));
@@ -140,11 +140,11 @@ impl Explanation {
     fn replies(&self) -> Option<String> {
         let vip = self.destination;
         match &self.way {
-            Way::Delivered { .. } => Some(format!("go straight to the client, as from {vip}")),
-            Way::Translated { source, .. } => {
+            Decision::Delivered { .. } => Some(format!("go straight to the client, as from {vip}")),
+            Decision::Translated { source, .. } => {
                 Some(format!("come back to {}, and go on to the client from here", source.ip()))
             }
-            Way::Forwarded { host, .. } => {
+            Decision::Forwarded { host, .. } => {
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
                 let straight = backend.host == *host && backend.way != Some(BackendWay::Nat);
                 straight.then(|| format!("go straight to the client, as from {vip}"))
@@ -206,7 +206,7 @@ mod tests {
                 stays: false,
             }),
             record: None,
-            way: Way::Forwarded {
+            way: Decision::Forwarded {
                 host: Some("n2".to_owned()),
                 mac: "02:77:00:00:00:0c".to_owned(),
                 interface: "eth0".to_owned(),
@@ -246,7 +246,7 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
 
     #[test]
     fn what_is_dropped_has_its_reason() {
-        let (way, counters) = (Way::Dropped, vec![Reason::RateLimited]);
+        let (way, counters) = (Decision::Dropped, vec![Reason::RateLimited]);
         let text = Explanation { way, counters, ..forwarded() }.to_string();
         assert!(text.contains("dropped (rate_limited: New connection of a client"), "{text}");
     }

@@ -7,8 +7,8 @@ use kube_vip_common::stats::Reason;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 
 use super::packet::{SENDER, Seen};
-use super::{Backend, Explanation, Frontend, Owner, Packet, Record, Way};
-use crate::dataplane::{Action, Chosen, DryRun, Known, Live, Outcome};
+use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
+use crate::dataplane::{Action, Chosen, DryRun, FlowRecord, Live, Outcome};
 use crate::publish::{FrontendStatus, Status, VipStatus};
 
 /// What the programs of an agent would do with a packet; `status` is what that agent says.
@@ -38,7 +38,7 @@ pub fn explain(
     let own = own.with_context(|| format!("no kernel program is at {interface} yet"))?;
 
     let (known, chosen) = (live.known(&flow)?, live.chosen(&flow)?);
-    let goes_on = known.is_some_and(|known| !matches!(known, Known::HalfOpen(_)));
+    let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
     let packet = Packet { goes_on, ..packet };
     let outcome = dry_run.run(&packet.frame(own), &flow, index)?;
 
@@ -95,12 +95,12 @@ impl Names<'_> {
         }
     }
 
-    fn record(&self, known: Known) -> Record {
+    fn record(&self, known: FlowRecord) -> Record {
         match known {
-            Known::Delivered(server) => Record::Delivered(server),
-            Known::HalfOpen(server) => Record::HalfOpen(server),
-            Known::Translated(server) => Record::Translated(server),
-            Known::Elsewhere(address) => Record::Elsewhere(self.host(address)),
+            FlowRecord::Delivered(server) => Record::Delivered(server),
+            FlowRecord::HalfOpen(server) => Record::HalfOpen(server),
+            FlowRecord::Translated(server) => Record::Translated(server),
+            FlowRecord::Elsewhere(address) => Record::Elsewhere(self.host(address)),
         }
     }
 
@@ -111,20 +111,20 @@ impl Names<'_> {
     }
 
     /// What has become of the packet, by what it looks like now.
-    fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Way> {
+    fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
         let Some(seen) = Seen::on(&outcome.frame).filter(|_| outcome.action != Action::Drop) else {
-            return Ok(Way::Dropped);
+            return Ok(Decision::Dropped);
         };
         if outcome.action == Action::Pass {
             let client = (seen.source != client).then_some(seen.source);
             return Ok(match seen.destination == destination {
-                true => Way::Passed,
-                false => Way::Delivered { backend: seen.destination, client },
+                true => Decision::Passed,
+                false => Decision::Delivered { backend: seen.destination, client },
             });
         }
         if seen.to == SENDER {
-            return Ok(Way::Answered);
+            return Ok(Decision::Answered);
         }
         let hop = self.live.next_hop(seen.from, seen.to, client.is_ipv4())?;
         let interface = match hop.filter(|_| outcome.action == Action::Redirect) {
@@ -134,11 +134,11 @@ impl Names<'_> {
         let tunnel = outcome.counted.contains(&Reason::Tunnelled);
         if !tunnel && seen.destination != destination {
             let (source, destination) = (seen.source, seen.destination);
-            return Ok(Way::Translated { source, destination, interface });
+            return Ok(Decision::Translated { source, destination, interface });
         }
         // Next is a router there.
         let host = if tunnel { Some(seen.destination.ip()) } else { hop.and_then(|hop| hop.host) };
         let host = host.map(|address| self.host(address));
-        Ok(Way::Forwarded { host, mac: seen.to.to_string(), interface, tunnel })
+        Ok(Decision::Forwarded { host, mac: seen.to.to_string(), interface, tunnel })
     }
 }

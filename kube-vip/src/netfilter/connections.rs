@@ -117,7 +117,7 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use crate::source::testing::in_namespace;
+    use crate::testing::namespace::in_namespace;
 
     #[test]
     fn only_those_connections_are_forgotten_that_are_meant() {

@@ -209,7 +209,7 @@ fn expressions_are_these_bytes() {
 
 #[test]
 fn batch_is_done_as_a_whole_or_not_at_all() {
-    crate::source::testing::in_namespace(|| async {
+    crate::testing::namespace::in_namespace(|| async {
         let filter = Filter::open().unwrap();
         let mut batch = Batch::new();
         batch.add_table(TABLE, false);

@@ -1,8 +1,7 @@
 //! What the agent notices of its host, for people: nothing here changes anything.
 
-pub mod capabilities;
 pub mod conflicts;
 pub mod owners;
 pub mod process;
 pub(crate) mod reverse_path;
-pub mod voices;
+pub mod ring_buffers;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::{CowMap, Symbol};
+use kube_vip_base::{CowMap, Symbol};
 
 use crate::plan::Vip;
 
@@ -18,10 +18,10 @@ pub struct Changes {
 
 /// The VIPs and their last owners.
 #[derive(Debug, Default)]
-pub struct Owners(BTreeMap<IpAddr, Known>);
+pub struct Owners(BTreeMap<IpAddr, OwnerRecord>);
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct OwnerRecord {
     owner: Option<Symbol>,
     epoch: Option<u64>,
     changes: Changes,

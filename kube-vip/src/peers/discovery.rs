@@ -2,23 +2,26 @@
 //! public key into an annotation on its Node, and talks with those whose it finds on the others'.
 //!
 //! So whoever may change a node's object speaks for that node. For everybody else the port is silent.
+//!
+//! Keys on Nodes need no shared secret, which the Go program's manifests lack, and whoever may change Nodes is
+//! trusted already.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube_vip_kubernetes::annotation::{Annotation, PEER, SERVICES_PEER};
+use kube_vip_kubernetes::annotation::Annotation;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::mesh::{Host, Mesh};
 use kube_vip_quorum::post::{Post, Receiver};
-use kube_vip_quorum::transport::PublicKey;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
+
+use crate::peer_annotation::PeerAnnotation;
 
 /// Between two tries to have the port.
 const RETRY: Duration = Duration::from_secs(5);
@@ -53,40 +56,6 @@ pub(super) struct Presence {
     tasks: JoinSet<()>,
 }
 
-/// What the annotation says. What a later version adds an earlier one ignores.
-#[derive(Serialize, Deserialize)]
-struct Card {
-    port: u16,
-    key: PublicKey,
-    #[serde(default = "one", skip_serializing_if = "is_one")]
-    leases: u32,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    addresses: Vec<IpAddr>,
-}
-
-fn one() -> u32 {
-    1
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
-fn is_one(number: &u32) -> bool {
-    *number == 1
-}
-
-/// How many Leases the agent for Services on a node spreads their addresses over; nothing without one that
-/// others can find.
-pub fn services_leases(node: &Node) -> Option<u32> {
-    let card: Card = serde_json::from_str(node.peers.get(SERVICES_PEER)?).ok()?;
-    Some(card.leases)
-}
-
-/// The addresses that a node has on further links, as its agents say; nothing where there is none.
-pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
-    let cards = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
-    let mut cards = cards.filter_map(|card| serde_json::from_str::<Card>(card).ok());
-    Some(cards.next()?.addresses)
-}
-
 impl Discovery {
     /// Begins. `post` has the way to the others, and `receiver` what they say.
     pub(super) fn start(
@@ -113,7 +82,7 @@ impl Discovery {
             _ = &mut ended => return,
         };
         let (key, leases, addresses) = (mesh.key(), self.leases, self.addresses.clone());
-        let card = Card { port: self.port, key, leases, addresses };
+        let card = PeerAnnotation { port: self.port, key, leases, addresses };
         let card = serde_json::to_string(&card).expect("numbers and texts");
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation = Annotation::start(server, &self.node, (self.key, &card), nodes, trouble);
@@ -138,7 +107,7 @@ impl Discovery {
         }
         let others = nodes.iter().filter(|(name, _)| **name != self.node);
         let found = others.filter_map(|(name, node)| {
-            let Card { port, key, .. } = serde_json::from_str(&card(node)?).ok()?;
+            let PeerAnnotation { port, key, .. } = serde_json::from_str(&card(node)?).ok()?;
             let addresses = node.addresses.iter().filter(|address| !self.vips.contains(address));
             let addresses = addresses.map(|address| (*address, port).into()).collect();
             Some(Host { name: name.clone(), key, addresses })
@@ -201,9 +170,11 @@ async fn listen(node: &str, port: u16, receiver: &Arc<dyn Receiver>) -> io::Resu
 
 #[cfg(test)]
 mod tests {
+    use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
     use kube_vip_quorum::transport::Keys;
 
     use super::*;
+    use crate::peer_annotation::services_leases;
 
     fn node(address: &str, peer: Option<&str>) -> Node {
         let addresses = ["10.0.0.100", address].map(|it| it.parse().unwrap()).to_vec();
@@ -252,7 +223,7 @@ mod tests {
         };
         assert_eq!([leases(""), leases(r#","leases":8"#)], [Some(1), Some(8)]);
         assert_eq!(services_leases(&Node::default()), None);
-        let card = Card { port: 1, key, leases: 1, addresses: Vec::new() };
+        let card = PeerAnnotation { port: 1, key, leases: 1, addresses: Vec::new() };
         assert!(!serde_json::to_string(&card).unwrap().contains("leases"));
     }
 }

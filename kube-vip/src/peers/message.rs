@@ -12,11 +12,15 @@
 //!
 //! Families are 4 and 6, an end is an address and a port (2); numbers are in network order. All
 //! records of a message are of one kind.
+//!
+//! A translation carries both next hops: after a failover the first packet may be the backend's, and the new owner
+//! has never seen the client.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::dataplane::{Flow, Port, Session};
+use crate::config::TransportAddr;
+use crate::dataplane::{Flow, Session};
 use crate::view::Mac;
 
 /// Of what is below. An agent takes no other version, and says so.
@@ -95,7 +99,7 @@ impl Came {
     }
 
     /// What this host makes of it at that second.
-    pub(super) fn session(&self, port: Port, now: u32) -> Session {
+    pub(super) fn session(&self, port: TransportAddr, now: u32) -> Session {
         let Self { flow, server, age } = *self;
         Session { port, client: flow.client.ip(), server, seen: now.saturating_sub(age).max(1) }
     }

@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube_vip_kubernetes::Symbol;
+use kube_vip_base::Symbol;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Shared;
-use crate::dataplane::{Flow, Port, Recorded, SysError, World};
+use crate::config::TransportAddr;
+use crate::dataplane::{Flow, Recorded, SysError, World};
 
 /// Between two looks: tables may change many times a second.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -73,7 +74,7 @@ impl Shared {
 struct Finder<'a> {
     world: &'a World,
     /// Of those tables that any connection came through.
-    tables: HashMap<Port, Vec<u8>>,
+    tables: HashMap<TransportAddr, Vec<u8>>,
 }
 
 impl<'a> Finder<'a> {

@@ -1,7 +1,7 @@
 //! Takes connections at one address.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -9,7 +9,6 @@ use std::time::Duration;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -19,14 +18,13 @@ use tokio::time::sleep;
 use super::exchange::Exchange;
 use super::interim::{Connection, Interim};
 use super::upstream::Pool;
-use crate::files;
+use crate::host::{descriptors, tcp};
 use crate::plan::Proxy;
 
 /// A client gets so long for the head of its next request; after that its connection is closed.
 const HEAD: Duration = Duration::from_secs(60);
 /// Enough for every browser's cookies.
 const HEAD_BYTES: usize = 64 << 10;
-const BACKLOG: i32 = 1024;
 /// What the agent keeps for itself of its file descriptors.
 const RESERVED: usize = 320;
 /// More would not make it faster.
@@ -34,7 +32,7 @@ const MOST: usize = 16_384;
 
 /// Connections at once, over all listeners: each needs one socket here and one to a backend.
 static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    let places = files::allow_all().saturating_sub(RESERVED) / 2;
+    let places = descriptors::allow_all().saturating_sub(RESERVED) / 2;
     Arc::new(Semaphore::new(places.clamp(16, MOST)))
 });
 
@@ -60,7 +58,7 @@ impl Listener {
     /// Listens. Clients are taken from when this returns.
     pub(super) fn start(address: SocketAddr, proxy: &Proxy, runtime: &Handle) -> io::Result<Self> {
         let _in_runtime = runtime.enter();
-        let socket = bind(address)?;
+        let socket = tcp::bind(address)?;
         let traffic = Arc::new(Traffic::default());
         let (sender, receiver) = watch::channel(Arc::new(proxy.clone()));
         let task = runtime.spawn(serve(socket, receiver, Arc::clone(&traffic))).abort_handle();
@@ -91,33 +89,6 @@ impl Drop for Listener {
     fn drop(&mut self) {
         self.task.abort();
     }
-}
-
-/// A socket for both families where that is asked for, or for IPv4 where there is no IPv6.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let any = address.is_ipv6() && address.ip().is_unspecified();
-    match bind_one(address, any) {
-        Err(error) if any && is_without_ipv6(&error) => {
-            bind_one(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()), false)
-        }
-        bound => bound,
-    }
-}
-
-fn is_without_ipv6(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL))
-}
-
-fn bind_one(address: SocketAddr, both: bool) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(!both)?;
-    }
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
 }
 
 /// Takes connections until it is aborted; they end with it.

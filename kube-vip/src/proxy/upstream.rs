@@ -22,7 +22,7 @@ use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
 use super::listener::keep_alive;
 use super::watched::Watched;
 use crate::config::{HttpBackend, Trust};
-use crate::source::health::TlsSettings;
+use crate::host::tls;
 
 /// A backend that takes no connection for so long is passed over.
 const CONNECT: Duration = Duration::from_secs(3);
@@ -52,7 +52,7 @@ pub(super) struct Pool {
     /// Whose turn it is.
     pub(super) turn: AtomicUsize,
     at_rest: Mutex<BTreeMap<HttpBackend, Vec<Resting>>>,
-    tls: Mutex<BTreeMap<Trust, TlsSettings>>,
+    tls: Mutex<BTreeMap<Trust, tls::Settings>>,
 }
 
 impl Pool {
@@ -124,7 +124,7 @@ impl Pool {
         let settings = {
             let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
             let settings =
-                tls.entry(trust.clone()).or_insert_with(|| TlsSettings::new(trust.clone()));
+                tls.entry(trust.clone()).or_insert_with(|| tls::Settings::new(trust.clone()));
             settings.get().map_err(io::Error::other)?
         };
         let name = ServerName::try_from(backend.host().to_owned());

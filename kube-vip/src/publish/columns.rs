@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::words::printable;
+use crate::text::words::printable;
 
 /// How much is shown, and with colours or without.
 #[derive(Clone, Copy, Debug, Default)]

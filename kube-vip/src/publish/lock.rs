@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::{SHARED_MEMORY, USUAL, place};
-use crate::memory::pack;
+use crate::host::memory::pack;
+use crate::host::run_dir;
+use crate::host::run_dir::{SHARED_MEMORY, USUAL};
 
 /// A lock was not to be had.
 #[derive(Debug, thiserror::Error)]
@@ -244,10 +245,10 @@ impl Lock {
 
     fn try_acquire(path: &Path, instance: &str) -> io::Result<Result<File, Holder>> {
         loop {
-            let mut file = match (place::open(path), path.parent()) {
+            let mut file = match (run_dir::open(path), path.parent()) {
                 (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
-                    place::make(dir)?;
-                    place::open(path)?
+                    run_dir::make(dir)?;
+                    run_dir::open(path)?
                 }
                 (file, _) => file?,
             };
@@ -255,7 +256,7 @@ impl Lock {
                 Ok(()) => {}
                 // Somebody has opened it while all could: nobody's word but root's keeps an agent from starting.
                 Err(TryLockError::WouldBlock)
-                    if place::is_held_by_others(&file) && is_at(&file, path) =>
+                    if run_dir::is_held_by_others(&file) && is_at(&file, path) =>
                 {
                     fs::remove_file(path)?;
                     continue;

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::connections::{Connections, Rest};
 use super::{Status, metrics};
 use crate::config::Config;
-use crate::proxy;
+use crate::host::tcp;
 
 /// Connections at once, at each address: a few programs ask, a few times a minute.
 const PLACES: usize = 16;
@@ -117,7 +117,7 @@ impl Pages {
             if self.listeners.contains_key(&address) {
                 continue;
             }
-            match proxy::bind(address) {
+            match tcp::bind(address) {
                 Ok(socket) => {
                     tracing::info!("{key}: pages at {address}");
                     let task = tokio::spawn(serve(socket, offer, self.source.clone()));

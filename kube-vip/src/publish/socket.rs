@@ -13,9 +13,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::place;
 use super::request::{Answer, Reply, Request};
 use super::status::Status;
+use crate::host::run_dir;
 
 /// How long one side waits for the other.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ impl AgentSocket {
     }
 
     fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
-        place::make(dir)?;
+        run_dir::make(dir)?;
         // Nobody can connect before the mode is set: the name comes last, and in one step.
         let unnamed = dir.join(format!(".{}.sock", std::process::id()));
         remove_if_there(&unnamed)?;

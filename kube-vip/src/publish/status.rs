@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::KubernetesStatus;
+use super::kubernetes::KubernetesStatus;
 use super::proxies::ProxyStatus;
 use super::services::ServiceStatus;
 

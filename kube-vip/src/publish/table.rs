@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-use super::cluster::KubernetesStatus;
 use super::columns::{Cell, Style, Table, not_ready, ready};
+use super::kubernetes::KubernetesStatus;
 use super::proxies::ProxyStatus;
 use super::services::ServiceStatus;
 use super::status::{
@@ -13,7 +13,7 @@ use super::status::{
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus, Status,
     XdpMode,
 };
-use crate::words::printable;
+use crate::text::words::printable;
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {

@@ -3,7 +3,7 @@
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::netlink::{NetlinkError, Requests};
+use crate::host::netlink::{NetlinkError, Requests};
 
 /// The kernel's number of the interface that the IPv4 default route leads through, else the IPv6
 /// one; nothing where there is none.

@@ -18,7 +18,7 @@ use crate::view::Mac;
 
 /// Where an address would be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Segment {
     /// The interface's number.
     pub interface: u32,
     /// Its Ethernet address.
@@ -31,7 +31,7 @@ pub struct Place {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Questions {
     /// Addresses that Services are to get.
-    pub addresses: BTreeMap<IpAddr, Place>,
+    pub addresses: BTreeMap<IpAddr, Segment>,
     /// Those of other nodes, to know these by their answers.
     pub nodes: BTreeSet<IpAddr>,
 }
@@ -61,7 +61,7 @@ pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers>
             let now = Instant::now();
             let is_due = |address: &IpAddr| known.get(address).is_none_or(|it| it.is_due(now));
             let due = questions.addresses.iter().filter(|(address, _)| is_due(address));
-            let due: BTreeMap<IpAddr, Place> = due.map(|(address, at)| (*address, *at)).collect();
+            let due: BTreeMap<IpAddr, Segment> = due.map(|(address, at)| (*address, *at)).collect();
             if !due.is_empty() {
                 let answers = ask(due.clone(), questions.nodes.clone()).await;
                 let mut answers = answers.unwrap_or_else(|error| {

@@ -5,13 +5,12 @@
 //! few lines, and the order of addresses is the kernel's own.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::{
     LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, Prop,
 };
@@ -19,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::netlink::{EVENT_BUFFER, Event, Events, NetlinkError, Requests};
+use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError, Requests, local_address};
 use crate::view::{Link, Mac};
 
 const GROUPS: [MulticastGroup; 3] =
@@ -100,7 +99,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     }
 }
 
-pub(super) fn assemble(
+pub(crate) fn assemble(
     links: Vec<RouteNetlinkMessage>,
     addresses: Vec<RouteNetlinkMessage>,
 ) -> Links {
@@ -161,20 +160,6 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         }
     }
     Some((name?, link))
-}
-
-/// The host's own end: on a point-to-point link `IFA_ADDRESS` is the other one
-/// (`include/uapi/linux/if_addr.h`).
-pub(crate) fn local_address(message: &AddressMessage) -> Option<IpAddr> {
-    let mut end = None;
-    for attribute in &message.attributes {
-        match attribute {
-            AddressAttribute::Local(address) => return Some(*address),
-            AddressAttribute::Address(address) => end = Some(*address),
-            _ => {}
-        }
-    }
-    end
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Against the kernel, in namespaces of their own.
 
 use super::*;
-use crate::source::testing::{Peer, in_namespace, ip, until};
+use crate::testing::namespace::{Peer, in_namespace, ip, until};
 
 /// Generous: what is tested is that things happen at all, on a machine that does much else.
 const SOON: Duration = Duration::from_secs(5);

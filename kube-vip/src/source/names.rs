@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::config::unfit_as_vip;
+use crate::settings::DnsMode;
 
 /// Between two lookups of a name.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -32,44 +33,15 @@ const FOR_ONE: usize = 8;
 pub type Wanted = BTreeMap<String, Option<Arc<str>>>;
 
 /// Names, and where they lead.
-pub type Names = BTreeMap<String, Place>;
+pub type Names = BTreeMap<String, Resolution>;
 
 /// Where a name leads; nothing is known before the first answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct Resolution {
     /// The addresses, those among them that it has left a moment ago.
     pub addresses: Vec<IpAddr>,
     /// Why the last lookup found none.
     pub trouble: Option<String>,
-}
-
-/// Which of a name's addresses count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DnsMode {
-    /// One: of IPv4 where there is any.
-    #[default]
-    First,
-    /// One of IPv4.
-    Ipv4,
-    /// One of IPv6.
-    Ipv6,
-    /// One of each.
-    Dual,
-}
-
-impl DnsMode {
-    /// The lowest ones. Servers give them in changing order, and all nodes are to choose the same.
-    fn choose(self, addresses: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
-        let lowest = |v4| addresses.iter().find(|it| it.is_ipv4() == v4).copied();
-        let (v4, v6) = (lowest(true), lowest(false));
-        let chosen = match self {
-            Self::First => [v4.or(v6), None],
-            Self::Ipv4 => [v4, None],
-            Self::Ipv6 => [v6, None],
-            Self::Dual => [v4, v6],
-        };
-        chosen.into_iter().flatten().collect()
-    }
 }
 
 /// Looks the wanted names up until every receiver is gone.
@@ -156,7 +128,7 @@ async fn follow_one(
             look_up(&name, mode).await
         };
         let trouble = answer.map(|addresses| led.note(&addresses, Instant::now())).err();
-        let new = Place { addresses: led.addresses(), trouble };
+        let new = Resolution { addresses: led.addresses(), trouble };
         names.send_if_modified(|names| match names.get_mut(&name) {
             Some(place) if *place != new => {
                 tell(&name, place, &new);
@@ -182,7 +154,7 @@ async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     Ok(chosen)
 }
 
-fn tell(name: &str, old: &Place, new: &Place) {
+fn tell(name: &str, old: &Resolution, new: &Resolution) {
     let addresses: Vec<String> = new.addresses.iter().map(ToString::to_string).collect();
     let addresses = addresses.join(", ");
     match &new.trouble {

@@ -20,8 +20,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sle
 use tracing::{debug, warn};
 
 use self::query::Query;
-use self::table::{Effect, Neighbour, Table, Target, Way};
-use super::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};
+use self::table::{Effect, Neighbour, Route, Table, Target};
+use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};
 use crate::view::Hop;
 
 // Nexthop objects are left out: their replacement causes route events of its own (unless
@@ -60,7 +60,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub type Hops = BTreeMap<IpAddr, Hop>;
 
 /// What a message of the kernel's says of a route or a neighbour, in words.
-pub(super) fn read(message: &RouteNetlinkMessage) -> Option<String> {
+pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
     match message {
         RouteNetlinkMessage::NewRoute(route) => Some(format!("{:?}", query::read_way(route))),
         RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry) => {
@@ -205,7 +205,7 @@ impl Follower {
         for target in targets {
             let Some(interface) = self.table.on_link(target) else { continue };
             let neighbour = query.neighbour(interface, target.address).await?;
-            self.table.found(target, Way::OnLink { interface }, neighbour);
+            self.table.found(target, Route::OnLink { interface }, neighbour);
             if neighbour.wants_asking() {
                 resolve(&query, &self.table, target).await;
             }
@@ -240,10 +240,10 @@ async fn look(table: &mut Table) -> Result<(), NetlinkError> {
     let query = Query::open()?;
     for target in table.dirty_targets() {
         let way = match target.router_on {
-            Some(interface) => Way::OnLink { interface },
+            Some(interface) => Route::OnLink { interface },
             None => query.way(target.address).await?,
         };
-        let Way::OnLink { interface } = way else {
+        let Route::OnLink { interface } = way else {
             table.found(target, way, Neighbour::Missing);
             continue;
         };

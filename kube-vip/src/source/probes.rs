@@ -10,7 +10,6 @@
 //! not believed: it makes a host ask for one. Agents of before that do not prove anything are believed.
 
 mod asked;
-mod served;
 mod sockets;
 
 use std::collections::BTreeMap;
@@ -23,15 +22,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use self::asked::Asked;
-pub use self::served::Served;
 use self::sockets::Sockets;
-use crate::view::{Probes, Target, Targets};
+use crate::view::{Probes, Served, Target, Targets};
 
 /// Speaks to the agents that are asked.
 #[derive(Clone, Debug)]
-pub struct Voice(mpsc::Sender<(Kind, oneshot::Sender<()>)>);
+pub struct Notifier(mpsc::Sender<(Kind, oneshot::Sender<()>)>);
 
-impl Voice {
+impl Notifier {
     /// This host's data plane works from now on: the others need not wait to find out.
     pub async fn hello(&self) {
         self.say(Kind::Hello).await;
@@ -51,13 +49,13 @@ impl Voice {
 }
 
 /// Asks the targets until every receiver of the answers is gone.
-pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Voice) {
+pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Notifier) {
     let (known, receiver) = watch::channel(Probes::new());
-    let (voice, notices) = mpsc::channel(1);
+    let (notifier, notices) = mpsc::channel(1);
     let (peers, sockets) = (BTreeMap::new(), Sockets::default());
     let asker = Asker { known, peers, served: None, leaving: false, sockets };
     tokio::spawn(asker.run(targets, notices));
-    (receiver, Voice(voice))
+    (receiver, Notifier(notifier))
 }
 
 struct Asker {

@@ -3,6 +3,9 @@
 //!
 //! Nothing here is shared with the programs but the names of the counters. Frames are parsed into
 //! structures, changed and written again; checksums are computed over everything.
+//!
+//! The model reads maps, not plans, so that tests can fill the maps with what no agent would write. A wrong
+//! checksum has to stay wrong by the same amount.
 
 mod arp;
 mod balance;

@@ -18,7 +18,7 @@ use super::object::Object;
 use super::pins::Pins;
 use super::sys::{network_namespace, update_link};
 use crate::config::LocalClients;
-use crate::memory;
+use crate::host::memory;
 use crate::plan::Clients;
 
 /// A cgroup that could not be attached to is tried again this often.

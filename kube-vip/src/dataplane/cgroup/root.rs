@@ -1,6 +1,9 @@
 //! Where the root of the cgroup2 hierarchy is: a pure v2 host mounts it at /sys/fs/cgroup, a hybrid
 //! one below, a container sees its own part there and the host's where a manifest mounted it. A host that
 //! is a container itself (kind, LXD) has only a part, too.
+//!
+//! A container's own part is not used unless `cgroupRoot` names it: it holds only the container's processes, so
+//! programs there would serve no client.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -12,8 +15,8 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 pub(in crate::dataplane) fn find(given: Option<&Path>) -> Result<PathBuf, String> {
     if let Some(path) = given {
         return match look(path) {
-            Place::Root | Place::Part => Ok(path.to_owned()),
-            Place::Other => {
+            CgroupKind::Root | CgroupKind::Part => Ok(path.to_owned()),
+            CgroupKind::Other => {
                 Err(format!("cgroupRoot: {} is not a directory of cgroup2", path.display()))
             }
         };
@@ -26,7 +29,7 @@ pub(in crate::dataplane) fn find(given: Option<&Path>) -> Result<PathBuf, String
 
 /// What is at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum CgroupKind {
     /// The root of the hierarchy.
     Root,
     /// A cgroup below the root.
@@ -35,23 +38,23 @@ enum Place {
     Other,
 }
 
-fn look(path: &Path) -> Place {
+fn look(path: &Path) -> CgroupKind {
     if !statfs(path).is_ok_and(|fs| fs.filesystem_type() == CGROUP2_SUPER_MAGIC) {
-        return Place::Other;
+        return CgroupKind::Other;
     }
     // Every cgroup has this file but the root (Linux Documentation/admin-guide/cgroup-v2.rst,
     // "Core Interface Files"), whatever a cgroup namespace shows as its root.
-    if path.join("cgroup.events").exists() { Place::Part } else { Place::Root }
+    if path.join("cgroup.events").exists() { CgroupKind::Part } else { CgroupKind::Root }
 }
 
 /// Where every system has its own.
 const USUAL: &str = "/sys/fs/cgroup";
 
-fn choose(mounts: &[PathBuf], look: impl Fn(&Path) -> Place) -> Result<PathBuf, String> {
-    let parts = || mounts.iter().filter(|mount| look(mount) == Place::Part);
+fn choose(mounts: &[PathBuf], look: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
+    let parts = || mounts.iter().filter(|mount| look(mount) == CgroupKind::Part);
     // What is mounted elsewhere was mounted for us: it is all that the host has.
     let given = || parts().find(|part| !part.starts_with(USUAL));
-    if let Some(root) = mounts.iter().find(|mount| look(mount) == Place::Root).or_else(given) {
+    if let Some(root) = mounts.iter().find(|mount| look(mount) == CgroupKind::Root).or_else(given) {
         return Ok(root.clone());
     }
     Err(match parts().next() {
@@ -156,20 +159,23 @@ mod tests {
     fn the_root_of_the_hierarchy_is_preferred_wherever_it_is_mounted() {
         let container = mounts(CONTAINER);
         let host = |path: &Path| match path.to_str() {
-            Some("/host/cgroup root") => Place::Root,
-            _ => Place::Part,
+            Some("/host/cgroup root") => CgroupKind::Root,
+            _ => CgroupKind::Part,
         };
         assert_eq!(choose(&container, host), Ok("/host/cgroup root".into()));
         // Covered by something else since.
-        assert!(choose(&container, |_| Place::Other).unwrap_err().contains("no cgroup2"));
-        let refused = choose(&container[..1], |_| Place::Part).unwrap_err();
+        assert!(choose(&container, |_| CgroupKind::Other).unwrap_err().contains("no cgroup2"));
+        let refused = choose(&container[..1], |_| CgroupKind::Part).unwrap_err();
         assert!(refused.starts_with("/sys/fs/cgroup is only the part"), "{refused}");
-        assert!(choose(&mounts(LEGACY), |_| Place::Root).unwrap_err().contains("no cgroup2"));
+        assert!(choose(&mounts(LEGACY), |_| CgroupKind::Root).unwrap_err().contains("no cgroup2"));
     }
 
     #[test]
     fn a_host_that_is_a_container_has_what_a_manifest_mounted() {
-        assert_eq!(choose(&mounts(CONTAINER), |_| Place::Part), Ok("/host/cgroup root".into()));
+        assert_eq!(
+            choose(&mounts(CONTAINER), |_| CgroupKind::Part),
+            Ok("/host/cgroup root".into())
+        );
     }
 
     #[test]

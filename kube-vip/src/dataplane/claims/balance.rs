@@ -24,7 +24,8 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
 use super::rules::{Judged, Moment, Part, Terms, begin, octets, renew, sets};
-use crate::dataplane::sync::{Port, Server, server};
+use crate::config::TransportAddr;
+use crate::dataplane::sync::server;
 use crate::dataplane::tables::{Entry, Recipe};
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, NEW, Refusal, Register, Set, Table,
@@ -35,9 +36,9 @@ use crate::plan::{DataPlane, Frontend, Way};
 /// What is balanced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Balanced {
-    ports: BTreeMap<Port, Spread>,
+    ports: BTreeMap<TransportAddr, Spread>,
     /// Backends on other hosts.
-    elsewhere: BTreeSet<Server>,
+    elsewhere: BTreeSet<TransportAddr>,
 }
 
 /// What becomes of connections to a port.
@@ -56,7 +57,7 @@ struct Spread {
 impl Balanced {
     /// What the plan has for this host.
     pub(crate) fn of(desired: &DataPlane) -> Self {
-        let here = |(port, frontend): &(&Port, &Frontend)| {
+        let here = |(port, frontend): &(&TransportAddr, &Frontend)| {
             let own = SocketAddr::new(port.0, port.1);
             // Where a host's own address and port are a backend too, what comes there may be for that
             // backend: another host has chosen it, or looks at it.
@@ -67,12 +68,12 @@ impl Balanced {
         };
         let all = || desired.frontends.iter().map(|(port, it)| (port, it.as_ref()));
         let frontends = || all().filter(here);
-        let elsewhere = |(port, frontend): (&Port, &Frontend)| -> Vec<Server> {
+        let elsewhere = |(port, frontend): (&TransportAddr, &Frontend)| -> Vec<TransportAddr> {
             let backends = frontend.backends.iter();
             let away = backends.filter(|(_, it)| !matches!(it.way, Way::Here | Way::None(_)));
             away.map(|(address, _)| server(port.2, *address)).collect()
         };
-        let spread = |(port, frontend): (&Port, &Frontend)| {
+        let spread = |(port, frontend): (&TransportAddr, &Frontend)| {
             let mut spread = Spread::of(frontend);
             // A host that has the VIP speaks to it from the VIP.
             let own = desired.nodes.values().filter(|node| node.local).flat_map(|it| &it.addresses);
@@ -304,7 +305,7 @@ impl<'n> Version<'n> {
     }
 
     /// Has the connection go to a backend.
-    fn backend(&self, batch: &mut Batch, chain: &str, (address, port, protocol): Server) {
+    fn backend(&self, batch: &mut Batch, chain: &str, (address, port, protocol): TransportAddr) {
         use Expression::{Count, Put, Translate};
         let (octets, at) = (octets(&address), port.to_be_bytes());
         let port = Register::Word(4);

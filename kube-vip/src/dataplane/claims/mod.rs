@@ -11,6 +11,9 @@
 //!
 //! A thread of its own talks to the kernel, because others may hold the packet filter's lock for as long
 //! as their rules are many, and an election must not wait for them.
+//!
+//! Each renewal is one transaction of about 90 µs. After a restart the old tables stay until the transaction in
+//! which the new agent's lease begins.
 
 mod balance;
 mod own_clients;
@@ -24,12 +27,12 @@ use kube_vip_common::lease::Lease;
 use tracing::{info, warn};
 
 use self::rules::{Moment, Ruled, Terms};
-use super::boot_time;
+use crate::host::boot_time;
 use crate::netfilter::{Batch, Filter, FilterError};
 
 pub(crate) use balance::Balanced;
 pub(crate) use own_clients::OwnClients;
-pub(crate) use rules::{Judged, Way};
+pub(crate) use rules::{FenceHook, Judged};
 
 /// So long somebody waits who has to know that the kernel knows.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -74,7 +77,7 @@ struct State {
     urgent: bool,
     /// Why the last try failed.
     failure: Option<Failure>,
-    way: Option<Way>,
+    way: Option<FenceHook>,
     /// What was refused is to be tried again.
     again: bool,
     closing: bool,
@@ -148,7 +151,7 @@ impl Claims {
     }
 
     /// Where the kernel asks, if it does.
-    pub(crate) fn way(&self) -> Option<Way> {
+    pub(crate) fn way(&self) -> Option<FenceHook> {
         let state = self.0.lock();
         state.way.filter(|_| state.failure.is_none())
     }
@@ -342,7 +345,11 @@ impl Writer {
     fn fence(&mut self, judged: &Judged, terms: &Terms, now: Moment) -> Result<(), FilterError> {
         // Somebody may have removed them: `nft flush ruleset` does so with all tables.
         let known = self.built.take().map(|(_, ruled)| ruled);
-        let ways = if forced("output") { &[Way::Output][..] } else { &[Way::Egress, Way::Output] };
+        let ways = if forced("output") {
+            &[FenceHook::Output][..]
+        } else {
+            &[FenceHook::Egress, FenceHook::Output]
+        };
         let all = ways.iter().flat_map(|way| [true, false].map(|owned| Ruled { way: *way, owned }));
         let mut first = None;
         for ruled in known.into_iter().chain(all) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use kube_vip_common::lease::Lease;
 
-use crate::dataplane::boot_time;
+use crate::host::boot_time;
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Verdict,
 };
@@ -33,7 +33,7 @@ pub(super) type Terms = BTreeMap<u32, Lease>;
 
 /// Where the kernel asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum FenceHook {
     /// Where everything passes that leaves a device (Linux 5.16).
     Egress,
     /// Where the kernel's own ARP and IPv6 leave. What packet sockets send is not seen there.
@@ -43,7 +43,7 @@ pub(crate) enum Way {
 /// How the tables are made.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ruled {
-    pub(super) way: Way,
+    pub(super) way: FenceHook,
     /// Nobody else can change them.
     pub(super) owned: bool,
 }
@@ -98,11 +98,11 @@ impl Part<'_> {
     }
 }
 
-fn parts(name: &str, way: Way) -> Vec<Part<'_>> {
+fn parts(name: &str, way: FenceHook) -> Vec<Part<'_>> {
     let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
     match way {
-        Way::Egress => vec![part(Family::Device, true, true)],
-        Way::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
+        FenceHook::Egress => vec![part(Family::Device, true, true)],
+        FenceHook::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
     }
 }
 
@@ -147,7 +147,7 @@ pub(super) fn terms(
     name: &str,
     judged: &Judged,
     terms: &Terms,
-    way: Way,
+    way: FenceHook,
     now: Moment,
 ) {
     for part in parts(name, way) {

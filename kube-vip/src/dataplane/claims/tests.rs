@@ -8,10 +8,10 @@ use std::time::Instant;
 use kube_vip_common::frontend::Protocol;
 
 use super::*;
-use crate::source::testing::{Peer, in_namespace, ip};
+use crate::testing::namespace::{Peer, in_namespace, ip};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
-const EGRESS: Ruled = Ruled { way: Way::Egress, owned: true };
+const EGRESS: Ruled = Ruled { way: FenceHook::Egress, owned: true };
 const MS: u64 = 1_000_000;
 
 /// This host, which has the VIPs as its addresses, and another one that asks.
@@ -121,7 +121,7 @@ fn older_kernels_judge_what_they_send_themselves() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        let ruled = Ruled { way: Way::Output, owned: false };
+        let ruled = Ruled { way: FenceHook::Output, owned: false };
         bench.put(&filter, ruled, 0, Moment::now());
         assert_eq!(bench.answering(), [""; 0]);
         bench.put(&filter, ruled, 60_000 * MS, Moment::now());
@@ -242,7 +242,7 @@ fn renewing_takes_a_small_part_of_the_time_between_two() {
                 let lease = Lease { since: 0, until: now.boot + 180 * MS, epoch: 1 };
                 let terms = Terms::from([(0, lease), (1, lease)]);
                 let mut batch = Batch::new();
-                rules::terms(&mut batch, "test", &bench.judged, &terms, Way::Egress, now);
+                rules::terms(&mut batch, "test", &bench.judged, &terms, FenceHook::Egress, now);
                 filter.change(batch).unwrap();
                 began.elapsed()
             })

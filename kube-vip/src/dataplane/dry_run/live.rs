@@ -42,7 +42,7 @@ pub struct Chosen {
 
 /// What is on record of a flow that has begun and not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known {
+pub enum FlowRecord {
     /// It is delivered here.
     Delivered(SocketAddr),
     /// The same, but the client has yet to answer the backend.
@@ -157,8 +157,8 @@ impl Live {
     /// # Errors
     ///
     /// The kernel's answer.
-    pub fn known(&self, flow: &Flow) -> Result<Option<Known>, SysError> {
-        type Kind = fn(SocketAddr) -> Known;
+    pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
+        type Kind = fn(SocketAddr) -> FlowRecord;
         let ipv4 = flow.vip.is_ipv4();
         let [flows, half_open, nat, strays] = if ipv4 {
             ["FLOWS4", "HALF4", "NAT4", "STRAYS4"]
@@ -168,8 +168,11 @@ impl Live {
         let key = Key::of(flow.client, flow.vip, flow.protocol);
         let value =
             |name: &'static str| Bytes::pinned(&self.place.join(name), name)?.get(key.bytes());
-        let kinds: [(_, Kind); 3] =
-            [(flows, Known::Delivered), (half_open, Known::HalfOpen), (nat, Known::Translated)];
+        let kinds: [(_, Kind); 3] = [
+            (flows, FlowRecord::Delivered),
+            (half_open, FlowRecord::HalfOpen),
+            (nat, FlowRecord::Translated),
+        ];
         for (name, kind) in kinds {
             let record = value(name)?.and_then(|value| Record::read(flow, name, &value));
             if let Some(record) = record.filter(|record| !record.over) {
@@ -179,7 +182,7 @@ impl Live {
         let stray = value(strays)?.and_then(|value| sys::read(&value));
         let Some(Stray { node, .. }) = stray else { return Ok(None) };
         let node: Option<Node> = self.get("NODES", &node)?;
-        Ok(node.and_then(|node| address_of(&node, ipv4)).map(Known::Elsewhere))
+        Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
     }
 
     /// Where a frame between these Ethernet addresses goes; nothing where no such way is known.

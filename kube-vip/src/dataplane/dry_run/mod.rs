@@ -17,15 +17,14 @@ use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, ProgramInfo, TestRun as _, TestRunOptions};
 use kube_vip_common::stats::{Count, Reason};
 
-pub use self::live::{Chosen, Known, Live, NextHop};
+pub use self::live::{Chosen, FlowRecord, Live, NextHop};
 use self::memory::Memory;
-use super::counters;
-use super::maps;
 use super::object::{self, LoadError};
 use super::pins::Pins;
 use super::records::Flow;
 use super::sharing::PROGRAM;
 use super::sys::{self, Bytes, SysError};
+use super::{counters, maps};
 
 /// What only agents write, and the programs read; but for `SETTINGS`, which ARP and neighbour discovery change where
 /// no agent is. Neither is tried here.

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
+use kube_vip_base::{CowMap, Symbol};
 use kube_vip_common::address::Address;
 use kube_vip_common::filter::{self, Bit, Filter};
 use kube_vip_common::frontend::Protocol;
 use kube_vip_common::vip::{ANYONE, GUARDED, HELD, OWN, SERVED, VIRTUAL, Vip};
-use kube_vip_kubernetes::{CowMap, Symbol};
 
 use super::super::maps::Maps;
 use super::super::sys;
 use super::leases::NO_LEASE;
-use super::{Mirror, Server, SyncError, ignore_missing, map_error};
+use super::{Mirror, SyncError, ignore_missing, map_error};
+use crate::config::TransportAddr;
 use crate::plan::{self, DataPlane};
 
 /// All that `VIPS` and `FILTER` follow from, but for what is delivered here.
@@ -38,7 +39,7 @@ impl Mirror {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        mut served: BTreeSet<Server>,
+        mut served: BTreeSet<TransportAddr>,
     ) -> Result<usize, SyncError> {
         let known = self.served.len();
         self.served.append(&mut served);
@@ -64,15 +65,16 @@ impl Mirror {
     pub(super) fn serve(
         &mut self,
         maps: &mut Maps,
-        backends: impl Iterator<Item = Server>,
+        backends: impl Iterator<Item = TransportAddr>,
     ) -> Result<usize, SyncError> {
-        let new: BTreeSet<Server> = backends.filter(|it| !self.served.contains(it)).collect();
+        let new: BTreeSet<TransportAddr> =
+            backends.filter(|it| !self.served.contains(it)).collect();
         if new.is_empty() {
             return Ok(0);
         }
-        let of_port = |(address, port, _): &Server| Bit::of_ip(*address).with_port(*port);
+        let of_port = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
         for index in [filter::ADDRESSES, filter::TRANSPORT, filter::BACKENDS] {
-            let bit = |it: &Server| match index {
+            let bit = |it: &TransportAddr| match index {
                 filter::ADDRESSES => Bit::of_ip(it.0),
                 _ => of_port(it),
             };
@@ -205,7 +207,7 @@ impl Mirror {
             maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))
         };
         let served = |filter: &mut Filter| {
-            let bit = |(address, port, _): &Server| Bit::of_ip(*address).with_port(*port);
+            let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
             self.served.iter().for_each(|it| bit(it).set(filter));
         };
         write(filter::ADDRESSES, &mut |filter| {
@@ -227,7 +229,7 @@ impl Mirror {
 }
 
 /// Where segments are refused: the closed port on this host's first address of each family.
-pub(super) fn closed_ports(desired: &DataPlane, port: u16) -> impl Iterator<Item = Server> {
+pub(super) fn closed_ports(desired: &DataPlane, port: u16) -> impl Iterator<Item = TransportAddr> {
     let local = desired.nodes.values().find(|node| node.local && port != 0);
     let addresses = local.map(|node| node.addresses.as_slice()).unwrap_or_default();
     addresses.iter().map(move |ip| (*ip, port, Protocol::Tcp))

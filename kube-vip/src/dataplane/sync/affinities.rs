@@ -18,12 +18,13 @@ use super::super::maps::Maps;
 use super::super::sys;
 use super::super::tables::Recipe;
 use super::delta::Delta;
-use super::{Mirror, Port, SyncError, map_error, protocol_of};
+use super::{Mirror, SyncError, map_error, protocol_of};
+use crate::config::TransportAddr;
 
 const WHAT: &str = "AFFINITIES";
 
 /// Clients of a frontend, by its number, and what the map has of them.
-type Written = BTreeMap<(Port, u32), BTreeMap<IpAddr, Affinity>>;
+type Written = BTreeMap<(TransportAddr, u32), BTreeMap<IpAddr, Affinity>>;
 
 /// What the map has, and what it should have.
 #[derive(Default)]
@@ -49,7 +50,7 @@ impl Mirror {
 
     /// Takes up what an earlier agent has left, once its ports are known.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
-        let ports: BTreeMap<u32, Port> =
+        let ports: BTreeMap<u32, TransportAddr> =
             self.ports.iter().map(|(port, it)| (it.value.id, *port)).collect();
         let mut all = Vec::new();
         sys::read_batches(maps.affinities.as_fd(), WHAT, |clients: &[Client], to: &[Affinity]| {
@@ -83,7 +84,7 @@ impl Mirror {
         &mut self,
         maps: &mut Maps,
         delta: &Delta,
-        recipes: &[(Port, Arc<Recipe>)],
+        recipes: &[(TransportAddr, Arc<Recipe>)],
     ) -> Result<Vec<Entries>, SyncError> {
         delta.gone.iter().for_each(|port| self.affinities.sessions.forget(port));
         for ((port, frontend), (_, recipe)) in delta.changed.iter().zip(recipes) {

@@ -4,16 +4,16 @@ use std::borrow::Cow;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
+use kube_vip_base::reuse;
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 
-use super::super::counters;
 use super::super::maps::Maps;
-use super::super::sys;
 use super::super::tables::{Entry, Recipe};
+use super::super::{counters, sys};
 use super::uses::Touched;
-use super::{Mirror, Port, Server, SyncError, server};
+use super::{Mirror, SyncError, server};
+use crate::config::TransportAddr;
 use crate::plan::{self, DataPlane, Frontend, Way};
-use crate::reuse::reuse;
 
 impl Mirror {
     /// Gives every usable backend of these a number and returns the tables that should be.
@@ -21,8 +21,8 @@ impl Mirror {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        changed: &[(Port, Arc<Frontend>)],
-    ) -> Result<Vec<(Port, Arc<Recipe>)>, SyncError> {
+        changed: &[(TransportAddr, Arc<Frontend>)],
+    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
         let mut new = Vec::new();
         let recipes = self.number_backends(desired, changed, &mut new).and_then(|recipes| {
             let ids: Vec<u32> = new.iter().map(|(_, id, _)| *id).collect();
@@ -45,9 +45,9 @@ impl Mirror {
     fn number_backends(
         &mut self,
         desired: &DataPlane,
-        changed: &[(Port, Arc<Frontend>)],
-        new: &mut Vec<(Server, u32, Backend)>,
-    ) -> Result<Vec<(Port, Arc<Recipe>)>, SyncError> {
+        changed: &[(TransportAddr, Arc<Frontend>)],
+        new: &mut Vec<(TransportAddr, u32, Backend)>,
+    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
         let mut recipes = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
             let backends = frontend.served_by();
@@ -120,7 +120,7 @@ impl Mirror {
     }
 }
 
-fn value((address, port, protocol): &Server, flags: u16) -> Backend {
+fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     Backend {
         address: (*address).into(),
         port: *port,
@@ -141,7 +141,7 @@ pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
 }
 
 /// Those on this host.
-pub(super) fn local_backends(frontends: &[(Port, Arc<Frontend>)]) -> Vec<Server> {
+pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Vec<TransportAddr> {
     let mut here = Vec::new();
     for (port, frontend) in frontends {
         let backends = frontend.served_by();

@@ -2,23 +2,29 @@
 
 use std::sync::Arc;
 
-use super::{Mirror, Port};
+use super::Mirror;
+use crate::config::TransportAddr;
 use crate::plan::{DataPlane, Frontend};
 
 /// What is to be done of `FRONTENDS` and all that hangs on it.
 #[derive(Default)]
 pub(super) struct Delta {
     /// New, or not as they were.
-    pub(super) changed: Vec<(Port, Arc<Frontend>)>,
+    pub(super) changed: Vec<(TransportAddr, Arc<Frontend>)>,
     /// Desired no more.
-    pub(super) gone: Vec<Port>,
+    pub(super) gone: Vec<TransportAddr>,
     /// One of them is or was not for everybody.
     pub(super) restricted: bool,
 }
 
 impl Delta {
     /// Takes in a port that is desired, and what the maps have of it.
-    fn compare(&mut self, port: &Port, old: Option<&mut Arc<Frontend>>, new: &Arc<Frontend>) {
+    fn compare(
+        &mut self,
+        port: &TransportAddr,
+        old: Option<&mut Arc<Frontend>>,
+        new: &Arc<Frontend>,
+    ) {
         if let Some(old) = old {
             if Arc::ptr_eq(old, new) {
                 return;
@@ -37,7 +43,7 @@ impl Delta {
 
 impl Mirror {
     /// Compares only these ports, which are there still.
-    pub(super) fn delta_of(&mut self, desired: &DataPlane, ports: &[Port]) -> Delta {
+    pub(super) fn delta_of(&mut self, desired: &DataPlane, ports: &[TransportAddr]) -> Delta {
         let mut delta = Delta::default();
         for port in ports {
             let Some(frontend) = desired.frontends.get(port) else { continue };
@@ -53,7 +59,7 @@ impl Mirror {
         let mut delta = Delta::default();
         // Both are in the same order.
         let mut written = self.ports.iter_mut().peekable();
-        let left = |delta: &mut Delta, port: &Port, of: &Option<Arc<Frontend>>| {
+        let left = |delta: &mut Delta, port: &TransportAddr, of: &Option<Arc<Frontend>>| {
             delta.gone.push(*port);
             delta.restricted |= of.as_ref().is_some_and(|it| it.sources.is_some());
         };

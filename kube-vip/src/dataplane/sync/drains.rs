@@ -11,17 +11,17 @@ use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 
 use super::super::maps::Maps;
 use super::super::sys::{self, SysError};
-use super::Server;
 use super::frontends::protocol_of;
 use super::uses::Touched;
+use crate::config::TransportAddr;
 use crate::plan::DataPlane;
 
 /// Since when backends that were ever here have been without new flows; nothing once their flows have been ended.
 #[derive(Debug, Default)]
-pub(super) struct Drains(BTreeMap<Server, Option<Instant>>);
+pub(super) struct Drains(BTreeMap<TransportAddr, Option<Instant>>);
 
 /// The backends that flows are known of: an earlier agent may have removed them.
-pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<Server>, SysError> {
+pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
     let ([v4, _], [v6, _]) = (&maps.flows4, &maps.flows6);
     let mut here = BTreeSet::new();
     sys::read_batches(v4.fd().as_fd(), WHAT, |keys: &[Tuple4], values: &[Endpoint4]| {
@@ -37,7 +37,7 @@ pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<Server>, SysError> {
 
 impl Drains {
     /// Notes which of these take no new flows, where they were ever here.
-    pub(super) fn note(&mut self, here: &BTreeSet<Server>, touched: &[Touched]) {
+    pub(super) fn note(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
         let now = Instant::now();
         for Touched { server, uses, .. } in touched {
             if uses.serves() {
@@ -78,7 +78,7 @@ impl Drains {
 
 const WHAT: &str = "a map of flows";
 
-fn server(protocol: u32, address: IpAddr, port: u16) -> Server {
+fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
     (address, port, protocol_of(protocol as u16))
 }
 

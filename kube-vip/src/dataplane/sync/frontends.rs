@@ -21,7 +21,8 @@ use super::super::sys::{self, Length};
 use super::super::tables::Recipe;
 use super::super::{clock, counters};
 use super::delta::Delta;
-use super::{Mirror, Port, SyncError, Written, ignore_missing, map_error};
+use super::{Mirror, SyncError, Written, ignore_missing, map_error};
+use crate::config::TransportAddr;
 
 /// So many tables are put in place with one call, which takes as long for one. Each is an open file until then.
 const TOGETHER: usize = 512;
@@ -43,7 +44,7 @@ struct Filled {
 type Outer<'a> = (BorrowedFd<'a>, &'static str);
 
 /// What histories depend on besides tables.
-struct Known {
+struct HistoryInputs {
     /// Hosts that they may name.
     kept: Hosts,
     /// Next hops of translated packets.
@@ -58,10 +59,10 @@ impl Mirror {
     pub(super) fn swap_tables(
         &mut self,
         maps: &Maps,
-        mut recipes: Vec<(Port, Arc<Recipe>)>,
+        mut recipes: Vec<(TransportAddr, Arc<Recipe>)>,
         kept: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
-        let known = Known {
+        let known = HistoryInputs {
             kept: from_fn(|node| kept.contains(&(node as u32))),
             hops: from_fn(|node| self.is_hop(node as u32)),
             all_kept: self.remembered.is_subset(kept),
@@ -93,7 +94,7 @@ impl Mirror {
         &self,
         maps: &Maps,
         recipes: &[(u32, &Arc<Recipe>)],
-        known: &Known,
+        known: &HistoryInputs,
         placed: &mut Vec<(u32, Arc<Recipe>)>,
     ) -> Result<(), SyncError> {
         thread::scope(|scope| {
@@ -140,7 +141,7 @@ impl Mirror {
         &self,
         maps: &Maps,
         recipes: &[(u32, &Arc<Recipe>)],
-        known: &Known,
+        known: &HistoryInputs,
     ) -> Result<Vec<Filled>, SyncError> {
         let outer = [true, false].map(|usual| outer(maps, usual));
         let fill = |some: &[(u32, &Arc<Recipe>)]| -> Result<Vec<Filled>, SyncError> {
@@ -169,7 +170,7 @@ impl Mirror {
         outer: [Outer<'_>; 2],
         id: u32,
         recipe: &Arc<Recipe>,
-        Known { kept, hops, all_kept }: &Known,
+        HistoryInputs { kept, hops, all_kept }: &HistoryInputs,
     ) -> Result<Option<Filled>, SyncError> {
         let same = self.recipes.get(&id).is_some_and(|known| known == recipe);
         if same && *all_kept {
@@ -200,8 +201,8 @@ impl Mirror {
     }
 
     /// Adds the tables of all ports that have not changed.
-    fn add_others(&self, recipes: &mut Vec<(Port, Arc<Recipe>)>) {
-        let changed: BTreeSet<Port> = recipes.iter().map(|(port, _)| *port).collect();
+    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<Recipe>)>) {
+        let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
         let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
         let known = others
             .filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.value.id)?))));
@@ -295,7 +296,7 @@ impl Mirror {
         &mut self,
         maps: &Maps,
         changed: &[FrontendKey],
-        gone: &[Port],
+        gone: &[TransportAddr],
     ) -> Result<(), SyncError> {
         let changed: Vec<_> = if self.places.are_unknown() {
             self.ports.iter().map(|(port, it)| (key(port), it.value)).collect()
@@ -321,11 +322,11 @@ fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
     (map.fd().as_fd(), name)
 }
 
-pub(super) fn key((address, port, protocol): &Port) -> FrontendKey {
+pub(super) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
     FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
 }
 
-pub(super) fn port(key: &FrontendKey) -> Port {
+pub(super) fn port(key: &FrontendKey) -> TransportAddr {
     (key.address.to_ip(), key.port, protocol_of(key.protocol))
 }
 

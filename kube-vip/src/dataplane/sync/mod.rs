@@ -1,4 +1,8 @@
 //! Makes the maps say what is desired: what is new first, then the switch, then what is old goes.
+//!
+//! Writes are ordered so that no packet meets a gap: nodes and backends; filters with old and new addresses; VIPs;
+//! tables; source ranges; frontends; last, the removal of what is unused, and its filter bits. Tables are read back
+//! from the kernel, so the agent keeps no copy.
 
 mod addresses;
 mod affinities;
@@ -18,6 +22,7 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use aya::maps::MapError;
+use kube_vip_base::Symbol;
 use kube_vip_common::address::{Address, MacAddress};
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::frontend::{Frontend, Protocol};
@@ -29,7 +34,6 @@ use kube_vip_common::settings::{
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{SERVED, VIRTUAL, Vip};
-use kube_vip_kubernetes::Symbol;
 use tracing::{info, warn};
 
 use self::addresses::{Origin, closed_ports};
@@ -45,8 +49,8 @@ use super::pins::TablePins;
 use super::places::Places;
 use super::sys::{Pattern, SysError, network_namespace};
 use super::tables::Recipe;
-use crate::config::{Limits, LocalClients};
-use crate::memory::pack;
+use crate::config::{Limits, LocalClients, TransportAddr};
+use crate::host::memory::pack;
 use crate::plan::{self, DataPlane};
 
 /// A map could not be written.
@@ -71,14 +75,8 @@ pub enum SyncError {
 /// After so many changes it is worth the time to pack what is kept of them.
 pub(super) const MANY: usize = 100;
 
-/// A balanced port: address, port, protocol.
-pub type Port = crate::config::Place;
-
-/// A backend's identity in the kernel: address, port, protocol.
-pub type Server = (IpAddr, u16, Protocol);
-
 /// The backend there, for that protocol.
-pub fn server(protocol: Protocol, address: SocketAddr) -> Server {
+pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
     (address.ip(), address.port(), protocol)
 }
 
@@ -98,18 +96,18 @@ pub struct Mirror {
     leftover_nodes: BTreeMap<u32, Node>,
     peers: BTreeMap<MacAddress, u32>,
     peer_ips: BTreeMap<IpAddr, u32>,
-    backends: Ids<Server>,
+    backends: Ids<TransportAddr>,
     /// By number of each.
     uses: Vec<Uses>,
     /// What these follow from.
-    counted: BTreeMap<Port, Arc<Recipe>>,
+    counted: BTreeMap<TransportAddr, Arc<Recipe>>,
     /// Those that the maps say are down.
-    down: BTreeSet<Server>,
+    down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
-    frontends: Ids<(Port, TableSize)>,
-    ports: BTreeMap<Port, Written>,
+    frontends: Ids<(TransportAddr, TableSize)>,
+    ports: BTreeMap<TransportAddr, Written>,
     /// Those with a backend on a host that is not known yet.
-    partial: BTreeSet<Port>,
+    partial: BTreeSet<TransportAddr>,
     /// All of `ports` and `backends` is as the last call left it.
     is_sure: bool,
     /// Who may use those that are not for everybody.
@@ -128,7 +126,7 @@ pub struct Mirror {
     leftover_leases: BTreeMap<IpAddr, u32>,
     /// Where packets are or were delivered on this host: connections to a backend that was removed
     /// go on until they end, so their replies are still looked for.
-    served: BTreeSet<Server>,
+    served: BTreeSet<TransportAddr>,
     drains: Drains,
     affinities: Affinities,
     table_pins: TablePins,
@@ -285,12 +283,12 @@ impl Mirror {
     }
 
     /// The number of a frontend, for its counters.
-    pub fn frontend_id(&self, port: &Port) -> Option<u32> {
+    pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
         self.ports.get(port).map(|it| it.value.id)
     }
 
     /// The number of a backend, for its counters.
-    pub fn backend_id(&self, backend: &Server) -> Option<u32> {
+    pub fn backend_id(&self, backend: &TransportAddr) -> Option<u32> {
         self.backends.get(backend)
     }
 
@@ -344,7 +342,7 @@ impl Mirror {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        changed: &[Port],
+        changed: &[TransportAddr],
         closed: u16,
     ) -> Result<Changes, SyncError> {
         if !self.is_sure || self.has_lost_filters(maps) {
@@ -390,7 +388,7 @@ impl Mirror {
         maps: &mut Maps,
         desired: &DataPlane,
         delta: &Delta,
-        recipes: &[(Port, Arc<Recipe>)],
+        recipes: &[(TransportAddr, Arc<Recipe>)],
         sure: bool,
     ) -> Result<Changes, SyncError> {
         let clients = self.keep_clients(maps, delta, recipes)?;

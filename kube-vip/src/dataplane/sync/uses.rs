@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::super::tables::{Entry, Recipe};
-use super::{Mirror, Port, Server};
+use super::Mirror;
+use crate::config::TransportAddr;
 
 /// Of one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +48,7 @@ impl Uses {
 
 /// A backend that may be used in another way than before.
 pub(super) struct Touched {
-    pub(super) server: Server,
+    pub(super) server: TransportAddr,
     /// In `BACKENDS`; nothing where it is there no more.
     pub(super) id: Option<u32>,
     /// From now on.
@@ -59,9 +60,9 @@ impl Mirror {
     /// to be looked at `besides`.
     pub(super) fn count_uses(
         &mut self,
-        changed: &[(Port, Arc<Recipe>)],
-        gone: &[Port],
-        besides: Vec<Server>,
+        changed: &[(TransportAddr, Arc<Recipe>)],
+        gone: &[TransportAddr],
+        besides: Vec<TransportAddr>,
     ) -> Vec<Touched> {
         let mut touched = besides;
         let mut left = Vec::new();
@@ -86,7 +87,7 @@ impl Mirror {
         // There may be a hundred thousand: a set would put each in its place by itself.
         touched.sort_unstable();
         touched.dedup();
-        let look_up = |server: Server| {
+        let look_up = |server: TransportAddr| {
             let id = self.backends.get(&server);
             let uses = id.and_then(|id| self.uses.get(id as usize)).copied();
             Touched { server, id, uses: uses.unwrap_or_default() }

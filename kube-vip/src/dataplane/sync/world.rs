@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use kube_vip_base::Symbol;
 use kube_vip_common::frontend::Affinity;
-use kube_vip_kubernetes::Symbol;
 
 use super::super::records::Link;
 use super::super::world::{Balanced, World};
-use super::{Mirror, Port};
-use crate::config::Config;
+use super::Mirror;
+use crate::config::{Config, TransportAddr};
 use crate::plan::{DataPlane, NextHop};
 use crate::view::Mac;
 
@@ -16,7 +16,7 @@ impl Mirror {
     /// What the maps say once `desired` has been applied, by this configuration.
     pub fn world(&self, desired: &DataPlane, config: &Config) -> World {
         let uplink = |name| desired.uplinks.get(name).map(|uplink| (uplink.index, uplink.mac));
-        let further = config.vip_interfaces.keys();
+        let further = config.vips.interfaces().map(|(vip, _)| vip);
         let further = further.filter_map(|vip| Some((*vip, uplink(config.interface_of(vip)?)?)));
         let mut world = World {
             uplink: uplink(&config.interface),
@@ -61,14 +61,15 @@ impl Mirror {
     pub fn balanced<'a>(
         &'a self,
         desired: &'a DataPlane,
-        ports: impl Iterator<Item = &'a Port> + 'a,
-    ) -> impl Iterator<Item = (Port, Balanced)> + 'a {
+        ports: impl Iterator<Item = &'a TransportAddr> + 'a,
+    ) -> impl Iterator<Item = (TransportAddr, Balanced)> + 'a {
         ports.filter_map(|port| {
             let frontend = desired.frontends.get(port)?;
             let recipe = self.recipes.get(&self.ports.get(port)?.value.id)?;
             let balanced = Balanced {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,
+                frontend: Arc::clone(frontend),
                 recipe: Arc::clone(recipe),
             };
             Some((*port, balanced))

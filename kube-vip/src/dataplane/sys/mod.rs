@@ -1,5 +1,5 @@
 //! The parts of the `bpf` system call that aya has no function for: batches, maps made with the types
-//! of another map, and another program for a cgroup's link. All of the data plane's `unsafe` is here.
+//! of another map, and another program for a cgroup's link.
 
 mod bytes;
 mod elements;

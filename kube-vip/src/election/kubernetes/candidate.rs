@@ -14,9 +14,10 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::By;
-use crate::dataplane::{Fence, Term, boot_time};
+use crate::dataplane::{Fence, Term};
 use crate::election::carrier::Carrier;
-use crate::election::quorum::watch_over;
+use crate::election::watchdog::watch_over;
+use crate::host::boot_time;
 use crate::view::Standing;
 
 /// Between two looks whether others own by another number of Leases.
@@ -28,7 +29,7 @@ pub(super) struct Candidate {
     standing: watch::Receiver<lease::Standing>,
     writer: Arc<Writer>,
     tenure: watch::Receiver<Tenure>,
-    fit: watch::Sender<bool>,
+    eligible: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
     /// Of the VIPs that hang on it.
     pub(super) carrier: Carrier,
@@ -49,7 +50,7 @@ impl Candidate {
         vips: Vec<IpAddr>,
         guard: Option<Guard>,
         carrier: Carrier,
-        beaten: watch::Receiver<Instant>,
+        heartbeat: watch::Receiver<Instant>,
     ) -> Self {
         let writer = Arc::new(Writer::new(fence, vips, guard.is_some()));
         let fence = Arc::clone(&writer);
@@ -62,9 +63,13 @@ impl Candidate {
             }
         };
         let elector = Arc::new(elector);
-        let fit = watch::Sender::new(false);
+        let eligible = watch::Sender::new(false);
         let told = Arc::clone(&elector);
-        let watch = watch_over(move |fit| told.set_fit(fit), fit.subscribe(), beaten);
+        let watch = watch_over(
+            move |eligible| told.set_eligible(eligible),
+            eligible.subscribe(),
+            heartbeat,
+        );
         let mut tasks = vec![tokio::spawn(watch)];
         if let Some(Guard { inspector, under }) = guard {
             tasks.push(tokio::spawn(inspect(Arc::clone(&writer), inspector)));
@@ -74,7 +79,7 @@ impl Candidate {
             }
         }
         let (standing, tenure) = (elector.standing(), writer.tenure.subscribe());
-        Self { name, standing, elector, writer, tenure, fit, tasks, carrier }
+        Self { name, standing, elector, writer, tenure, eligible, tasks, carrier }
     }
 
     pub(super) fn standing(&self) -> Standing {
@@ -134,8 +139,8 @@ impl Candidate {
         }
     }
 
-    pub(super) fn set_fit(&self, fit: bool) {
-        self.fit.send_if_modified(|old| std::mem::replace(old, fit) != fit);
+    pub(super) fn set_eligible(&self, eligible: bool) {
+        self.eligible.send_if_modified(|old| std::mem::replace(old, eligible) != eligible);
     }
 
     pub(super) fn set_reserve(&self, reserve: bool) {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::ForServices;
 use crate::config::{Config, Protocol, ServicePorts};
 use crate::election::shares;
-use crate::peers;
+use crate::peer_annotation;
 use crate::view::{Probe, Probes};
 
 /// Nothing is given to others before it was theirs for so long: all have to see that.
@@ -56,11 +56,15 @@ impl Sharing {
     /// The Services of a changed configuration.
     pub(super) fn take_up(&mut self, config: &Config) {
         let shared: BTreeSet<LeaseName> = self.leases().names().collect();
-        let own = config.leases.iter().filter(|(_, lease)| !shared.contains(lease));
-        self.own = own.map(|(_, lease)| (lease.clone(), Vec::new())).collect();
+        let own = config
+            .vips
+            .iter()
+            .filter_map(|(_, vip)| vip.lease())
+            .filter(|lease| !shared.contains(lease));
+        self.own = own.map(|lease| (lease.clone(), Vec::new())).collect();
         let local = config.services.iter().filter(|service| service.policy == "Local");
         for vip in local.flat_map(|service| &service.vips) {
-            if let Some(near) = config.leases.get(vip).and_then(|lease| self.own.get_mut(lease)) {
+            if let Some(near) = config.vips.lease(vip).and_then(|lease| self.own.get_mut(lease)) {
                 near.push(*vip);
             }
         }
@@ -134,7 +138,7 @@ impl Sharing {
                 _ => false,
             };
             node.ready
-                && peers::services_leases(node) == Some(leases.number)
+                && peer_annotation::services_leases(node) == Some(leases.number)
                 && node.addresses.iter().any(answers)
         };
         let Some(nodes) = nodes.as_ref().filter(|nodes| nodes.contains_key(host)) else {

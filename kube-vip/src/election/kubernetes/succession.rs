@@ -20,7 +20,7 @@ use kube_vip_kubernetes::Part;
 use kube_vip_kubernetes::lease::LeaseName;
 use tokio::time::Instant;
 
-use crate::config::Config;
+use crate::config::{Config, Owner, Vips};
 
 /// A Lease's name; the one for all has none.
 pub(super) type Key = Option<LeaseName>;
@@ -84,26 +84,12 @@ impl Successions {
         holder: impl Fn(&Key) -> Holder,
         now: Instant,
     ) {
-        let none = BTreeMap::new();
-        let old = before.map_or(&none, |before| &before.leases);
-        let changed = |one: &BTreeMap<_, _>, other: &BTreeMap<_, _>| {
-            let changed = one.iter().filter(|(vip, lease)| other.get(*vip) != Some(*lease));
-            changed.map(|(vip, _)| *vip).collect::<Vec<IpAddr>>()
-        };
-        let known = self.by_vip.keys().copied();
-        let vips: BTreeSet<IpAddr> = changed(old, &config.leases)
-            .into_iter()
-            .chain(changed(&config.leases, old))
-            .chain(known)
-            .collect();
-        if vips.is_empty() {
-            return;
-        }
-        let (was, is) = (before.map(served).unwrap_or_default(), served(config));
+        let none = Vips::default();
+        let (was, is) = (before.map_or(&none, |before| &before.vips), &config.vips);
+        let changed = was.differences(is).filter(|vip| was.lease(vip) != is.lease(vip));
+        let vips: BTreeSet<IpAddr> = changed.chain(self.by_vip.keys()).copied().collect();
         for vip in vips {
-            let old = before.filter(|_| was.contains(&vip));
-            let old = old.map(|before| before.leases.get(&vip).cloned());
-            let new = is.contains(&vip).then(|| config.leases.get(&vip).cloned());
+            let [old, new] = [was, is].map(|vips| vips.get(&vip).map(|vip| vip.lease().cloned()));
             if old == new {
                 continue;
             }
@@ -117,8 +103,10 @@ impl Successions {
 
     /// What is first heard of an address. Who knows of fewer Services there may take another Lease for the address's.
     fn begin(&self, vip: &IpAddr, config: &Config, now: Instant) -> Option<Succession> {
-        let old: BTreeSet<Key> = config.tied_leases.get(vip)?.iter().cloned().map(Some).collect();
-        Some(Succession { old, state: State::Begins { until: now + 2 * self.length } })
+        let Owner::Lease { tied, .. } = &config.vips.get(vip)?.owner else { return None };
+        let old: BTreeSet<Key> = tied.iter().cloned().map(Some).collect();
+        (!old.is_empty())
+            .then(|| Succession { old, state: State::Begins { until: now + 2 * self.length } })
     }
 
     /// What follows where an address hung on the `old` Lease and hangs on the `new` one. No address hangs on nothing.
@@ -170,11 +158,11 @@ impl Successions {
         if self.by_vip.is_empty() {
             return false;
         }
-        let (until, served) = (now + 2 * self.length, served(config));
+        let (until, served) = (now + 2 * self.length, &config.vips);
         let (mut changes, done) = (false, &mut self.done);
         self.by_vip.retain(|vip, Succession { old, state }| {
             let is_new = served.contains(vip);
-            let new = holder(&config.leases.get(vip).cloned());
+            let new = holder(&config.vips.lease(vip).cloned());
             let stays = match state {
                 State::Vacant { until } => now < *until,
                 State::Ours { until } => now < *until && !(is_new && new != Holder::Nobody),
@@ -210,7 +198,7 @@ impl Successions {
     ) -> Option<Option<&'a LeaseName>> {
         match self.by_vip.get(vip) {
             None | Some(Succession { state: State::Ours { .. }, .. }) => {
-                Some(config.leases.get(vip))
+                Some(config.vips.lease(vip))
             }
             Some(Succession { old, state: State::Goes }) => old.first().map(Option::as_ref),
             Some(_) => None,
@@ -233,9 +221,9 @@ impl Successions {
         if self.by_vip.is_empty() {
             return parts;
         }
-        let served = served(config);
+        let served = &config.vips;
         let in_use: HashSet<Option<&LeaseName>> =
-            served.iter().map(|vip| config.leases.get(*vip)).collect();
+            served.iter().map(|(_, vip)| vip.lease()).collect();
         let mut note = |lease: Key, part: Part| {
             let known = parts.entry(lease).or_insert(part);
             if part == Part::Takes {
@@ -243,7 +231,7 @@ impl Successions {
             }
         };
         for (vip, Succession { old, state }) in &self.by_vip {
-            let new = served.contains(vip).then(|| config.leases.get(vip).cloned());
+            let new = served.contains(vip).then(|| config.vips.lease(vip).cloned());
             let is_this = |lease: &Key| matches!(holder(lease), Holder::This { .. });
             let has_new = new.as_ref().is_some_and(is_this);
             if !matches!(state, State::Goes | State::Ours { .. }) {
@@ -282,13 +270,10 @@ impl Successions {
     }
 }
 
-fn served(config: &Config) -> HashSet<&IpAddr> {
-    config.vips.iter().collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Vip;
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
     const SECOND: Duration = Duration::from_secs(1);
@@ -302,10 +287,8 @@ mod tests {
     fn config(on: Option<&str>) -> Config {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.100\n";
         let mut config = Config::parse(text, "test", "a").unwrap();
-        if on.is_none() {
-            config.vips.clear();
-        }
-        config.leases = on.and_then(lease).map(|lease| (VIP, lease)).into_iter().collect();
+        config.vips =
+            on.map(|name| (VIP, Vip::new(Owner::lease(lease(name))))).into_iter().collect();
         config
     }
 
@@ -435,7 +418,9 @@ mod tests {
         let begin = || {
             let mut config = config(Some("new"));
             let tied = ["old", "older"].map(|name| lease(name).unwrap());
-            config.tied_leases = [(VIP, tied.into())].into();
+            config
+                .vips
+                .insert(VIP, Vip::new(Owner::Lease { name: lease("new"), tied: tied.into() }));
             let mut host = Host::new(&[], Nobody);
             host.successions.take_up(None, &config, |_| Nobody, host.start);
             host

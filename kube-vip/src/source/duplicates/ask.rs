@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
-use super::Place;
-use crate::announce::{PacketSocket, Wire as _, frames};
+use super::Segment;
+use crate::host::{PacketSocket, Wire as _, frames};
 use crate::view::Mac;
 
 /// How often each is asked for, and the time for answers after that. RFC 5227 §1.1 has seconds, for links on which
@@ -31,7 +31,7 @@ const OTHERS: u32 = 4;
 /// # Errors
 /// No packet can be sent or received.
 pub(super) async fn ask(
-    addresses: BTreeMap<IpAddr, Place>,
+    addresses: BTreeMap<IpAddr, Segment>,
     nodes: BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     tokio::task::spawn_blocking(move || {
@@ -40,7 +40,7 @@ pub(super) async fn ask(
             return Ok(found);
         }
         // They are on the same links.
-        let places: BTreeSet<Place> =
+        let places: BTreeSet<Segment> =
             found.keys().filter_map(|it| addresses.get(it)).copied().collect();
         for place in places {
             let is_near = |it: &&IpAddr| place.network.contains(*it);
@@ -74,7 +74,7 @@ fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     })
 }
 
-fn look(addresses: &BTreeMap<IpAddr, Place>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+fn look(addresses: &BTreeMap<IpAddr, Segment>) -> io::Result<BTreeMap<IpAddr, Mac>> {
     if addresses.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -83,9 +83,10 @@ fn look(addresses: &BTreeMap<IpAddr, Place>) -> io::Result<BTreeMap<IpAddr, Mac>
     let (mut found, mut buffer) = (BTreeMap::new(), [0; 128]);
     for _ in 0..ROUNDS {
         let left = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
-        let left: Vec<(IpAddr, Place)> = left.map(|(address, place)| (*address, *place)).collect();
+        let left: Vec<(IpAddr, Segment)> =
+            left.map(|(address, place)| (*address, *place)).collect();
         for some in left.chunks(BURST) {
-            for (address, Place { interface, mac, .. }) in some {
+            for (address, Segment { interface, mac, .. }) in some {
                 // Nobody is to be heard on a link that takes no frames, and a full queue is over in a moment.
                 let _ = socket.send(*interface, &frames::probe(*mac, *address));
             }

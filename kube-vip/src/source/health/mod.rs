@@ -12,7 +12,6 @@ mod http;
 mod pace;
 mod probe;
 mod tally;
-mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -28,7 +27,6 @@ pub(crate) use self::http::status as http_status;
 use self::pace::Pace;
 use self::probe::{Outcome, Prober};
 use self::tally::{Change, Tally};
-pub(crate) use self::tls::{Settings as TlsSettings, check_ca_file};
 use crate::view::{Check, Health};
 
 /// Probes under way at once: each is a socket, and an agent has about a thousand file descriptors.

@@ -12,8 +12,9 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::{http, tls};
+use super::http;
 use crate::config::{HttpProbe, Probe};
+use crate::host::tls;
 use crate::view::Check;
 
 /// What a probe found.

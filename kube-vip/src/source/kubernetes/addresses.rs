@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::{Ingress, Service};
 
 use super::wishes::{NAMES_OF_NAMESPACE, counted as annotated};
-use crate::config::{Trouble, looks_like_a_name, quote, unfit_as_vip};
+use crate::config::{Trouble, unfit_as_vip};
 use crate::source::names::Names;
+use crate::text::{looks_like_a_name, quote};
 
 /// The DNS names that count in its annotation.
 pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
@@ -102,12 +103,12 @@ fn not_found(name: &str, why: Option<String>) -> Trouble {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::names::Place;
+    use crate::source::names::Resolution;
 
     fn names(known: &[(&str, Result<&str, &str>)]) -> Names {
         let place = |led: &Result<&str, &str>| match led {
-            Ok(address) => Place { addresses: vec![address.parse().unwrap()], trouble: None },
-            Err(why) => Place { addresses: Vec::new(), trouble: Some((*why).to_owned()) },
+            Ok(address) => Resolution { addresses: vec![address.parse().unwrap()], trouble: None },
+            Err(why) => Resolution { addresses: Vec::new(), trouble: Some((*why).to_owned()) },
         };
         known.iter().map(|(name, led)| ((*name).to_owned(), place(led))).collect()
     }

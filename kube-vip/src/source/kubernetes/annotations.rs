@@ -2,7 +2,8 @@
 
 use kube_vip_kubernetes::services::{Annotations, Service, boolean};
 
-use crate::config::{Trouble, nearest, quote};
+use crate::config::Trouble;
+use crate::text::{nearest, quote};
 
 /// Those that say yes or no.
 const SWITCHES: [&str; 5] = [

@@ -1,8 +1,4 @@
-//! The nodes, and the control plane's virtual IP if there is to be one, as a file for hosts without Kubernetes
-//! would have them.
-//!
-//! Those that run API servers become backends too; everything behind that, from the checks to the tables,
-//! is the same as for a file.
+//! The nodes as peers, and the control plane's virtual IP with the API servers as its backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -11,12 +7,18 @@ use std::time::Duration;
 use hyper::Uri;
 use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
-use serde_json::{Value, json};
+use kube_vip_quorum::node::even_number;
 
-use crate::config::{Config, Forwarding, HealthCheck, HttpProbe, Peer, Probe, Trust};
+use crate::config::{
+    Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner, Peer,
+    Probe, Protocol, Quorum, Trust, Vip,
+};
 use crate::instance;
 use crate::settings::{Balancer, ControlPlane, Manager, Raft};
 use crate::source::names::Names;
+
+/// The name of this source in messages.
+pub(super) const NAME: &str = "Kubernetes";
 
 /// Between two looks at this node's own API server, and how many have to fail, unless the settings say more.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -39,70 +41,91 @@ pub(super) fn named(manager: &Manager, names: &Names) -> Vec<IpAddr> {
     found.into_iter().collect()
 }
 
-/// What the file would say. `nodes` are those that are known; as long as there are none, the first node of
-/// a cluster is on its own, and has to be reached all the same. Who owns the `vips` is not in it.
-pub(super) fn file(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Value {
+/// The configuration without Services. `nodes` are those that are known; as long as there are none, the first node of
+/// a cluster is on its own, and has to be reached all the same.
+///
+/// # Errors
+/// As [`Config::checked`].
+pub(super) fn config(
+    manager: &Manager,
+    vips: &[IpAddr],
+    host: &Host,
+    nodes: &Nodes,
+) -> Result<Config, ConfigError> {
     let plane = manager.control_plane.as_ref();
-    let nodes = &distinct(nodes, manager, vips, host);
-    let own = nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default();
-    let mut file = json!({
-        "instance": instance(manager),
-        "interface": host.interface,
-        "vip": vips,
-        "election": "file",
-        "conflictDetection": manager.conflict_detection,
-        "announceInterval": format!("{}ms", manager.announce_interval.as_millis()),
-        "localPeer": { "id": manager.node, "address": host.addresses, "podCIDR": own },
-    });
-    if let Some(server) = manager.prometheus_server {
-        file["prometheusServer"] = json!(server.to_string());
-        file["prometheusDetails"] = json!(manager.prometheus_details);
-    }
-    if let Some(path) = &manager.cgroup_root {
-        file["cgroupRoot"] = json!(path);
-    }
-    if let Some(port) = manager.health_check_port {
-        file["healthCheckPort"] = json!(port);
-    }
+    let raft = plane.and_then(ControlPlane::raft);
     let balanced = plane.and_then(|plane| Some((plane, plane.balancer.as_ref()?)));
-    if balanced.is_some() || manager.services.is_some() {
-        let port = manager.peer_port;
-        let others = nodes
-            .iter()
-            .filter(|(name, node)| **name != manager.node && !reached(node, host).is_empty());
-        let peer = |(name, node): (&String, &Node)| {
-            let (addresses, pods) = (reached(node, host), pods(node, vips));
-            json!({ "id": name, "address": addresses, "port": port, "podCIDR": pods })
-        };
-        let mut peers: Vec<Value> = others.map(peer).collect();
-        if let Some(raft) = plane.and_then(ControlPlane::raft) {
-            let given = raft.peers.iter();
-            let given =
-                given.filter(|peer| peer.id != manager.node && !nodes.contains_key(&peer.id));
-            let peer = |it: &Peer| json!({ "id": it.id, "address": it.addresses, "port": it.port });
-            peers.extend(given.map(peer));
-            file["startAsLeader"] = json!(begins(manager, raft, nodes));
+    let has_peers = balanced.is_some() || manager.services.is_some();
+    let nodes = &distinct(nodes, manager, vips, host);
+    let local_peer = Peer {
+        id: manager.node.clone(),
+        addresses: host.addresses.clone(),
+        port: if has_peers { manager.peer_port } else { Peer::DEFAULT_PORT },
+        pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
+    };
+    let election = match raft {
+        Some(Raft { secret, state_dir, .. }) => {
+            Election::Quorum(Box::new(Quorum::discovered(secret.clone(), state_dir.clone())))
         }
-        file["localPeer"]["port"] = json!(port);
-        file["remotePeers"] = peers.into();
+        None => Election::Lease { keeps_address: manager.keeps_address },
+    };
+    let vip = |address: &IpAddr| {
+        let named = plane.is_some_and(|plane| !plane.vips.contains(address));
+        let announce = plane.map(|plane| plane.announce).unwrap_or_default();
+        (*address, Vip { announce, named, ..Vip::new(Owner::by(&election)) })
+    };
+    let balancer = balanced.map(|(plane, balancer)| balance(manager, plane, balancer, host, nodes));
+    let config = Config {
+        vips: vips.iter().map(vip).collect(),
+        election,
+        remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
+        start_as_leader: raft.is_some_and(|raft| begins(manager, raft, nodes)),
+        load_balancers: balancer.into_iter().collect(),
+        local_server: local_server(manager, host),
+        conflict_detection: manager.conflict_detection,
+        announce_interval: manager.announce_interval,
+        prometheus_server: manager.prometheus_server,
+        prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),
+        health_check_port: manager.health_check_port,
+        cgroup_root: manager.cgroup_root.clone(),
+        ..Config::new(instance::file_name(&manager.instance), host.interface.clone(), local_peer)
+    };
+    let mut config = config.checked(NAME)?;
+    if raft.is_some() {
+        config.notices.extend(even_number(config.remote_peers.len() + 1));
     }
-    if let Some((plane, balancer)) = balanced {
-        file["loadBalancers"] = json!([balance(manager, plane, balancer, host, nodes)]);
+    Ok(config)
+}
+
+/// The other nodes that this one can reach, and the hosts of `vip_peers` that the API does not know.
+fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
+    let known = nodes.iter().map(|(name, node)| Peer {
+        id: name.clone(),
+        addresses: reached(node, host),
+        port: manager.peer_port,
+        pods: pods(node, vips),
+    });
+    let raft = manager.control_plane.as_ref().and_then(ControlPlane::raft);
+    let given = raft.into_iter().flat_map(|raft| &raft.peers);
+    let all = known.chain(given.filter(|peer| !nodes.contains_key(&peer.id)).cloned());
+    all.filter(|peer| peer.id != manager.node && !peer.addresses.is_empty()).collect()
+}
+
+/// An API server that lets nobody in without credentials answers 401 or 403, and is there.
+fn readyz() -> HttpProbe {
+    HttpProbe {
+        path: "/readyz".to_owned(),
+        host: None,
+        status: (200, 499),
+        tls: Some(Trust::Anybody),
     }
-    file
 }
 
 /// How this node's API server is looked at, where the kernel leads the virtual IP's clients to it.
-pub(super) fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
+fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
     let plane = manager.control_plane.as_ref().filter(|plane| plane.balancer.is_none())?;
     let mut address = SocketAddr::new(*host.addresses.first()?, plane.port);
-    let mut http = HttpProbe {
-        path: "/readyz".to_owned(),
-        host: None,
-        // One that lets nobody in without a name refuses with 401 or 403, and is there.
-        status: (200, 499),
-        tls: Some(Trust::Anybody),
-    };
+    let mut http = readyz();
     let (mut period, mut timeout, mut fall) = (PERIOD, PERIOD / 2, FALL);
     if let Some(wanted) = &plane.health {
         // Other names are not this node's.
@@ -125,14 +148,14 @@ pub(super) fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr
 }
 
 /// The addresses of a node's Pods: one range of each family at most, and no virtual IP among them.
-fn pods(node: &Node, vips: &[IpAddr]) -> Vec<String> {
+fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
     let of = |v4: bool| {
         let fits = |it: &&IpNet| {
             it.addr().is_ipv4() == v4
                 && it.prefix_len() > 0
                 && !vips.iter().any(|vip| it.contains(vip))
         };
-        node.pods.iter().find(fits).map(|it| it.trunc().to_string())
+        node.pods.iter().find(fits).map(IpNet::trunc)
     };
     [of(true), of(false)].into_iter().flatten().collect()
 }
@@ -165,11 +188,6 @@ fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> N
     distinct
 }
 
-/// The instance's name, as its files and maps have it.
-pub(super) fn instance(manager: &Manager) -> String {
-    instance::file_name(&manager.instance)
-}
-
 /// What of a node's addresses this host can speak to: those of families that it has itself.
 fn reached(node: &Node, host: &Host) -> Vec<IpAddr> {
     let has = |it: &&IpAddr| host.addresses.iter().any(|own| own.is_ipv4() == it.is_ipv4());
@@ -182,7 +200,7 @@ fn balance(
     balancer: &Balancer,
     host: &Host,
     nodes: &Nodes,
-) -> Value {
+) -> LoadBalancer {
     // While a cluster is being made no node is ready: its network comes later.
     let serving = || nodes.iter().filter(|(_, node)| node.control_plane);
     let any_ready = serving().any(|(_, node)| node.ready);
@@ -194,31 +212,26 @@ fn balance(
     if serving().all(|(name, _)| *name != manager.node) {
         servers.extend(host.addresses.iter().map(|it| (*it, false)));
     }
-    let backend = |(address, drain): &(IpAddr, bool)| json!({ "address": address, "port": plane.port, "drain": drain });
-    let known = Forwarding::ALL.iter().find(|(_, way)| *way == balancer.forwarding);
-    let forwarding = known.map_or("auto", |(word, _)| word);
-    json!({
-        "name": "control plane",
-        "type": "tcp",
-        "port": balancer.port,
-        "bindToVip": true,
-        "forwardingMethod": forwarding,
-        "backends": servers.iter().map(backend).collect::<Vec<_>>(),
-        // An API server that lets nobody in without a name refuses with 401 or 403, and is there.
-        "healthCheck": {
-            "type": "https",
-            "path": "/readyz",
-            "status": "200-499",
-            "insecureSkipVerify": true,
-            "period": format!("{}ms", balancer.interval.as_millis()),
-        },
-    })
-}
-
-/// API servers have room for a connection of each node.
-pub(super) fn hold_on(config: &mut Config) {
-    let checks = config.load_balancers.iter_mut().filter_map(|it| it.health_check.as_mut());
-    checks.for_each(|check| check.held = true);
+    let backend = |(address, drains): (IpAddr, bool)| Backend {
+        address,
+        port: plane.port,
+        weight: u16::from(!drains),
+        node: None,
+    };
+    let backends = servers.into_iter().map(backend).collect();
+    let check = HealthCheck {
+        probe: Probe::Http(readyz()),
+        period: balancer.interval,
+        timeout: HealthCheck::TCP.timeout.min(balancer.interval),
+        // API servers have room for a connection of each node.
+        held: true,
+        ..HealthCheck::TCP
+    };
+    LoadBalancer {
+        forwarding: balancer.forwarding,
+        health_check: Some(Box::new(check)),
+        ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
+    }
 }
 
 #[cfg(test)]
@@ -257,8 +270,7 @@ mod tests {
 
     fn config(manager: &Manager, nodes: &Nodes) -> Config {
         let vips = &manager.control_plane.as_ref().unwrap().vips;
-        let text = file(manager, vips, &host(), nodes).to_string();
-        Config::parse(&text, "Kubernetes", "n1").unwrap()
+        super::config(manager, vips, &host(), nodes).unwrap()
     }
 
     fn served(config: &Config) -> Vec<(String, bool)> {

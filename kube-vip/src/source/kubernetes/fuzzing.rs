@@ -8,10 +8,10 @@ use kube_vip_kubernetes::fuzzing::Cluster;
 use kube_vip_kubernetes::nodes::Nodes;
 
 use super::control_plane::{self, Host};
-use super::known::Known;
+use super::known::Snapshot;
 use super::memory::Memory;
-use super::{NAME, link_addresses, services};
-use crate::config::{Config, LoadBalancer, Place, ServicePorts};
+use super::{link_addresses, services};
+use crate::config::{Config, LoadBalancer, ServicePorts, TransportAddr};
 use crate::settings::{Manager, resolve};
 use crate::source::names::Names;
 
@@ -70,7 +70,7 @@ fn follow(
     cluster: &Cluster,
     memory: &mut Memory,
     changes: u64,
-) -> Option<Vec<(Place, Arc<LoadBalancer>)>> {
+) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
     let slices = &cluster.slices;
     let changed = slices.changed_since(changes).filter(|_| slices.changes() > changes)?;
     let ports = changed.map(|name| memory.follow(name, slices.of(name)));
@@ -82,16 +82,15 @@ fn without_services(nodes: &Nodes) -> Config {
     let manager = &*MANAGER;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
     let host = Host { interface: "eth0".to_owned(), addresses: OWN.to_vec() };
-    let file = control_plane::file(manager, vips, &host, nodes).to_string();
-    let config = Config::parse_beginning(&file, NAME, &manager.node);
-    let mut config = config.unwrap_or_else(|error| panic!("{error}\n{file}"));
+    let config = control_plane::config(manager, vips, &host, nodes);
+    let mut config = config.unwrap_or_else(|error| panic!("{error}"));
     services::prepare(&mut config);
     config
 }
 
 fn look(cluster: &Cluster, mut config: Config, memory: &mut Memory) -> (Config, ServicePorts) {
     let (Cluster { nodes, services, slices }, names) = (cluster, Names::new());
-    let known = Known { nodes, services: Some((services, slices)), names: &names };
+    let known = Snapshot { nodes, services: Some((services, slices)), names: &names };
     let rules = MANAGER.services.as_ref().expect("it serves them");
     let ports = services::add(&mut config, rules, &[], &known, memory);
     (config, ports)

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::settings::{ControlPlane, Manager};
-use crate::source::names::{self, Names, Place, Wanted};
+use crate::source::names::{self, Names, Resolution, Wanted};
 
 /// The control plane's virtual IP waits so long for the first lists: the API server may need it to be up. Who
 /// waits longer says so.
@@ -34,7 +34,7 @@ pub(super) struct Following {
 }
 
 /// What is known at one moment.
-pub(super) struct Known<'a> {
+pub(super) struct Snapshot<'a> {
     /// None where they are not known.
     pub(super) nodes: &'a Nodes,
     /// With what serves them, once both are known.
@@ -97,7 +97,7 @@ impl Following {
     pub(super) async fn found(&mut self) {
         let wanted = self.wanted.borrow().clone();
         let is_found =
-            |names: &Names, name| names.get(name).is_some_and(|it| *it != Place::default());
+            |names: &Names, name| names.get(name).is_some_and(|it| *it != Resolution::default());
         let all = self.names.wait_for(|names| wanted.keys().all(|name| is_found(names, name)));
         let _ = timeout(PATIENCE, all).await;
     }
@@ -152,7 +152,7 @@ impl Following {
     }
 
     /// Looks at all that is known.
-    pub(super) fn look<T>(&mut self, look: impl FnOnce(&Known<'_>) -> T) -> T {
+    pub(super) fn look<T>(&mut self, look: impl FnOnce(&Snapshot<'_>) -> T) -> T {
         static NONE: Nodes = Nodes::new();
         let nodes = self.nodes.as_mut().map(watch::Receiver::borrow_and_update);
         let services = self.services.as_mut().map(watch::Receiver::borrow_and_update);
@@ -161,7 +161,7 @@ impl Following {
         let services = services.as_ref().and_then(|services| services.as_ref());
         let slices = slices.as_ref().and_then(|slices| slices.as_ref());
         self.seen = slices.map_or(0, Slices::changes);
-        look(&Known {
+        look(&Snapshot {
             nodes: nodes.as_ref().and_then(|nodes| nodes.as_ref()).unwrap_or(&NONE),
             services: services.zip(slices),
             names: &names,

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 
 use crate::config::{Config, Peer, is_network};
-use crate::peers;
+use crate::peer_annotation;
 use crate::source::links::Links;
 
 /// A node tells of so many at most.
@@ -29,7 +29,7 @@ pub(super) type Told = BTreeMap<String, Vec<IpAddr>>;
 /// plane may stay for the next one.
 pub(super) fn told(nodes: &Nodes, before: &Told) -> Told {
     let of = |(name, node): (&String, &Node)| {
-        let told = peers::link_addresses(node).or_else(|| before.get(name).cloned())?;
+        let told = peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
         Some((name.clone(), told))
     };
     nodes.iter().filter_map(of).collect()

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use kube_vip_kubernetes::services::{Name, Service, Slice};
 
 use super::ports::backends;
-use crate::config::{self, LoadBalancer, Place, Protocol};
-use crate::memory::pack;
+use crate::config::{self, LoadBalancer, Protocol, TransportAddr};
+use crate::host::memory::pack;
 
 /// All of them.
 #[derive(Default)]
@@ -68,7 +68,7 @@ impl Memory {
         &mut self,
         name: &Name,
         slices: &[Arc<Slice>],
-    ) -> Option<Vec<(Place, Arc<LoadBalancer>)>> {
+    ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
         // It is none that this agent serves.
         let Some(known) = self.services.get_mut(name) else { return Some(Vec::new()) };
         let told = known.told.as_ref()?;

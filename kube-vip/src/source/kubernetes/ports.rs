@@ -8,9 +8,9 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::services::{Name, Port, Service, Slice};
 
 use crate::config::{
-    Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol,
-    TableSize, quote,
+    Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol, TableSize,
 };
+use crate::text::quote;
 
 /// Slots of a Service's tables, unless its annotation says another number: there may be thousands of them, and
 /// the kernel's memory for them counts against the Pod's limit.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_kubernetes::services::{Services, Slices};
 
 use super::ports::TABLE_SIZE;
-use crate::config::{Backend, Limits, LoadBalancer, Place, Protocol, TableSize};
+use crate::config::{Backend, Limits, LoadBalancer, Protocol, TableSize, TransportAddr};
 
 /// As many ports and backends as maps have room for, unless the settings come to more, or three quarters of it
 /// are taken at the start: other maps are other programs, which the kernel has to look at once more. A map of counters
@@ -118,7 +118,7 @@ impl Backends {
     pub(super) fn take(
         &mut self,
         port: &LoadBalancer,
-        others: &BTreeMap<Place, Arc<LoadBalancer>>,
+        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         room: usize,
     ) -> bool {
         let (protocol, all, new) = (port.protocol, &port.backends, &mut self.new);

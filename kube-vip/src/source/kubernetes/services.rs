@@ -1,11 +1,17 @@
 //! Services of type LoadBalancer as the ports, backends and addresses that they come to.
 //!
 //! One Service that is wrong is left out and says why ([`Trouble`]); it disturbs no other.
+//!
+//! Log, status, metrics and events are all made from these troubles: a Service's author reads events, not logs.
+//!
+//! A terminating Pod that is the last one on its node still gets what other nodes send there, because nodes learn
+//! of a changed EndpointSlice some milliseconds apart.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kube_vip_base::reuse;
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::lease::{self, LeaseName};
@@ -13,18 +19,18 @@ use kube_vip_kubernetes::services::{
     IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices, Time,
 };
 
-use super::known::Known;
+use super::known::Snapshot;
 use super::memory::{Memory, Remembered};
 use super::ports::{TABLE_SIZE, balancer, table_size};
 use super::room::{self, Backends, MORE, SLOTS};
 use super::{addresses, annotations, shares, source_ranges, wishes};
 use crate::config::{
-    self, Config, Forwarding, LoadBalancer, LocalClients, Place, Protocol, ServicePorts, Trouble,
-    VipInterface, quote,
+    self, Config, Forwarding, LoadBalancer, LocalClients, Owner, Protocol, ServicePorts,
+    TransportAddr, Trouble, Vip, VipInterface,
 };
-use crate::reuse::reuse;
 use crate::settings::{Class, Services};
 use crate::source::names::Names;
+use crate::text::quote;
 
 /// So many troubles of a Service are told.
 const TROUBLES: usize = 16;
@@ -35,7 +41,7 @@ pub(super) fn prepare(config: &mut Config) {
     config.local_clients = LocalClients::All;
     // What is there already is not on the Services' addresses.
     for balancer in config.load_balancers.iter_mut().filter(|it| it.bind_to_vip) {
-        balancer.vips.get_or_insert_with(|| config.vips.clone());
+        balancer.vips.get_or_insert_with(|| config.vips.addresses().copied().collect());
     }
 }
 
@@ -46,7 +52,7 @@ pub(super) fn add(
     config: &mut Config,
     rules: &Services,
     leases: &[Option<LeaseName>],
-    known: &Known<'_>,
+    known: &Snapshot<'_>,
     memory: &mut Memory,
 ) -> ServicePorts {
     let (nodes, Some((services, slices))) = (known.nodes, known.services) else {
@@ -56,12 +62,11 @@ pub(super) fn add(
     let mut ours: Vec<(&Name, &Arc<Service>)> = ours.collect();
     // Who was first keeps what two want.
     ours.sort_by_key(|(name, service)| (&service.created, *name));
-    let others: HashSet<IpAddr> = config.vips.iter().copied().collect();
     let names = known.names;
     let hosts =
         nodes.iter().flat_map(|(name, node)| node.addresses.iter().map(move |it| (*it, name)));
     let nodes: HashMap<IpAddr, &String> = hosts.collect();
-    let (first, mut had) = (config.vips.len(), None);
+    let mut had = None;
     loop {
         let mut adding = Adding {
             rules,
@@ -73,15 +78,19 @@ pub(super) fn add(
             ranges: 0,
             slots: 0,
             is_full: false,
-            others: &others,
-            vips: others.clone(),
+            vips: config
+                .vips
+                .iter()
+                .map(|(address, vip)| (*address, Arc::new(vip.clone())))
+                .collect(),
+            records: HashSet::new(),
             since: HashMap::new(),
             nodes: &nodes,
             names,
             config: &mut *config,
         };
         let changed = adding.all(&ours, slices, memory);
-        let Adding { taken, ports, backends, is_full, .. } = adding;
+        let Adding { taken, ports, backends, is_full, vips, .. } = adding;
         if is_full && had.is_none() {
             // Somebody goes without, and that is not to be whoever came last.
             let need = |name: &Name, service: &Service| {
@@ -90,15 +99,10 @@ pub(super) fn add(
             };
             ours = shares::in_turn(&ours, need);
             had = Some(taken);
-            config.vips.truncate(first);
             config.services.clear();
-            config.leases.clear();
-            config.tied_leases.clear();
-            config.vip_interfaces.clear();
-            config.guarded.clear();
-            config.flushed.clear();
             continue;
         }
+        config.vips = vips.into_iter().collect();
         let spare = backends.spare(config.limits.backends as usize);
         memory.learn(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();
@@ -136,9 +140,9 @@ struct Adding<'a, 'c> {
     rules: &'c Services,
     leases: &'c [Option<LeaseName>],
     /// Who gets ports that several want, where that does not follow from the order.
-    had: Option<&'c HashMap<Place, &'a Name>>,
-    taken: HashMap<Place, &'a Name>,
-    ports: BTreeMap<Place, Arc<LoadBalancer>>,
+    had: Option<&'c HashMap<TransportAddr, &'a Name>>,
+    taken: HashMap<TransportAddr, &'a Name>,
+    ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
     /// Source ranges of all ports on all addresses.
     ranges: usize,
@@ -146,10 +150,10 @@ struct Adding<'a, 'c> {
     slots: usize,
     /// There was no room for somebody.
     is_full: bool,
-    /// Addresses that are not there for Services alone.
-    others: &'c HashSet<IpAddr>,
-    /// All there are so far.
-    vips: HashSet<IpAddr>,
+    /// All VIPs so far; until the end the configuration has only those of the control plane.
+    vips: BTreeMap<IpAddr, Arc<Vip>>,
+    /// One of each distinct record, for the VIPs to share.
+    records: HashSet<Arc<Vip>>,
     /// When the Services were made that addresses go by, where each has a Lease.
     since: HashMap<IpAddr, Option<Time>>,
     /// Whose address is whose.
@@ -223,7 +227,7 @@ impl<'a> Adding<'a, '_> {
     /// Adds one that came to something already and could be served, unless others are in its way now.
     fn again(&mut self, name: &'a Name, known: &Remembered) -> bool {
         let Some(told) = &known.told else { return false };
-        let new = told.vips.iter().filter(|vip| !self.vips.contains(vip)).count();
+        let new = told.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         let places = || {
             let ports = known.balancers.iter().map(|it| (it.port, it.protocol));
             ports.flat_map(|(port, protocol)| {
@@ -251,7 +255,7 @@ impl<'a> Adding<'a, '_> {
     }
 
     /// The other Service that has a port.
-    fn other(&self, place: &Place, name: &Name) -> Option<&'a Name> {
+    fn other(&self, place: &TransportAddr, name: &Name) -> Option<&'a Name> {
         let had = self.had.and_then(|had| had.get(place)).filter(|it| **it != name);
         self.taken.get(place).or(had).copied()
     }
@@ -315,7 +319,7 @@ impl<'a> Adding<'a, '_> {
             );
             return Err(Trouble { reason: "NoEndpoints", text, waits: true });
         }
-        let new = vips.iter().filter(|vip| !self.vips.contains(vip)).count();
+        let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         if self.vips.len() + new > LEASES {
             return Err(self.full(LEASES, "addresses", "several Services may share one"));
         }
@@ -361,33 +365,37 @@ impl<'a> Adding<'a, '_> {
 
     /// Notes where a Service's addresses are, and who may own them.
     fn hold(&mut self, name: &Name, service: &Service, vips: &[IpAddr]) {
-        let interface = interface(self.rules, service);
         let own = own_lease(self.rules, name, service);
-        for vip in vips {
-            if let Some(own) = &own
-                && self.since.get(vip) == Some(&service.created)
-                && self.config.leases.get(vip) != Some(own)
+        let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
+        for address in vips {
+            let mut vip = self.vips.get(address).map_or_else(
+                || {
+                    if own.is_some() {
+                        self.since.insert(*address, service.created.clone());
+                    }
+                    let lease = own.clone().or_else(|| common_lease(self.leases, address));
+                    Vip {
+                        interface: interface(self.rules, service),
+                        announce: self.rules.announce,
+                        ..Vip::new(Owner::lease(lease))
+                    }
+                },
+                |known| Vip::clone(known),
+            );
+            if let Owner::Lease { name, tied } = &mut vip.owner
+                && *name != own
+                && self.since.get(address) == Some(&service.created)
             {
-                self.config.tied_leases.entry(*vip).or_default().insert(own.clone());
+                tied.extend(own.clone());
             }
-            if self.vips.insert(*vip) {
-                self.config.vips.push(*vip);
-                let own = own.clone();
-                if own.is_some() {
-                    self.since.insert(*vip, service.created.clone());
-                }
-                let lease = own.or_else(|| common_lease(self.leases, vip));
-                self.config.leases.extend(lease.map(|lease| (*vip, lease)));
-                self.config.vip_interfaces.extend(interface.clone().map(|it| (*vip, it)));
-            }
-        }
-        let open = service.annotations.is_on("ignore-service-security");
-        if self.rules.guards && !open {
-            let own = vips.iter().filter(|vip| !self.others.contains(vip));
-            self.config.guarded.extend(own);
-        }
-        if service.annotations.is_on("flush-conntrack") {
-            self.config.flushed.extend(vips);
+            vip.guarded |= guards && !self.config.vips.contains(address);
+            vip.flushed |= service.annotations.is_on("flush-conntrack");
+            let record = self.records.get(&vip).cloned().unwrap_or_else(|| {
+                let record = Arc::new(vip);
+                self.records.insert(Arc::clone(&record));
+                record
+            });
+            self.vips.insert(*address, record);
         }
     }
 

@@ -6,6 +6,7 @@ use kube_vip_kubernetes::services::{Lack, Services as Objects, Slices};
 use super::*;
 use crate::config::Backend;
 use crate::settings::{Manager, resolve};
+use crate::source::kubernetes::control_plane;
 
 fn manager(more: &[(&str, &str)]) -> Manager {
     let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
@@ -66,16 +67,15 @@ fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Me
         |address: &str| Node { addresses: vec![address.parse().unwrap()], ..Node::default() };
     let nodes = [("n1", node("10.0.0.1")), ("n2", node("10.0.0.2"))];
     let nodes: Nodes = nodes.map(|(name, node)| (name.to_owned(), node)).into();
-    let host = super::super::Host {
+    let host = control_plane::Host {
         interface: "eth0".to_owned(),
         addresses: vec!["10.0.0.1".parse().unwrap()],
     };
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
-    let file = super::super::control_plane::file(manager, vips, &host, &nodes).to_string();
-    let mut config = Config::parse_beginning(&file, "test", "n1").unwrap();
+    let mut config = control_plane::config(manager, vips, &host, &nodes).unwrap();
     prepare(&mut config);
     let names = Names::new();
-    let known = Known { nodes: &nodes, services: Some((services, slices)), names: &names };
+    let known = Snapshot { nodes: &nodes, services: Some((services, slices)), names: &names };
     let ports = add(&mut config, manager.services.as_ref().unwrap(), &[], &known, memory);
     (config, ports)
 }
@@ -111,7 +111,7 @@ fn what_has_not_changed_is_the_same_and_not_made_again() {
     let mut expect = |services: &Objects, slices: &Slices, expected: &[bool]| {
         let now = again(&manager, services, slices, &mut memory);
         assert_eq!(now, again(&manager, services, slices, &mut Memory::default()));
-        let is_old = |(place, new): (&Place, &Arc<LoadBalancer>)| {
+        let is_old = |(place, new): (&TransportAddr, &Arc<LoadBalancer>)| {
             before.get(place).is_some_and(|old| Arc::ptr_eq(new, old))
         };
         assert_eq!(now.1.iter().map(is_old).collect::<Vec<_>>(), expected);
@@ -199,7 +199,7 @@ fn endpoints_that_end_get_new_connections_only_where_there_are_no_others() {
     ];
     assert_eq!(shown(&ports), expected.map(str::to_owned).into());
     assert_eq!(config.warnings(), BTreeSet::new());
-    assert!(config.leases.is_empty());
+    assert!(config.vips.iter().all(|(_, vip)| vip.owner == Owner::lease(None)));
 }
 
 #[test]
@@ -210,7 +210,10 @@ fn without_endpoints_there_is_no_address_unless_somebody_asks_for_it() {
     let services = [("a", web("10.0.0.9")), ("b", patient), ("c", web(""))];
     let pods = slice("a", &[("10.1.1.1", "n1", 'x')]);
     let (config, ports) = config(&manager(&[]), &services, &[pods]);
-    assert_eq!(config.vips, ["10.0.0.8".parse::<IpAddr>().unwrap()]);
+    assert_eq!(
+        Vec::from_iter(config.vips.addresses().copied()),
+        ["10.0.0.8".parse::<IpAddr>().unwrap()]
+    );
     assert_eq!(shown(&ports), ["shop/b 10.0.0.8:80 > ".to_owned()].into());
     let troubles = config.services.iter().map(|it| it.troubles.iter().map(|it| it.reason));
     let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
@@ -376,8 +379,8 @@ fn an_address_is_guarded_while_one_of_its_services_wants_that() {
     let pods = ["a", "b", "c", "d", "e"].map(|it| slice(it, &[("10.1.1.1", "n1", '+')]));
     let guarded = |more: &[(&str, &str)]| {
         let more = [&[("cp_enable", "true"), ("address", "10.0.0.6")], more].concat();
-        let guarded = config(&manager(&more), &services, &pods).0.guarded;
-        guarded.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let vips = config(&manager(&more), &services, &pods).0.vips;
+        vips.iter().filter(|(_, vip)| vip.guarded).map(|(it, _)| it.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(guarded(&[]), [""; 0]);
     assert_eq!(guarded(&[("enable_service_security", "true")]), ["10.0.0.7", "10.0.0.9"]);
@@ -449,7 +452,7 @@ fn a_service_names_its_interface_before_the_settings_do() {
         service.annotations.extend([wish]);
         let pods = slice("a", &[("10.1.1.1", "n1", '+')]);
         let (config, _) = config(&manager(settings), &[("a", service)], &[pods]);
-        config.vip_interfaces.into_values().next()
+        config.vips.interfaces().next().map(|(_, interface)| interface.clone())
     };
     let named = |name: &str| Some(VipInterface::Named(name.to_owned()));
     let setting = [("vip_servicesinterface", "eth1")];
@@ -467,7 +470,7 @@ fn each_service_has_a_lease_of_its_own_where_that_is_asked_for() {
         service.annotations.extend(annotations.iter().copied());
         let pods = slice("a", &[("10.1.1.1", "n1", '+')]);
         let (config, _) = config(&manager(settings), &[("a", service)], &[pods]);
-        config.leases.values().map(ToString::to_string).next()
+        config.vips.iter().filter_map(|(_, vip)| vip.lease()).map(ToString::to_string).next()
     };
     let each = [("svc_election", "true")];
     let some = |text: &str| Some(text.to_owned());
@@ -494,8 +497,11 @@ fn leases_of_services_that_were_made_in_the_same_second_are_known_besides() {
     let pods = services.each_ref().map(|(name, _)| slice(name, &[("10.1.1.1", "n1", '+')]));
     let (config, _) = config(&manager(&[("svc_election", "true")]), &services, &pods);
     let shown = |leases: &[&LeaseName]| leases.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let leases: Vec<_> = config.leases.values().collect();
+    let leases: Vec<_> = config.vips.iter().filter_map(|(_, vip)| vip.lease()).collect();
     assert_eq!(shown(&leases), ["shop/kubevip-b"]);
-    let tied: Vec<_> = config.tied_leases.values().flatten().collect();
+    let Some((_, Vip { owner: Owner::Lease { tied, .. }, .. })) = config.vips.iter().next() else {
+        panic!("{:?}", config.vips)
+    };
+    let tied: Vec<_> = tied.iter().collect();
     assert_eq!(shown(&tied), ["shop/kubevip-c", "shop/kubevip-d"]);
 }

@@ -2,7 +2,7 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::config::quote;
+use crate::text::quote;
 
 /// The networks, nothing where everybody may use it, and a line for each word that is no range.
 ///

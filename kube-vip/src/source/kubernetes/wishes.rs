@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::services::Service;
 
-use crate::config::{Trouble, looks_like_a_name};
-use crate::words;
+use crate::config::Trouble;
+use crate::text::{looks_like_a_name, words};
 
 /// So many addresses and DNS names of a Service count.
 const WISHES: usize = 64;

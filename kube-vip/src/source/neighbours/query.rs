@@ -11,8 +11,8 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::table::{Neighbour, Way};
-use crate::source::netlink::{NetlinkError, Requests};
+use super::table::{Neighbour, Route};
+use crate::host::netlink::{NetlinkError, Requests};
 
 pub(super) struct Query(Requests);
 
@@ -22,7 +22,7 @@ impl Query {
     }
 
     /// The kernel's own decision, rules and all.
-    pub(super) async fn way(&self, address: IpAddr) -> Result<Way, NetlinkError> {
+    pub(super) async fn way(&self, address: IpAddr) -> Result<Route, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(address);
         message.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
@@ -30,12 +30,12 @@ impl Query {
         let action = format!("look up the route to {address}");
         match self.0.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
             Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_way(&route)),
-            Ok(_) => Ok(Way::None),
+            Ok(_) => Ok(Route::None),
             // No route, and routes of the types unreachable, prohibit and blackhole
             // (fib_props in net/ipv4/fib_semantics.c).
             Err(error) => match error.errno() {
                 Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL) => {
-                    Ok(Way::None)
+                    Ok(Route::None)
                 }
                 _ => Err(error),
             },
@@ -96,7 +96,7 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-pub(super) fn read_way(route: &RouteMessage) -> Way {
+pub(super) fn read_way(route: &RouteMessage) -> Route {
     let (mut oif, mut gateway, mut mtu) = (None, None, None);
     for attribute in &route.attributes {
         match attribute {
@@ -118,11 +118,11 @@ pub(super) fn read_way(route: &RouteMessage) -> Way {
         }
     }
     match (route.header.kind, oif, gateway) {
-        (RouteType::Local, ..) => Way::Here,
+        (RouteType::Local, ..) => Route::Here,
         (RouteType::Unicast, Some(interface), Some(gateway)) => {
-            Way::Via { gateway, interface, mtu }
+            Route::Via { gateway, interface, mtu }
         }
-        (RouteType::Unicast, Some(interface), None) => Way::OnLink { interface },
-        _ => Way::None,
+        (RouteType::Unicast, Some(interface), None) => Route::OnLink { interface },
+        _ => Route::None,
     }
 }

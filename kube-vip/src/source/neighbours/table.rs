@@ -4,18 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::view::{Hop, Mac};
 
 /// What the routes say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Route {
     Here,
     OnLink { interface: u32 },
     Via { gateway: IpAddr, interface: u32, mtu: Option<u32> },
@@ -92,7 +91,7 @@ pub(super) enum Effect {
 #[derive(Debug)]
 struct Entry {
     /// `None` until it was looked up.
-    way: Option<Way>,
+    way: Option<Route>,
     neighbour: Neighbour,
     dirty: bool,
 }
@@ -114,7 +113,7 @@ impl Table {
     }
 
     /// The result of a look.
-    pub(super) fn found(&mut self, target: Target, way: Way, neighbour: Neighbour) {
+    pub(super) fn found(&mut self, target: Target, way: Route, neighbour: Neighbour) {
         if let Some(entry) = self.0.get_mut(&target) {
             *entry = Entry { way: Some(way), neighbour, dirty: false };
             self.keep_routers();
@@ -126,7 +125,7 @@ impl Table {
         let routers: BTreeSet<Target> = self.0.values().filter_map(Entry::router).collect();
         self.0.retain(|target, _| target.router_on.is_none() || routers.contains(target));
         for router in routers {
-            let way = router.router_on.map(|interface| Way::OnLink { interface });
+            let way = router.router_on.map(|interface| Route::OnLink { interface });
             let new = || Entry { way, neighbour: Neighbour::Missing, dirty: true };
             self.0.entry(router).or_insert_with(new);
         }
@@ -180,7 +179,7 @@ impl Table {
     /// Looks again at what is behind routers: a path MTU is learnt and forgotten without an event.
     pub(super) fn dirty_routed(&mut self) {
         for entry in self.0.values_mut() {
-            entry.dirty |= matches!(entry.way, Some(Way::Via { .. }));
+            entry.dirty |= matches!(entry.way, Some(Route::Via { .. }));
         }
     }
 
@@ -192,13 +191,13 @@ impl Table {
 
     fn hop(&self, entry: &Entry) -> Option<Hop> {
         Some(match entry.way? {
-            Way::Here => Hop::Here,
-            Way::Via { gateway, interface, mtu } => {
+            Route::Here => Hop::Here,
+            Route::Via { gateway, interface, mtu } => {
                 let router = entry.router().and_then(|router| self.0.get(&router));
                 Hop::Routed { gateway, interface, mac: router.and_then(Entry::mac), mtu }
             }
-            Way::None => Hop::Unreachable,
-            Way::OnLink { interface } => match entry.mac() {
+            Route::None => Hop::Unreachable,
+            Route::OnLink { interface } => match entry.mac() {
                 Some(mac) => Hop::Neighbour { mac, interface },
                 None => Hop::Unresolved { interface },
             },
@@ -289,7 +288,7 @@ impl Table {
 impl Entry {
     fn interface(&self) -> Option<u32> {
         match self.way {
-            Some(Way::OnLink { interface }) => Some(interface),
+            Some(Route::OnLink { interface }) => Some(interface),
             _ => None,
         }
     }
@@ -302,7 +301,7 @@ impl Entry {
     /// The router on the way there.
     fn router(&self) -> Option<Target> {
         match self.way {
-            Some(Way::Via { gateway, interface, .. }) => {
+            Some(Route::Via { gateway, interface, .. }) => {
                 Some(Target { address: gateway, router_on: Some(interface) })
             }
             _ => None,

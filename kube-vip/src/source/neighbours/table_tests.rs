@@ -11,7 +11,7 @@ fn peer() -> IpAddr {
 fn known() -> Table {
     let mut table = Table::default();
     table.want(&[peer()].into());
-    table.found(peer().into(), Way::OnLink { interface: 3 }, Neighbour::Known(MAC));
+    table.found(peer().into(), Route::OnLink { interface: 3 }, Neighbour::Known(MAC));
     table
 }
 
@@ -99,13 +99,13 @@ fn the_router_on_the_way_is_resolved_too() {
     table.want(&[far].into());
     table.found(
         far.into(),
-        Way::Via { gateway: peer(), interface: 3, mtu: None },
+        Route::Via { gateway: peer(), interface: 3, mtu: None },
         Neighbour::Missing,
     );
     assert_eq!(table.hops(), [(far, routed(None))].into());
     let router = Target { address: peer(), router_on: Some(3) };
     assert_eq!(table.dirty_targets(), [router]);
-    table.found(router, Way::OnLink { interface: 3 }, Neighbour::Missing);
+    table.found(router, Route::OnLink { interface: 3 }, Neighbour::Missing);
     assert_eq!(table.unresolved(), [router]);
     // Of the same address on another link nothing is known.
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(4, NeighbourState::Stale, Some(MAC))));
@@ -113,7 +113,7 @@ fn the_router_on_the_way_is_resolved_too() {
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(3, NeighbourState::Stale, Some(MAC))));
     assert_eq!(table.hops(), [(far, routed(Some(MAC)))].into());
     // No way leads through it any more.
-    table.found(far.into(), Way::None, Neighbour::Missing);
+    table.found(far.into(), Route::None, Neighbour::Missing);
     assert!(table.dirty_targets().is_empty() && !table.has_unresolved());
     assert!(table.confirmable().is_empty());
 }

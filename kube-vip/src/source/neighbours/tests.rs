@@ -1,7 +1,7 @@
 //! Against the kernel, in namespaces of their own.
 
 use super::*;
-use crate::source::testing::{Peer, in_namespace, ip, sysctl, until};
+use crate::testing::namespace::{Peer, in_namespace, ip, sysctl, until};
 use crate::view::Mac;
 
 /// Generous: what is tested is that things happen at all, on a machine that does much else.

@@ -7,8 +7,7 @@ use std::time::Duration;
 use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
-use super::served::Served;
-use crate::view::{Answer, Probe};
+use crate::view::{Answer, Probe, Served};
 
 /// Between two questions, on average.
 const PERIOD: Duration = Duration::from_secs(1);

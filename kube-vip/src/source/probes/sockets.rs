@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::UdpSocket;
 use tracing::{debug, warn};
 
-use super::served::{self, Served};
+use crate::view::served::{self, Served};
 
 /// Bytes of a message.
 const LENGTH: usize = WORDS * 4;

@@ -271,7 +271,7 @@ async fn agents_ask_each_other_who_has_said_goodbye() {
     let (_aim, at_two) = aimed(one, two, port);
     let (mut known, _voice) = follow(at_two);
     let (_aim, at_one) = aimed(two, one, port);
-    let (_known, voice) = follow(at_one);
+    let (_known, notifier) = follow(at_one);
     // Where a message comes from is all that a stranger can forge.
     let stranger = tokio::net::UdpSocket::bind((two, 0)).await.expect("a socket");
     let goodbye = message(Kind::Goodbye, 0).words().concat();
@@ -282,7 +282,7 @@ async fn agents_ask_each_other_who_has_said_goodbye() {
         tokio::time::sleep(Duration::from_millis(2)).await;
         assert_ne!(known.borrow_and_update().get(&two), Some(&Probe::Left));
     }
-    voice.goodbye().await;
+    notifier.goodbye().await;
     let left = known.wait_for(|probes| probes.get(&two) == Some(&Probe::Left));
     let left = tokio::time::timeout(Duration::from_millis(500), left);
     left.await.expect("at once").expect("still asked");
@@ -300,8 +300,8 @@ async fn silence_is_noticed_and_notices_are_heard() {
     silent.await.expect("soon").expect("still asked");
     // Nobody answers but programs; notices go from agent to agent.
     let (_aim, aimed) = targets(two, one);
-    let (_known, voice) = follow(aimed);
-    voice.goodbye().await;
+    let (_known, notifier) = follow(aimed);
+    notifier.goodbye().await;
     let left = tokio::time::timeout(long, known.wait_for(until(Probe::Left)));
     left.await.expect("soon").expect("still asked");
 }

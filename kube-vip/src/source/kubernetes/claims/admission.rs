@@ -12,9 +12,9 @@ use kube_vip_kubernetes::pools::networks::{ALLOWED, Namespaces, ServiceNetworks}
 use kube_vip_kubernetes::services::{Ingress, Name, Services};
 
 use super::super::link_addresses::Told;
-use crate::config::{is_network, quote};
+use crate::config::is_network;
 use crate::source::links::Links;
-use crate::words;
+use crate::text::{quote, words};
 
 /// What an address may belong to.
 pub(super) struct Estate<'a> {

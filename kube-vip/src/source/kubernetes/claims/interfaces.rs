@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use kube_vip_kubernetes::services::Service;
 
-use crate::config::{Trouble, VipInterface, quote};
+use crate::config::{Trouble, VipInterface};
 use crate::settings::Services;
+use crate::text::quote;
 
 /// Whether a Service may be on the interface that it names. `allowed` are those that Services may name; nothing: any.
 pub(super) fn check(service: &Service, allowed: Option<&[String]>) -> Result<(), Trouble> {

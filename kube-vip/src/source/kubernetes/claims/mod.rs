@@ -37,7 +37,7 @@ use self::taken::Taken;
 use super::addresses;
 use super::known::Following;
 use super::link_addresses::Told;
-use crate::config::{self, Config, Trouble};
+use crate::config::{self, Config, Trouble, VipInterface};
 use crate::settings::{Manager, Services};
 use crate::source::duplicates::{self, Answers, Questions};
 use crate::source::links::Links;
@@ -264,7 +264,10 @@ impl Judged {
         }
         config.services.extend(self.refused.into_iter().map(Arc::new));
         if let Some(allowed) = &self.interfaces {
-            config.vip_interfaces.values_mut().for_each(|it| it.limit(allowed));
+            config.vips.set_interfaces(|_, interface| match interface {
+                VipInterface::Auto => Some(VipInterface::OneOf(Arc::clone(allowed))),
+                other => Some(other.clone()),
+            });
         }
     }
 }

@@ -12,7 +12,7 @@ use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 use super::super::link_addresses::Told;
 use crate::config::{Trouble, VipInterface, is_network};
 use crate::settings::Services;
-use crate::source::duplicates::{Answer, Answers, Place, Questions};
+use crate::source::duplicates::{Answer, Answers, Questions, Segment};
 use crate::source::links::Links;
 use crate::view::Mac;
 
@@ -26,7 +26,7 @@ pub(super) struct Taken<'a> {
     interface: &'a str,
     /// Addresses that the status of any Service has: those are the agents' own.
     served: OnceCell<HashSet<IpAddr>>,
-    asked: BTreeMap<IpAddr, Place>,
+    asked: BTreeMap<IpAddr, Segment>,
 }
 
 impl<'a> Taken<'a> {
@@ -96,7 +96,7 @@ impl<'a> Taken<'a> {
     }
 
     /// Where others would answer for an address; nothing where it is behind a router, or nowhere.
-    fn place(&self, service: &Service, vip: IpAddr) -> Option<Place> {
+    fn place(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
         let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
         let wish = own.as_ref().or(self.rules.interface.as_ref());
         let mut links = self.links.iter().filter(|(name, _)| match wish {
@@ -108,7 +108,7 @@ impl<'a> Taken<'a> {
             let mut networks = link.addresses.iter().filter(|it| is_network(it));
             let network = networks.find(|it| it.contains(&vip))?.trunc();
             let (interface, mac) = (link.index, link.mac);
-            (mac != Mac::default()).then_some(Place { interface, mac, network })
+            (mac != Mac::default()).then_some(Segment { interface, mac, network })
         })
     }
 }

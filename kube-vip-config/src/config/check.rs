@@ -1,0 +1,158 @@
+//! The [`rules`] applied to a configuration that no file has spelt out.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::limits::{Needs, room_for};
+use super::rules::{self, DistinctPeers};
+use super::{Config, ConfigError, LoadBalancer, Problem};
+
+impl Config {
+    /// Checks a configuration by the rules for a file, adds the notices that a file would get, and raises the limits
+    /// to what its load balancers need. `source` names its origin in messages.
+    ///
+    /// # Errors
+    /// Every value that breaks a rule, under the key that the file has for it.
+    pub fn checked(mut self, source: &str) -> Result<Self, ConfigError> {
+        let vips: Vec<IpAddr> = self.vips.addresses().copied().collect();
+        let mut found = Problems::default();
+        for vip in &vips {
+            found.add("vip", unicast(*vip).or_else(|| rules::vip(*vip)));
+        }
+        found.add("vip", rules::vip_count(vips.len()));
+        found.peers(&self, &vips);
+        for (index, balancer) in self.load_balancers.iter().enumerate() {
+            let path = format!("loadBalancers[{index}]");
+            found.balancer(&path, balancer, &vips);
+            let notices = rules::backend_notices(balancer, &vips);
+            self.notices.extend(notices.iter().map(|notice| format!("{path}.backends: {notice}")));
+        }
+        let cgroup = self.cgroup_root.as_ref();
+        found
+            .add("cgroupRoot", cgroup.and_then(|path| rules::cgroup_root(&path.to_string_lossy())));
+        found.add("announceInterval", time(self.announce_interval, &rules::ANNOUNCE_INTERVALS));
+        if !found.0.is_empty() {
+            return Err(ConfigError::new(source, found.0));
+        }
+        let own = self.peers().map(|peer| peer.addresses.len()).sum();
+        let needs = Needs::of(vips.len(), own, &self.load_balancers);
+        self.limits.frontends = self.limits.frontends.max(room_for(needs.frontends));
+        self.limits.backends = self.limits.backends.max(room_for(needs.backends));
+        Ok(self)
+    }
+}
+
+#[derive(Default)]
+struct Problems(Vec<Problem>);
+
+impl Problems {
+    fn add(&mut self, path: &str, refusal: Option<String>) {
+        let problem =
+            |message| Problem { origin: None, line: None, path: path.to_owned(), message };
+        self.0.extend(refusal.map(problem));
+    }
+
+    fn peers(&mut self, config: &Config, vips: &[IpAddr]) {
+        let mut distinct = DistinctPeers::default();
+        for (index, peer) in config.peers().enumerate() {
+            let path = index
+                .checked_sub(1)
+                .map_or("localPeer".to_owned(), |it| format!("remotePeers[{it}]"));
+            let mut add = |key: &str, refusal| self.add(&format!("{path}.{key}"), refusal);
+            add("id", rules::peer_id(&peer.id));
+            add("port", port(peer.port));
+            if peer.addresses.is_empty() && !config.single_node {
+                add("address", Some("missing; the host needs an IP address of its own".to_owned()));
+            }
+            for (index, address) in peer.addresses.iter().enumerate() {
+                let earlier = &peer.addresses[..index];
+                let refusal = rules::peer_address(*address, earlier, vips, config.single_node);
+                add("address", unicast(*address).or(refusal));
+            }
+            if let Some((key, refusal)) = distinct.add(peer, &path) {
+                add(key, Some(refusal));
+            }
+        }
+    }
+
+    fn balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
+        let mut add = |key: &str, refusal| self.add(&format!("{path}.{key}"), refusal);
+        add("port", port(balancer.port));
+        add("backends", rules::backend_count(balancer));
+        for backend in balancer.backends.iter() {
+            let address = backend.address;
+            let refusal =
+                rules::backend_address(address, vips).map(|why| format!("{address} {why}"));
+            add("backends", unicast(address).or(refusal).or(port(backend.port)));
+        }
+        if let Some(check) = &balancer.health_check {
+            add("healthCheck.period", time(check.period, &rules::CHECK_PERIODS));
+        }
+    }
+}
+
+fn unicast(address: IpAddr) -> Option<String> {
+    rules::unicast(address, &address.to_string())
+}
+
+fn port(port: u16) -> Option<String> {
+    (port == 0).then(|| "0 is not a port; ports are 1 to 65535".to_owned())
+}
+
+fn time(time: Duration, bounds: &RangeInclusive<Duration>) -> Option<String> {
+    (!bounds.contains(&time)).then(|| rules::no_time_within(&rules::in_words(time), bounds))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::Vip;
+
+    const FILE: &str = "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n\
+        election: file\ninterface: eth0\nvip: 10.0.0.9\nannounceInterval: 3s\ncgroupRoot: /cg\n\
+        loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.3, port: 81}]}]\n";
+
+    /// Text of the file, its replacement, and the same edit of a configuration.
+    type Edit = (&'static str, &'static str, fn(&mut Config, &str));
+
+    #[test]
+    fn a_configuration_fares_as_the_file_that_says_the_same() {
+        let vip = |config: &mut Config, new: &str| {
+            config.vips = [(new.parse().unwrap(), Vip::default())].into_iter().collect();
+        };
+        let peer = |config: &mut Config, new: &str| {
+            config.remote_peers[0].addresses[0] = new.parse().unwrap();
+        };
+        let backend = |config: &mut Config, new: &str| {
+            Arc::make_mut(&mut config.load_balancers[0].backends)[0].address = new.parse().unwrap();
+        };
+        let edits: [Edit; 13] = [
+            ("10.0.0.9", "127.0.0.1", vip),
+            ("10.0.0.9", "255.255.255.255", vip),
+            ("10.0.0.9", "::ffff:10.0.0.9", vip),
+            ("10.0.0.9", "fd00::9", vip),
+            ("10.0.0.2", "10.0.0.1", peer),
+            ("10.0.0.2", "10.0.0.9", peer),
+            ("10.0.0.2", "224.0.0.1", peer),
+            ("10.0.0.3", "127.0.0.1", backend),
+            ("id: b", "id: a", |config, _| config.remote_peers[0].id = "a".into()),
+            ("id: b", "id: b c", |config, _| config.remote_peers[0].id = "b c".into()),
+            ("80", "0", |config, _| config.load_balancers[0].port = 0),
+            ("3s", "2h", |config, _| config.announce_interval = Duration::from_hours(2)),
+            ("/cg", "cg", |config, new| config.cgroup_root = Some(new.into())),
+        ];
+        let messages = |error: ConfigError| -> Vec<String> {
+            error.problems().iter().map(|problem| problem.message.clone()).collect()
+        };
+        for (old, new, edit) in edits {
+            let mut config = Config::parse(FILE, "f", "a").unwrap();
+            edit(&mut config, new);
+            let read = Config::parse(&FILE.replace(old, new), "f", "a").map_err(messages);
+            assert!(!read.as_ref().is_ok_and(|it| it.notices.is_empty()), "{new} is harmless");
+            assert_eq!(config.checked("f").map_err(messages), read, "{new}");
+        }
+    }
+}

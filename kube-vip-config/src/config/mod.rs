@@ -1,0 +1,31 @@
+//! What an agent is to do, as plain data. The hosts' file and Kubernetes both come to a [`Config`].
+
+pub(crate) mod balancer;
+mod check;
+mod dataplane;
+mod election;
+mod error;
+mod health;
+mod host;
+pub(crate) mod limits;
+pub(crate) mod rules;
+mod service;
+mod vip;
+
+pub use balancer::{
+    AllDown, Forwarding, HttpBackend, HttpBalancer, LoadBalancer, NatSource, NoBackend,
+    TransportAddr,
+};
+pub use dataplane::{LocalClients, MssClamp, ReplyDevices, XdpMode};
+pub use election::{Election, Quorum, SecretSource};
+pub use error::{ConfigError, Problem};
+pub use health::{HealthCheck, HttpProbe, Probe, Trust};
+pub use host::{Config, Peer};
+pub use kube_vip_common::frontend::{Affinity, Protocol};
+pub use kube_vip_common::nat::PortRange;
+pub use kube_vip_common::table::TableSize;
+pub use kube_vip_kubernetes::services::Backend;
+pub use limits::Limits;
+pub use rules::{is_link_local, is_network, unfit_as_vip};
+pub use service::{ChangedPorts, Service, ServicePorts, Trouble};
+pub use vip::{Announce, Owner, Vip, VipInterface, Vips};

@@ -1,0 +1,170 @@
+//! Kubernetes Services among what a host serves.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_base::{CowMap, Symbol};
+use kube_vip_kubernetes::services::{Ingress, IngressPort, Name};
+
+use super::{Config, LoadBalancer, TransportAddr};
+
+/// What is balanced for Kubernetes Services, on VIPs of their own. Pods come and go all the time where nothing else
+/// does, so this is not part of the configuration. What has not changed is the same object from one time to the next.
+pub type ServicePorts = CowMap<TransportAddr, Arc<LoadBalancer>>;
+
+/// Some of them, which others serve now.
+pub type ChangedPorts = [(TransportAddr, Arc<LoadBalancer>)];
+
+/// A Kubernetes Service that is to be served, whether it can be or not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// Its name.
+    pub name: Name,
+    /// Tells it from an earlier one of its name.
+    pub uid: Arc<str>,
+    /// Its `externalTrafficPolicy`.
+    pub policy: Symbol,
+    /// Where clients find it; nowhere while it is not served.
+    pub vips: Vec<IpAddr>,
+    /// What is open there.
+    pub ports: Vec<IngressPort>,
+    /// The node that has answered for it last, as its object says; nothing where it is served.
+    pub last_owner: Option<String>,
+    /// What is left of its status without the addresses that nobody serves any more; nothing where all of it
+    /// is true.
+    pub true_status: Option<Vec<Ingress>>,
+    /// What keeps it from being served as it asks.
+    pub troubles: Vec<Trouble>,
+}
+
+/// What keeps a Service from being served as it asks.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Trouble {
+    /// One word for programs, like `PortTaken`.
+    pub reason: &'static str,
+    /// What is wrong and what to do, for people.
+    pub text: String,
+    /// It waits for somebody else, as all Services do at first.
+    pub waits: bool,
+}
+
+impl Trouble {
+    /// Something that does not end by itself.
+    pub fn new(reason: &'static str, text: String) -> Self {
+        Self { reason, text, waits: false }
+    }
+}
+
+impl Config {
+    /// What the log is to say once: all notices, and the troubles of Services but for those that only wait.
+    pub fn warnings(&self) -> BTreeSet<String> {
+        let of = |service: &Arc<Service>| {
+            let troubles = service.troubles.iter().filter(|trouble| !trouble.waits);
+            let say = |trouble: &Trouble| format!("Service {}: {}", service.name, trouble.text);
+            troubles.map(say).collect::<Vec<_>>()
+        };
+        self.notices.iter().cloned().chain(self.services.iter().flat_map(of)).collect()
+    }
+
+    /// Takes out the VIPs of Services and names that this host cannot serve: the rest goes on. `why` says
+    /// what is wrong with one. Where anything is taken out, gives back what there was before.
+    pub fn leave_out(
+        &mut self,
+        mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
+    ) -> Option<Self> {
+        let (mut whole, mut left_out) = (None, BTreeSet::new());
+        let services = self.services.iter().enumerate();
+        let of_services = services
+            .flat_map(|(number, service)| service.vips.iter().map(move |vip| (Some(number), *vip)));
+        let named = self.vips.iter().filter(|(_, vip)| vip.named).map(|(vip, _)| (None, *vip));
+        let vips: Vec<(Option<usize>, IpAddr)> = of_services.chain(named).collect();
+        for (number, vip) in vips {
+            let Some(why) = why(self, vip) else { continue };
+            if whole.is_none() {
+                whole = Some(self.clone());
+            }
+            match number {
+                Some(number) => {
+                    let service = Arc::make_mut(&mut self.services[number]);
+                    service.troubles.push(Trouble::new("NotOnThisNode", why));
+                }
+                None => self.notices.push(format!("where a name of `address` leads: {why}")),
+            }
+            left_out.insert(vip);
+        }
+        if left_out.is_empty() {
+            return None;
+        }
+        let stays = |vip: &IpAddr| !left_out.contains(vip);
+        left_out.iter().for_each(|vip| self.vips.remove(vip));
+        for service in self.services.iter_mut().filter(|it| !it.vips.iter().all(stays)) {
+            Arc::make_mut(service).vips.retain(stays);
+        }
+        let vips = self.load_balancers.iter_mut().filter_map(|it| it.vips.as_mut());
+        vips.for_each(|vips| vips.retain(stays));
+        self.load_balancers.retain(|it| it.vips.as_ref().is_none_or(|vips| !vips.is_empty()));
+        whole
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Vip;
+
+    fn addresses(config: &Config) -> Vec<IpAddr> {
+        config.vips.addresses().copied().collect()
+    }
+
+    #[test]
+    fn what_this_host_cannot_serve_is_taken_out_and_the_rest_stays() {
+        let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n\
+                    loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
+        let mut config = Config::parse(text, "test", "a").unwrap();
+        let [one, two, three] =
+            ["10.0.0.21", "10.0.0.22", "fd00::21"].map(|it| it.parse().unwrap());
+        for (name, vips) in [("both", vec![one, three]), ("other", vec![two])] {
+            let mut balancer = config.load_balancers[0].clone();
+            balancer.vips = Some(vips.clone());
+            config.load_balancers.push(balancer);
+            vips.iter().for_each(|vip| config.vips.insert(*vip, Vip::default()));
+            let name = Name { namespace: "shop".into(), name: name.into() };
+            config.services.push(Arc::new(Service {
+                name,
+                uid: "".into(),
+                policy: Symbol::default(),
+                vips,
+                ports: Vec::new(),
+                last_owner: None,
+                true_status: None,
+                troubles: Vec::new(),
+            }));
+        }
+        let expected = config.clone();
+        assert_eq!(config.leave_out(|_, _| None), None);
+        assert_eq!(config, expected);
+        let whole =
+            config.leave_out(|_, vip| [two, three].contains(&vip).then(|| format!("no {vip}")));
+        assert_eq!(whole, Some(expected));
+        assert_eq!(addresses(&config), ["10.0.0.9".parse().unwrap(), one]);
+        let warnings = ["Service shop/both: no fd00::21", "Service shop/other: no 10.0.0.22"];
+        assert_eq!(config.warnings(), warnings.map(str::to_owned).into());
+        let left: Vec<_> = config.services.iter().map(|it| (&*it.name.name, &it.vips)).collect();
+        assert_eq!(left, [("both", &vec![one]), ("other", &Vec::new())]);
+        let on: Vec<_> = config.load_balancers.iter().map(|it| it.vips.clone()).collect();
+        assert_eq!(on, [None, Some(vec![one])]);
+    }
+
+    #[test]
+    fn an_address_by_name_that_this_host_cannot_hold_stops_nothing_else() {
+        let text =
+            "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.8,10.0.0.9\n";
+        let mut config = Config::parse(text, "test", "a").unwrap();
+        let [written, named] = addresses(&config)[..] else { panic!("{:?}", config.vips) };
+        config.vips.get_mut(&named).unwrap().named = true;
+        assert!(config.leave_out(|_, vip| Some(format!("{vip} is taken"))).is_some());
+        assert_eq!(addresses(&config), [written]);
+        assert!(config.warnings().iter().any(|it| it.ends_with("10.0.0.9 is taken")));
+    }
+}

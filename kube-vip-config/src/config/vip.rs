@@ -1,0 +1,260 @@
+//! One record for each virtual IP.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_base::{CowMap, reuse};
+use kube_vip_kubernetes::lease::LeaseName;
+
+use super::Election;
+
+/// Everything that is configured of a virtual IP but its address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Vip {
+    /// Its interface; `None` is the first uplink.
+    pub interface: Option<VipInterface>,
+    /// Who owns it.
+    pub owner: Owner,
+    /// How the network learns of it.
+    pub announce: Announce,
+    /// A DNS name of the control plane resolves to it.
+    pub named: bool,
+    /// Only its balanced ports can be reached.
+    pub guarded: bool,
+    /// Its entries in connection tracking are deleted when this host takes it.
+    pub flushed: bool,
+}
+
+impl Vip {
+    /// A VIP on the first uplink, announced there.
+    pub fn new(owner: Owner) -> Self {
+        Self { owner, ..Self::default() }
+    }
+
+    /// The name of its Lease, where that is not the main one.
+    pub fn lease(&self) -> Option<&LeaseName> {
+        match &self.owner {
+            Owner::Lease { name, .. } => name.as_ref(),
+            Owner::File | Owner::Hosts { .. } => None,
+        }
+    }
+}
+
+/// Who owns a VIP.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Owner {
+    /// The host whose file says so.
+    #[default]
+    File,
+    /// The host that a majority of the hosts chooses.
+    Hosts {
+        /// Ids of the hosts that get the VIP first, in that order.
+        prefer: Vec<String>,
+    },
+    /// The holder of a Kubernetes Lease, or of a key in etcd.
+    Lease {
+        /// `None` is the main Lease, which the settings name.
+        name: Option<LeaseName>,
+        /// Leases of further Services at the address that were made in the same second: a node that does not know
+        /// all of these Services yet may go by one of their Leases.
+        tied: BTreeSet<LeaseName>,
+    },
+}
+
+impl Owner {
+    /// The owner of a VIP that asks nothing special of that election.
+    pub fn by(election: &Election) -> Self {
+        match election {
+            Election::File => Self::File,
+            Election::Quorum(_) => Self::Hosts { prefer: Vec::new() },
+            Election::Lease { .. } => Self::lease(None),
+        }
+    }
+
+    /// The holder of that Lease.
+    pub fn lease(name: Option<LeaseName>) -> Self {
+        Self::Lease { name, tied: BTreeSet::new() }
+    }
+}
+
+/// How the network learns where a VIP is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Announce {
+    /// By ARP and neighbour discovery on its interface.
+    #[default]
+    Link,
+}
+
+/// The word for the interface whose network an address is in.
+const AUTO: &str = "auto";
+
+/// The interface of a VIP that is not on the first uplink.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum VipInterface {
+    /// The one with this name.
+    Named(String),
+    /// The one whose network the VIP is in; it is yet to be found.
+    Auto,
+    /// The same, of these alone.
+    OneOf(Arc<[String]>),
+    /// This host has none for it. It delivers there what others send it, and owns nothing.
+    Missing,
+}
+
+impl VipInterface {
+    /// As a setting or an annotation has it; nothing where that is empty.
+    pub fn read(text: &str) -> Option<Self> {
+        match text.trim() {
+            "" => None,
+            AUTO => Some(Self::Auto),
+            name => Some(Self::Named(name.to_owned())),
+        }
+    }
+}
+
+/// The VIPs by address. Thousands of Services have equal records, and can share one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Vips(CowMap<IpAddr, Arc<Vip>>);
+
+impl Vips {
+    /// The number of addresses.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether there is no VIP.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether an address is a VIP.
+    pub fn contains(&self, address: &IpAddr) -> bool {
+        self.0.contains_key(address)
+    }
+
+    /// The record of an address.
+    pub fn get(&self, address: &IpAddr) -> Option<&Vip> {
+        self.0.get(address).map(Arc::as_ref)
+    }
+
+    /// The record of an address, to be changed for that address alone.
+    pub fn get_mut(&mut self, address: &IpAddr) -> Option<&mut Vip> {
+        self.0.get_mut(address).map(Arc::make_mut)
+    }
+
+    /// [`Vip::lease`] of an address.
+    pub fn lease(&self, address: &IpAddr) -> Option<&LeaseName> {
+        self.get(address)?.lease()
+    }
+
+    /// All addresses, in ascending order.
+    pub fn addresses(&self) -> impl Iterator<Item = &IpAddr> + Clone {
+        self.0.keys()
+    }
+
+    /// All addresses with their records, in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = (&IpAddr, &Vip)> + Clone {
+        self.0.iter().map(|(address, vip)| (address, &**vip))
+    }
+
+    /// The VIPs that are not on the first uplink, with their interfaces.
+    pub fn interfaces(&self) -> impl Iterator<Item = (&IpAddr, &VipInterface)> {
+        self.iter().filter_map(|(address, vip)| Some((address, vip.interface.as_ref()?)))
+    }
+
+    /// Adds a VIP, or replaces its record.
+    pub fn insert(&mut self, address: IpAddr, vip: impl Into<Arc<Vip>>) {
+        self.0.insert(address, vip.into());
+    }
+
+    /// Takes a VIP out.
+    pub fn remove(&mut self, address: &IpAddr) {
+        self.0.remove(address);
+    }
+
+    /// Gives each of [`Self::interfaces`] the interface that `choose` returns.
+    pub fn set_interfaces(
+        &mut self,
+        mut choose: impl FnMut(IpAddr, &VipInterface) -> Option<VipInterface>,
+    ) {
+        let mut last = None;
+        for (address, vip) in self.clone().iter() {
+            let Some(wanted) = &vip.interface else { continue };
+            let interface = choose(*address, wanted);
+            if interface != vip.interface {
+                let new = reuse(last.as_ref(), Vip { interface, ..vip.clone() });
+                self.insert(*address, Arc::clone(last.insert(new)));
+            }
+        }
+    }
+
+    /// The addresses that only one of two maps has, or that have different records, in ascending order.
+    pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a IpAddr> {
+        let [mut one, mut two] = self.0.unshared(&other.0).map(Iterator::peekable);
+        std::iter::from_fn(move || {
+            loop {
+                let next = match (one.peek(), two.peek()) {
+                    (Some((a, _)), Some((b, _))) if a == b => {
+                        let (a, b) = (one.next(), two.next());
+                        if a == b {
+                            continue;
+                        }
+                        a
+                    }
+                    (Some((a, _)), Some((b, _))) if a > b => two.next(),
+                    _ => one.next().or_else(|| two.next()),
+                };
+                return next.map(|(address, _)| address);
+            }
+        })
+    }
+}
+
+impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
+    fn from_iter<I: IntoIterator<Item = (IpAddr, V)>>(all: I) -> Self {
+        Self(all.into_iter().map(|(address, vip)| (address, vip.into())).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn address(number: u16) -> IpAddr {
+        std::net::Ipv4Addr::from(u32::from(number)).into()
+    }
+
+    proptest! {
+        #[test]
+        fn differences_are_the_addresses_whose_records_differ(
+            count in 0..500_u16,
+            edits in vec((0..600_u16, any::<Option<bool>>()), 0..8),
+        ) {
+            let old: Vips = (0..count).map(|it| (address(it), Vip::default())).collect();
+            let mut new = old.clone();
+            for (number, guarded) in edits {
+                match guarded {
+                    Some(guarded) => new.insert(address(number), Vip { guarded, ..Vip::default() }),
+                    None => new.remove(&address(number)),
+                }
+            }
+            let expected = (0..600).map(address).filter(|it| old.get(it) != new.get(it));
+            prop_assert!(old.differences(&new).copied().eq(expected.clone()));
+            prop_assert!(new.differences(&old).copied().eq(expected));
+        }
+    }
+
+    #[test]
+    fn a_shared_record_is_changed_for_one_address_alone() {
+        let shared = Arc::new(Vip { interface: Some(VipInterface::Auto), ..Vip::default() });
+        let mut vips: Vips = (0..3).map(|it| (address(it), Arc::clone(&shared))).collect();
+        vips.get_mut(&address(0)).unwrap().guarded = true;
+        vips.set_interfaces(|vip, _| (vip == address(1)).then_some(VipInterface::Missing));
+        let found: Vec<_> = vips.iter().map(|(_, it)| (it.guarded, it.interface.clone())).collect();
+        assert_eq!(found, [(true, None), (false, Some(VipInterface::Missing)), (false, None)]);
+    }
+}

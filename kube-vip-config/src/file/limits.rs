@@ -1,0 +1,55 @@
+//! Sizes of the maps: what the file says, and never less than what it needs.
+
+use super::reader::Section;
+use crate::config::Limits;
+use crate::config::limits::{Needs, room_for};
+
+const KEYS: [&str; 5] = ["frontends", "backends", "flows", "halfOpen", "nat"];
+
+/// The largest maps that are made.
+const MOST_FRONTENDS: u32 = 1 << 20;
+const MOST_BACKENDS: u32 = 1 << 22;
+
+/// Reads `limits`.
+pub(super) fn read(section: &Section<'_>, needs: &Needs) -> Limits {
+    let written = section
+        .get("limits")
+        .and_then(|node| Section::new(node, section.path_of("limits"), &KEYS, section.findings));
+    let defaults = Limits::default();
+    let number = |key, default, most| match &written {
+        Some(limits) => (limits.number(key, 1, most), default),
+        None => (None, default),
+    };
+    let frontends = number("frontends", defaults.frontends, MOST_FRONTENDS);
+    let backends = number("backends", defaults.backends, MOST_BACKENDS);
+    let flows = number("flows", defaults.flows, 1 << 24);
+    let half_open = number("halfOpen", defaults.half_open, 1 << 24);
+    let nat = number("nat", defaults.nat, 1 << 23);
+    let all = [
+        ("frontends", needs.frontends, MOST_FRONTENDS),
+        ("backends", needs.backends, MOST_BACKENDS),
+    ];
+    for (what, needed, most) in all.into_iter().filter(|(_, needed, most)| *needed > *most as usize)
+    {
+        let message = format!(
+            "they make {needed} {what}, each counted once for every address; at most {most} work"
+        );
+        section.problem("loadBalancers", message);
+    }
+    let raise = |key: &str, (written, default): (Option<u32>, u32), needed: usize| {
+        let limit = written.unwrap_or(default).max(room_for(needed));
+        if written.is_some_and(|written| written < limit) {
+            let message = format!("raised to {limit}, twice what the file needs");
+            section.findings.notice(&format!("limits.{key}"), &message);
+        }
+        limit
+    };
+    Limits {
+        frontends: raise("frontends", frontends, needs.frontends),
+        backends: raise("backends", backends, needs.backends),
+        flows: flows.0.unwrap_or(flows.1),
+        half_open: half_open.0.unwrap_or(half_open.1),
+        nat: nat.0.unwrap_or(nat.1),
+        ipv6: defaults.ipv6,
+    }
+}

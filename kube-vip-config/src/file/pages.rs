@@ -1,0 +1,86 @@
+//! `prometheusServer` and `healthCheckPort`: where programs that watch this host may ask.
+
+use std::net::SocketAddr;
+
+use super::reader::Section;
+use crate::config::rules::LOWEST_PAGE_PORT;
+use crate::text::hosts::listen_address;
+use crate::text::quote;
+
+pub(super) fn prometheus_server(section: &Section<'_>) -> Option<SocketAddr> {
+    let text = section.text("prometheusServer")?.value;
+    let address = listen_address(&text);
+    if address.is_none() {
+        let message = format!(
+            "{} is not an address with a port; write one like :2112, 127.0.0.1:2112 or [fd00::1]:2112",
+            quote(&text)
+        );
+        section.problem("prometheusServer", message);
+    }
+    address
+}
+
+/// A port on all addresses of this host; 0, as in the old program, for none.
+pub(super) fn health_check_port(
+    section: &Section<'_>,
+    prometheus: Option<SocketAddr>,
+) -> Option<u16> {
+    let port = section.number("healthCheckPort", 0, u16::MAX.into()).filter(|port| *port > 0)?;
+    if port < LOWEST_PAGE_PORT {
+        section.problem(
+            "healthCheckPort",
+            format!("{port} is too low; take one from {LOWEST_PAGE_PORT} on"),
+        );
+    }
+    if prometheus.is_some_and(|server| u32::from(server.port()) == port) {
+        let message = "is the port of prometheusServer, which has the same pages; take another one, \
+                       or leave it out";
+        section.problem("healthCheckPort", message);
+    }
+    u16::try_from(port).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+
+    fn read(lines: &str) -> Result<(Option<String>, Option<u16>), String> {
+        let text = format!(
+            "localPeer: {{id: a, address: 10.0.0.1}}\nvip: 10.0.0.100\ninterface: eth0\n{lines}\n"
+        );
+        let config = Config::parse(&text, "f", "a").map_err(|error| error.to_string())?;
+        Ok((config.prometheus_server.map(|it| it.to_string()), config.health_check_port))
+    }
+
+    #[test]
+    fn pages_are_off_unless_an_address_and_a_port_are_set() {
+        assert_eq!(read(""), Ok((None, None)));
+        assert_eq!(read("healthCheckPort: 0"), Ok((None, None)));
+        assert_eq!(read("healthCheckPort: 1024"), Ok((None, Some(1024))));
+        for (written, meant) in [
+            (":2112", "[::]:2112"),
+            ("127.0.0.1:80", "127.0.0.1:80"),
+            ("[fd00::1]:2112", "[fd00::1]:2112"),
+        ] {
+            let found = read(&format!("prometheusServer: '{written}'"));
+            assert_eq!(found, Ok((Some(meant.to_owned()), None)));
+        }
+        for (lines, said) in [
+            (
+                "prometheusServer: 2112",
+                "\"2112\" is not an address with a port; write one like :2112",
+            ),
+            ("prometheusServer: ':0'", "\":0\" is not an address with a port"),
+            ("prometheusServer: 'localhost:2112'", "\"localhost:2112\" is not an address"),
+            ("healthCheckPort: 1023", "1023 is too low; take one from 1024 on"),
+            ("healthCheckPort: 65536", "is not a whole number from 0 to 65535"),
+            (
+                "healthCheckPort: 2112\nprometheusServer: ':2112'",
+                "healthCheckPort: is the port of prometheusServer",
+            ),
+        ] {
+            let error = read(lines).unwrap_err();
+            assert!(error.contains(said), "{lines}: {error}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! `docs/settings.md`, written from the table. A test compares the two.
+
+use std::fmt::Write as _;
+
+use super::setting::{Kind, Setting, State};
+use super::table::{GROUPS, NameKind, OLD};
+
+const HEAD: &str = "\
+# Settings of `kube-vip manager`
+
+<!-- Made from the table in kube-vip-config/src/settings/table. Change it there, then run
+     KUBE_VIP_WRITE_DOCS=1 cargo test -p kube-vip --test docs -->
+
+These are the flags, variables and file keys of the Go kube-vip, with the same names, defaults and meanings. What differs on purpose is in [kubernetes.md](kubernetes.md#migrating-from-the-go-program). Hosts without Kubernetes have [another file](hosts.md#the-configuration-file).
+
+`kube-vip check` shows what holds and who says so, and starts nothing.
+
+* A variable counts more than its flag, a flag more than the file (`--config-file`), the file more than the default. An empty variable is as if it were not there.
+* Switches are `--arp` or `--arp=true`, never `--arp true`. True and false are also `1`, `t`, `T`, `TRUE`, `True` and `0`, `f`, `F`, `FALSE`, `False`.
+* Names of variables are as they are written here; keys in the file may have any case.
+* What *comes later* is refused, by its name, when it is asked for. Only where it says *the rest is started* there is a line in the log instead.
+* What says more about another setting does nothing while that one is off.
+";
+
+/// The whole page.
+pub fn page() -> String {
+    let mut page = HEAD.to_owned();
+    for group in &GROUPS {
+        let _ = write!(page, "\n## {}\n\n{}\n\n", group.title, group.about);
+        page +=
+            "| flag | variable | key in the file | default | meaning |\n|---|---|---|---|---|\n";
+        for setting in group.settings {
+            page += &row(setting);
+        }
+    }
+    page += "\n## Names of the past\n\nAccepted, with a line in the log that says why they do \
+             nothing.\n\n| flags, variables and keys | why |\n|---|---|\n";
+    let mut reasons: Vec<&str> = OLD.iter().map(|old| old.why).collect();
+    reasons.dedup();
+    for why in reasons {
+        let names = OLD.iter().filter(|old| old.why == why).map(|old| match old.place {
+            NameKind::Variable | NameKind::Key => format!("`{}`", old.name),
+            NameKind::Flag | NameKind::Switch => format!("`--{}`", old.name),
+        });
+        let _ = writeln!(page, "| {} | {why} |", names.collect::<Vec<_>>().join(", "));
+    }
+    page
+}
+
+fn row(setting: &Setting) -> String {
+    let code = |before: &str, name: Option<&str>| match name {
+        Some(name) => format!("`{before}{name}`"),
+        None => String::new(),
+    };
+    let mut flag = code("--", setting.flag);
+    if let Some(letter) = setting.short {
+        let _ = write!(flag, ", `-{letter}`");
+    }
+    let names = setting.variable.iter().chain(setting.also);
+    let variables = names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    let default = match (setting.kind, setting.default) {
+        (_, "") => String::new(),
+        (Kind::Bool, default) => default.to_owned(),
+        (_, default) => format!("`{default}`"),
+    };
+    let mut meaning = setting.does.to_owned();
+    if let Some(history) = setting.history {
+        let _ = write!(meaning, " ({history})");
+    }
+    match setting.state {
+        State::Works | State::Of(_) => {}
+        State::Stops(why) => {
+            let _ = write!(meaning, ". *{why}*");
+        }
+        State::Warns(why) => {
+            let _ = write!(meaning, ". *{why}; the rest is started*");
+        }
+        State::Needless(why) => {
+            let _ = write!(meaning, ". *No effect: {why}*");
+        }
+    }
+    format!("| {flag} | {variables} | {} | {default} | {meaning} |\n", code("", setting.key))
+}

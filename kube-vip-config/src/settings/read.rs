@@ -1,0 +1,439 @@
+//! The reader of the typed view: it names what does not fit together and goes on.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use kube_vip_kubernetes::etcd::Endpoints;
+use kube_vip_kubernetes::services::Name;
+
+use super::manager::{
+    Agreement, Balancer, Class, ControlPlane, DnsMode, HealthCheck, Kubernetes, Lease, Manager,
+    Mode, Raft, Services, Unlinked,
+};
+use super::peers::named_peers;
+use super::resolve::{Origin, Problem, Settings};
+use crate::config::rules::LOWEST_PAGE_PORT;
+use crate::config::{Announce, Forwarding, SecretSource, VipInterface};
+use crate::text::hosts::listen_address;
+use crate::text::{host_name, looks_like_a_name, quote, words};
+
+impl Settings {
+    /// What they tell the agent to do.
+    ///
+    /// # Errors
+    /// Everything that is wrong, and everything asked for that does not exist yet.
+    pub fn manager(&self) -> Result<Manager, Vec<Problem>> {
+        let mut reader = Reader { settings: self, problems: self.problems.clone() };
+        let manager = reader.manager();
+        if reader.problems.is_empty() { Ok(manager) } else { Err(reader.problems) }
+    }
+
+    /// How much is to be logged, where somebody says so.
+    pub fn log_level(&self) -> Option<&'static str> {
+        let value = self.value("vip_loglevel");
+        (value.origin != Origin::Default).then(|| match self.number::<i64>("vip_loglevel") {
+            ..0 => "debug",
+            // 4 was information once and is warnings now, 5 was debugging: too much does no harm.
+            0..8 => "info",
+            _ => "error",
+        })
+    }
+
+    /// What tells this agent apart from others on the host. Static Pods for the control plane and a
+    /// DaemonSet for Services are usual on one node, and neither has a name.
+    pub fn instance(&self) -> &str {
+        match self.text("instance_name") {
+            "" if self.is_on("svc_enable") => "default",
+            "" => "control-plane",
+            name => name,
+        }
+    }
+}
+
+struct Reader<'a> {
+    settings: &'a Settings,
+    problems: Vec<Problem>,
+}
+
+impl Reader<'_> {
+    fn manager(&mut self) -> Manager {
+        self.problems.extend(self.settings.unfinished());
+        let s = self.settings;
+        let mode = self.mode();
+        let control_plane = s.is_on("cp_enable").then(|| self.control_plane());
+        // Those that agree in another way have no Lease that Services' addresses could hang on.
+        let by_lease = control_plane.as_ref().is_none_or(|it| it.agreement == Agreement::Lease);
+        let services = (s.is_on("svc_enable") && by_lease).then(|| self.services());
+        if control_plane.is_none() && services.is_none() {
+            self.refuse("cp_enable", "there is nothing to do; switch it on (--controlplane)");
+        }
+        self.times();
+        let node = s.text("vip_nodename");
+        let node = if node.is_empty() { host_name() } else { node.to_owned() };
+        let interval: u64 = s.number("vip_arpRate");
+        let prometheus_server = self.prometheus_server();
+        Manager {
+            node: node.to_lowercase(),
+            instance: self.instance(),
+            mode,
+            interface: self.some("vip_interface"),
+            unlinked: self.unlinked(),
+            dns_mode: self.dns_mode(),
+            keeps_address: s.is_on("vip_preserve_on_leadership_loss"),
+            keeps_data_plane: s.is_on("vip_keeponexit"),
+            conflict_detection: s.is_on("vip_conflictdetection"),
+            cgroup_root: self.some("vip_cgrouproot").map(PathBuf::from),
+            label_node: s.is_on("enable_node_labeling"),
+            announce_interval: Duration::from_millis(if interval < 500 { 3000 } else { interval }),
+            kubernetes: Kubernetes {
+                config: s.text("k8s_config_file").into(),
+                address: self.some("kubernetes_addr"),
+                detect: s.is_on("cp_detect"),
+            },
+            peer_port: self.peer_port(services.is_some()),
+            prometheus_server,
+            prometheus_details: s.is_on("prometheus_details"),
+            health_check_port: self.health_check_port(prometheus_server),
+            control_plane,
+            services,
+        }
+    }
+
+    fn refuse(&mut self, name: &str, message: impl Into<String>) {
+        let place = self.settings.value(name).place();
+        self.problems.push(Problem { place, message: message.into() });
+    }
+
+    fn some(&self, name: &str) -> Option<String> {
+        Some(self.settings.text(name).to_owned()).filter(|text| !text.is_empty())
+    }
+
+    fn seconds(&self, name: &str) -> Duration {
+        Duration::from_secs(self.settings.number(name))
+    }
+
+    fn unlinked(&self) -> Unlinked {
+        let waits = self.settings.is_on("vip_loseleadership");
+        let timeout = self.seconds("vip_loseleadership_timeout_seconds");
+        Unlinked {
+            patience: if waits { timeout } else { Duration::ZERO },
+            alone: self.settings.is_on("vip_allow_interface_not_up"),
+        }
+    }
+
+    fn dns_mode(&self) -> DnsMode {
+        match self.settings.text("dns_mode") {
+            "ipv4" => DnsMode::Ipv4,
+            "ipv6" => DnsMode::Ipv6,
+            "dual" => DnsMode::Dual,
+            _ => DnsMode::First,
+        }
+    }
+
+    fn mode(&mut self) -> Mode {
+        let modes = [
+            ("vip_arp", Mode::Arp),
+            ("bgp_enable", Mode::Bgp),
+            ("vip_routingtable", Mode::RoutingTable),
+            ("vip_wireguard", Mode::WireGuard),
+        ];
+        let on = modes.into_iter().filter(|(name, _)| self.settings.is_on(name));
+        match on.collect::<Vec<_>>()[..] {
+            [(_, mode)] => mode,
+            [] => {
+                let message = "nothing says how the network learns of the virtual IP; switch it on \
+                               (--arp)";
+                self.refuse("vip_arp", message);
+                Mode::Arp
+            }
+            [(one, _), (other, mode), ..] => {
+                self.refuse(other, format!("only one way can be on, and {one} is on too"));
+                mode
+            }
+        }
+    }
+
+    fn instance(&mut self) -> String {
+        let name = self.settings.instance().to_owned();
+        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+        if name.len() > 243 || !name.chars().all(fits) {
+            let message = "must be up to 243 letters, digits, dots, dashes and underscores";
+            self.refuse("instance_name", message);
+        }
+        name
+    }
+
+    fn prometheus_server(&mut self) -> Option<SocketAddr> {
+        let text = self.some("prometheus_server")?;
+        let address = listen_address(&text);
+        if address.is_none() {
+            let shown = quote(&text);
+            let message = format!("{shown} is not an address with a port; write one like :2112");
+            self.refuse("prometheus_server", message);
+        }
+        address
+    }
+
+    fn health_check_port(&mut self, prometheus: Option<SocketAddr>) -> Option<u16> {
+        let name = "health_check_port";
+        let port = Some(self.settings.number::<u16>(name)).filter(|port| *port > 0)?;
+        if u32::from(port) < LOWEST_PAGE_PORT {
+            self.refuse(name, format!("{port} is too low; take one from {LOWEST_PAGE_PORT} on"));
+        }
+        if prometheus.is_some_and(|server| server.port() == port) {
+            self.refuse(name, "is the port of prometheus_server, which has the same pages");
+        }
+        Some(port)
+    }
+
+    /// An agent for Services and one for the control plane are usual on one node: each kind has its port.
+    fn peer_port(&self, serves_services: bool) -> u16 {
+        let port: u16 = self.settings.number("vip_peerport");
+        let is_said = self.settings.value("vip_peerport").origin != Origin::Default;
+        if serves_services && !is_said { port + 1 } else { port }
+    }
+
+    fn control_plane(&mut self) -> ControlPlane {
+        let s = self.settings;
+        let agreement = self.agreement();
+        let balances = match &agreement {
+            Agreement::Lease => s.is_on("lb_enable"),
+            // The owner need not be a node whose API server answers.
+            Agreement::Raft(_) => true,
+            // Nobody says which nodes there are.
+            Agreement::Etcd(_) => false,
+        };
+        let (vips, names) = self.vips();
+        ControlPlane {
+            announce: Announce::Link,
+            vips,
+            names,
+            port: s.number("port"),
+            lease: self.lease("vip_leasename", s.text("vip_leaseannotations")),
+            agreement,
+            balancer: balances.then(|| self.balancer()),
+            health: self.health(),
+        }
+    }
+
+    /// Addresses, and names of others.
+    fn vips(&mut self) -> (Vec<IpAddr>, Vec<String>) {
+        let name = if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
+        let (mut vips, mut names): (Vec<IpAddr>, Vec<String>) = (Vec::new(), Vec::new());
+        for word in words::list(self.settings.text(name)) {
+            match word.parse::<IpAddr>() {
+                Ok(vip) if vip.is_unspecified() => {
+                    self.refuse(name, "addresses by DHCP come later; write one");
+                }
+                Ok(vip) if vips.contains(&vip) => {
+                    self.refuse(name, format!("{vip} is there twice; write it once"));
+                }
+                Ok(vip) => vips.push(vip),
+                Err(_) if looks_like_a_name(word) => names.push(word.to_owned()),
+                Err(_) => {
+                    let message =
+                        format!("{} is neither an IP address nor a DNS name", quote(word));
+                    self.refuse(name, message);
+                }
+            }
+        }
+        if self.settings.text(name).is_empty() {
+            self.refuse("address", "missing; write the virtual IP of the control plane");
+        }
+        self.subnet();
+        (vips, names)
+    }
+
+    /// The address is always held as a host's; what is written must still be a prefix.
+    fn subnet(&mut self) {
+        let fits = |word: &str| {
+            let length = word.trim_start_matches('/').parse::<u8>();
+            word == "auto" || length.is_ok_and(|length| length <= 128)
+        };
+        if let Some(word) = words::list(self.settings.text("vip_subnet")).find(|it| !fits(it)) {
+            let message = format!("{} is not a prefix length, like 32", quote(word));
+            self.refuse("vip_subnet", message);
+        }
+    }
+
+    fn lease(&mut self, setting: &str, annotations: &str) -> Lease {
+        let s = self.settings;
+        let text = s.text(setting);
+        let (namespace, name) = match text.split_once('/') {
+            Some((namespace, name)) => (Some(namespace.to_owned()), name),
+            None => (None, text),
+        };
+        let lease = Lease {
+            namespace,
+            fallback_namespace: s.text("cp_namespace").to_owned(),
+            name: name.to_owned(),
+            duration: self.seconds("vip_leaseduration"),
+            renew_deadline: self.seconds("vip_renewdeadline"),
+            retry_period: self.seconds("vip_retryperiod"),
+            annotations: serde_json::from_str(annotations).unwrap_or_default(),
+        };
+        if name.is_empty() || lease.namespace.as_ref().is_some_and(String::is_empty) {
+            let message = format!("{} is not a Lease's name, or NAMESPACE/NAME", quote(text));
+            self.refuse(setting, message);
+        }
+        lease
+    }
+
+    fn agreement(&mut self) -> Agreement {
+        match self.settings.text("vip_leaderelectiontype") {
+            "raft" => Agreement::Raft(self.raft()),
+            "etcd" => Agreement::Etcd(self.etcd()),
+            _ => Agreement::Lease,
+        }
+    }
+
+    fn etcd(&mut self) -> Endpoints {
+        let urls = words::list(self.settings.text("etcdEndpoints")).map(ToOwned::to_owned);
+        let urls: Vec<String> = urls.collect();
+        if urls.is_empty() {
+            let message = "missing; write where etcd is, like https://10.0.0.1:2379";
+            self.refuse("etcdEndpoints", message);
+        }
+        let file = |name| self.some(name).map(PathBuf::from);
+        let (certificate, key) = (file("etcdCert"), file("etcdKey"));
+        let authority = file("etcdCACert");
+        if certificate.is_some() != key.is_some() {
+            self.refuse("etcdCert", "a certificate and its key go together (--etcdKey)");
+        }
+        Endpoints { urls, authority, certificate, key }
+    }
+
+    fn raft(&mut self) -> Raft {
+        let s = self.settings;
+        let port = s.number("vip_peerport");
+        let peers = named_peers(s.text("vip_peers"), port).unwrap_or_else(|message| {
+            self.refuse("vip_peers", message);
+            Vec::new()
+        });
+        let state_dir = PathBuf::from(s.text("vip_statedir"));
+        if !state_dir.is_absolute() {
+            let message = format!("{} is not an absolute path", quote(s.text("vip_statedir")));
+            self.refuse("vip_statedir", message);
+        }
+        let secret = match s.text("vip_secret") {
+            "" => SecretSource::File(state_dir.join("secret")),
+            text => match text.parse() {
+                Ok(secret) => SecretSource::Text(secret),
+                Err(error) => {
+                    let error: kube_vip_quorum::transport::SecretError = error;
+                    let said = error.to_string();
+                    self.refuse("vip_secret", said.trim_start_matches("secret: "));
+                    SecretSource::Environment
+                }
+            },
+        };
+        let secret_object = self.some("vip_secretname").map(|text| match text.split_once('/') {
+            Some((namespace, name)) => (Some(namespace.to_owned()), name.to_owned()),
+            None => (None, text),
+        });
+        let first = s.is_on("vip_startleader");
+        Raft { first, peers, secret, secret_object, state_dir }
+    }
+
+    /// An owner must have given up before others take over, and have had time for a second attempt.
+    fn times(&mut self) {
+        let [lease, renew, retry] = ["vip_leaseduration", "vip_renewdeadline", "vip_retryperiod"]
+            .map(|name| self.settings.number::<u64>(name));
+        if retry == 0 {
+            self.refuse("vip_retryperiod", "must be at least 1 second");
+        }
+        // Attempts are up to a fifth further apart, so that hosts do not keep step.
+        if renew * 5 <= retry * 6 {
+            let message = format!("{renew} s must be more than 1.2 × vip_retryperiod, {retry} s");
+            self.refuse("vip_renewdeadline", message);
+        }
+        if lease <= renew {
+            let message = format!("{lease} s must be more than vip_renewdeadline, {renew} s");
+            self.refuse("vip_leaseduration", message);
+        }
+    }
+
+    fn balancer(&mut self) -> Balancer {
+        let interval = self.seconds("backend_health_check_interval");
+        let forwarding = forwarding(self.settings.text("lb_fwdmethod")).unwrap_or_default();
+        let interval = if interval.is_zero() { Duration::from_secs(5) } else { interval };
+        Balancer { port: self.settings.number("lb_port"), forwarding, interval }
+    }
+
+    fn health(&mut self) -> Option<HealthCheck> {
+        let name = "control_plane_health_check_address";
+        let url = self.some(name)?;
+        if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
+            let message =
+                format!("{} is not a URL; it begins with http:// or https://", quote(&url));
+            self.refuse(name, message);
+        }
+        Some(HealthCheck {
+            url,
+            period: self.seconds("control_plane_health_check_period_seconds"),
+            timeout: self.seconds("control_plane_health_check_timeout_seconds"),
+            failures: self.settings.number("control_plane_health_check_failure_threshold"),
+            ca: self.some("control_plane_health_check_ca_path").map(PathBuf::from),
+        })
+    }
+
+    /// Words with commas between them; nothing where there are none.
+    fn names(&self, name: &str) -> Option<Vec<String>> {
+        let names: Vec<String> = words::list(self.settings.text(name)).map(str::to_owned).collect();
+        (!names.is_empty()).then_some(names)
+    }
+
+    fn networks(&mut self, name: &str) -> Option<Vec<IpNet>> {
+        let mut networks = Vec::new();
+        for word in self.names(name)? {
+            match words::network(&word) {
+                Some(network) => networks.push(network),
+                None => {
+                    let message =
+                        format!("{} is no network; write it like 10.0.0.0/24", quote(&word));
+                    self.refuse(name, message);
+                }
+            }
+        }
+        Some(networks)
+    }
+
+    fn services(&mut self) -> Services {
+        let s = self.settings;
+        let elect_each = s.is_on("svc_election");
+        Services {
+            announce: Announce::Link,
+            lease: self.lease("svc_leasename", ""),
+            leases: if elect_each { 1 } else { s.number("svc_leases") },
+            elect_each,
+            elect_on_demand: s.is_on("per_service_election_on_demand"),
+            namespace: self.some("svc_namespace"),
+            interface: VipInterface::read(s.text("vip_servicesinterface")),
+            networks: self.networks("svc_allowed_networks"),
+            interfaces: self.names("svc_allowed_interfaces"),
+            guards: s.is_on("enable_service_security"),
+            writes: !s.is_on("disable_service_updates"),
+            class: Class {
+                name: s.text("lb_class_name").to_owned(),
+                required: s.is_on("lb_class_only"),
+                legacy: s.is_on("lb_class_legacy_handling"),
+            },
+            pools: s.is_on("pools_enable").then(|| Name {
+                namespace: s.text("KUBEVIP_NAMESPACE").into(),
+                name: s.text("KUBEVIP_CONFIG_MAP").into(),
+            }),
+        }
+    }
+}
+
+/// The ways to backends that a word of the old program stands for.
+pub(super) fn forwarding(word: &str) -> Option<Forwarding> {
+    // Its default, in each manifest it wrote with a load balancer: to whoever is there.
+    if word == "local" {
+        return Some(Forwarding::Auto);
+    }
+    let known = Forwarding::ALL.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
+    known.map(|(_, way)| *way)
+}

@@ -1,0 +1,66 @@
+//! What is asked for and has no effect, or stops the start, because it does not exist.
+
+use super::read::forwarding;
+use super::resolve::{Problem, Settings, Value};
+use super::setting::State;
+use crate::text::{quote, words};
+
+impl Settings {
+    /// A line for each setting that was asked for and has no effect.
+    pub fn without_effect(&self) -> Vec<String> {
+        let changed = self.values().iter().filter(|value| value.is_changed());
+        let line = |value: &Value| match value.setting.state {
+            State::Warns(why) | State::Needless(why) => Some(format!("{}: {why}", value.place())),
+            _ => None,
+        };
+        let mut lines: Vec<String> = changed.filter_map(line).collect();
+        let method = self.value("lb_fwdmethod");
+        if self.is_on("lb_enable") && forwarding(&method.text).is_none() {
+            let (place, shown) = (method.place(), quote(&method.text));
+            lines.push(format!(
+                "{place}: {shown} is no way known here; the best to each node is taken"
+            ));
+        }
+        if self.is_on("lb_enable") && self.text("vip_leaderelectiontype") == "etcd" {
+            let place = self.value("lb_enable").place();
+            let why = "has no effect where nodes agree in etcd, which does not know them";
+            lines.push(format!("{place}: {why}"));
+        }
+        let agreement = self.text("vip_leaderelectiontype");
+        if self.is_on("svc_enable") && self.is_on("cp_enable") && agreement != "kubernetes" {
+            let place = self.value("svc_enable").place();
+            lines.push(format!(
+                "{place}: has no effect where nodes agree by {agreement}; serve Services by an agent of \
+                 their own"
+            ));
+        }
+        let address = self.value("address");
+        if self.is_on("svc_enable") && !self.is_on("cp_enable") && !address.text.is_empty() {
+            let place = address.place();
+            lines.push(format!(
+                "{place}: is the control plane's, and has no effect without cp_enable (--controlplane)"
+            ));
+        }
+        let subnet = self.value("vip_subnet");
+        let part = |word: &str| {
+            word.trim_start_matches('/').parse().is_ok_and(|it: u8| ![32, 128].contains(&it))
+        };
+        if words::list(&subnet.text).any(part) {
+            lines.push(format!("{}: a virtual IP is always held as /32 or /128", subnet.place()));
+        }
+        lines
+    }
+
+    /// What was asked for and does not exist yet.
+    pub fn unfinished(&self) -> Vec<Problem> {
+        let changed = self.values().iter().filter(|value| value.is_changed());
+        let problem = |value: &Value| match value.setting.state {
+            State::Stops(why) => {
+                let message = format!("{why}; nothing is started without it");
+                Some(Problem { place: value.place(), message })
+            }
+            _ => None,
+        };
+        changed.filter_map(problem).collect()
+    }
+}

@@ -1,0 +1,73 @@
+//! Hosts and addresses as flags and variables spell them.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv6Addr, SocketAddr};
+
+use super::{quote, words};
+
+/// A host as `id:address:port`, or without the port.
+pub(crate) struct Named<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) address: &'a str,
+    pub(crate) port: Option<&'a str>,
+}
+
+impl<'a> Named<'a> {
+    pub(crate) fn parse(word: &'a str) -> Option<Self> {
+        let (id, rest) = word.split_once(':')?;
+        let (address, port) = address_and_port(rest)?;
+        (!id.is_empty()).then_some(Self { id, address, port })
+    }
+}
+
+/// `address`, `address:port`, `[address]`, `[address]:port`.
+pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
+    let (address, port) = match text.strip_prefix('[') {
+        Some(rest) => {
+            let (address, rest) = rest.split_once(']')?;
+            (address, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
+        }
+        None => match text.split_once(':') {
+            Some((address, port)) => (address, Some(port)),
+            None => (text, None),
+        },
+    };
+    let whole = !address.is_empty() && !port.is_some_and(|it| it.is_empty() || it.contains(':'));
+    whole.then_some((address, port))
+}
+
+/// What is wrong with a list of hosts as such.
+pub(crate) fn unlike_peers(text: &str, one: bool) -> Option<String> {
+    let mut ports = BTreeMap::new();
+    for word in words::list(text) {
+        let Some(Named { id, port, .. }) = Named::parse(word) else {
+            return Some(format!(
+                "{} is not a host; write id:address:port, like server1:192.168.0.1:10000, and an \
+                 IPv6 address in brackets",
+                quote(word)
+            ));
+        };
+        if ports.insert(id, port).is_some_and(|before| before != port) {
+            let shown = quote(id);
+            return Some(format!("{shown} has two ports; a host with two addresses has one port"));
+        }
+    }
+    (one && ports.len() > 1).then(|| "names several hosts; write this one alone".to_owned())
+}
+
+/// An address and a port, or a port with a colon before it for all addresses of this host.
+pub(crate) fn listen_address(text: &str) -> Option<SocketAddr> {
+    let everywhere = text.strip_prefix(':').and_then(|port| port.parse().ok());
+    let everywhere = everywhere.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
+    everywhere.or_else(|| text.parse().ok()).filter(|address| address.port() > 0)
+}
+
+/// Only then can a text that is no address be meant as a name.
+pub fn looks_like_a_name(text: &str) -> bool {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    text.chars().all(allowed)
+        && text
+            .rsplit('.')
+            .next()
+            .is_some_and(|top| top.contains(|c: char| c.is_ascii_alphabetic()))
+}

@@ -1,0 +1,15 @@
+//! Users' text: from bytes to values, and back into messages.
+
+pub(crate) mod encoding;
+pub(crate) mod hosts;
+mod input;
+mod nearest;
+mod quote;
+pub mod words;
+pub(crate) mod yaml;
+
+pub use hosts::looks_like_a_name;
+pub use input::{MAX_FILE_BYTES, host_name, read_file};
+pub use nearest::nearest;
+pub use quote::quote;
+pub(crate) use quote::shorten;

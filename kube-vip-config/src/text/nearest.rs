@@ -1,0 +1,35 @@
+//! "Did you mean …?"
+
+/// The known word nearest to a mistyped one, if one is near enough to be meant.
+pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
+    let word: String = word.to_lowercase().chars().take(64).collect();
+    known
+        .iter()
+        .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), *candidate))
+        .filter(|(distance, candidate)| *distance <= candidate.len().div_ceil(3).min(3))
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, candidate)| candidate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::nearest;
+
+    #[test]
+    fn finds_what_was_meant() {
+        let known = ["name", "type", "port", "bindToVip", "backendPort", "backends", "vip"];
+        for (word, meant) in [
+            ("prot", Some("port")),
+            ("Port", Some("port")),
+            ("bindtovip", Some("bindToVip")),
+            ("backend", Some("backends")),
+            ("backend_port", Some("backendPort")),
+            ("vips", Some("vip")),
+            ("colour", None),
+            ("", None),
+        ] {
+            assert_eq!(nearest(word, &known), meant, "{word}");
+        }
+        assert_eq!(nearest(&"x".repeat(1_000_000), &known), None);
+    }
+}

@@ -1,0 +1,15 @@
+//! Users' text inside a message.
+
+/// Text in quotes, on one line, of bounded length.
+pub fn quote(text: &str) -> String {
+    format!("{:?}", shorten(text))
+}
+
+pub(crate) fn shorten(text: &str) -> String {
+    const LONGEST: usize = 60;
+    let mut short: String = text.chars().take(LONGEST).collect();
+    if short.len() < text.len() {
+        short.push('…');
+    }
+    short.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}

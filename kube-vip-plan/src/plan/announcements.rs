@@ -1,0 +1,62 @@
+//! What the network is told of VIPs.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Last;
+use super::patch::exchange;
+use super::vips::{self, Vips};
+use crate::config::Announce;
+use crate::view::{Mac, View};
+
+/// A part for each way in which the network learns of an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Announcements {
+    /// Gratuitous ARP and unsolicited neighbour advertisements.
+    pub link: Arc<BTreeSet<Announcement>>,
+    /// Time between two of those, after the first burst.
+    pub link_interval: Duration,
+}
+
+/// A VIP that is announced on a link.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Announcement {
+    /// Interface index to announce on.
+    pub interface: u32,
+    /// Hardware address that is announced.
+    pub mac: Mac,
+    /// The VIP.
+    pub address: IpAddr,
+}
+
+pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
+    let link = view.config.vips.addresses().filter_map(|vip| on_link(view, vips, vip));
+    Announcements { link: Arc::new(link.collect()), link_interval: view.config.announce_interval }
+}
+
+/// As [`plan`], where only the `changed` addresses differ from the last plan.
+pub(super) fn replan(
+    view: &View,
+    vips: &Vips,
+    last: &Last<'_>,
+    changed: &BTreeSet<IpAddr>,
+) -> Announcements {
+    let mut link = Arc::clone(&last.desired.announcements.link);
+    for vip in changed {
+        let before = on_link(last.view, &last.desired.dataplane.vips, vip);
+        exchange(&mut link, before, on_link(view, vips, vip));
+    }
+    Announcements { link, link_interval: view.config.announce_interval }
+}
+
+fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Option<Announcement> {
+    if !vips::is_owned(vips, vip) || view.config.vips.get(vip)?.announce != Announce::Link {
+        return None;
+    }
+    let link = vips::link(view, vip)?;
+    // A frame into a dead link is lost; the burst begins when the link is up again.
+    let is_heard = view.config.gratuitous_arp && link.up && link.carrier;
+    is_heard.then_some(Announcement { interface: link.index, mac: link.mac, address: *vip })
+}

@@ -1,0 +1,105 @@
+//! The parts of the plan, put together.
+
+use std::sync::Arc;
+
+use super::changes::Changes;
+use super::ownership::Ownership;
+use super::places::Places;
+use super::{
+    Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership, proxies, seed,
+    uplinks,
+};
+use crate::config::{ChangedPorts, Config, Election, TransportAddr};
+use crate::view::View;
+
+/// So many addresses are extended every few seconds, which is nothing to the kernel.
+const FEW: usize = 256;
+
+/// What should be true on this host, given what is known.
+pub fn plan(view: &View) -> Desired {
+    replan(view, None)
+}
+
+/// The same, sooner where little has changed since the last plan.
+pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
+    let config = &view.config;
+    let nodes = nodes::plan(view);
+    let detours = detours::plan(view, &nodes);
+    let changes = last.as_ref().and_then(|last| Changes::since(last, view));
+    let ownership = match (&last, &changes) {
+        (Some(last), Some(changes)) => ownership::replan(view, last, changes),
+        _ => ownership::plan(view),
+    };
+    let Ownership { addresses, announcements, vips, statuses, news } = ownership;
+    let digest = seed::of(view);
+    let (frontends, hops) =
+        frontends::plan(&Places::new(view, &nodes, &detours, &vips), last, changes.as_ref());
+    let unheard = frontends::unheard(config, &frontends, &vips);
+    let addresses_expire = config.election.fails_over() && addresses.len() <= FEW;
+    Desired {
+        addresses,
+        announcements,
+        proxies: proxies::plan(view, &vips),
+        statuses,
+        news,
+        dataplane: DataPlane {
+            uplinks: uplinks::plan(view),
+            reply_devices: uplinks::reply_devices(view),
+            senders: nodes::senders(view),
+            vips,
+            unlisted_owners: config.election.is_by_lease(),
+            hops,
+            nat_ports: config.nat_ports.unwrap_or_default(),
+            frontends,
+            clients: Clients {
+                whose: config.local_clients,
+                cgroup: config.cgroup_root.clone(),
+                ports: unheard,
+            },
+            logging: config.log_data_plane,
+            udp_idle: config.udp_idle,
+            abandoned_after: config.abandoned_after,
+            addresses_expire,
+            mss: mss::plan(config.mss_clamp, &nodes, &detours),
+            nodes,
+            detours,
+            drain_timeout: config.drain_timeout,
+            probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
+            digest,
+            replicates: replicates(config, !view.ports.is_empty()),
+        },
+    }
+}
+
+/// Plans these ports of Services again, which others serve now than the view has it. False, and nothing is different,
+/// where more than these ports would be.
+pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
+    if frontends::by_rules(view) {
+        return true;
+    }
+    let dataplane = &desired.dataplane;
+    let places = Places::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
+    let mut frontends = Vec::with_capacity(changed.len());
+    let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);
+    for (place, balancer) in changed.iter().filter(|(place, _)| is_here(place)) {
+        let Some(known) = dataplane.frontends.get(place) else { return false };
+        let new = Arc::new(frontends::of_service(&places, balancer, place.0));
+        // Such next hops of translated packets are found for all ports together.
+        if known.has_hops() || new.has_hops() {
+            return false;
+        }
+        frontends.push((*place, new));
+    }
+    desired.dataplane.frontends.extend(frontends);
+    true
+}
+
+/// Whether hosts tell each other of connections: where ownership moves between them. Those that elect by
+/// a Lease know of each other only where they balance.
+fn replicates(config: &Config, has_ports: bool) -> bool {
+    match config.election {
+        Election::Quorum(_) => !config.single_node,
+        Election::Lease { .. } => has_ports || !config.load_balancers.is_empty(),
+        Election::File => false,
+    }
+}

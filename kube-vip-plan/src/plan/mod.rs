@@ -1,0 +1,44 @@
+//! From what is known to what should be: pure, deterministic, no I/O.
+//!
+//! Hosts with the same configuration come to the same tables: seeds and backends' identities are
+//! read from it alone, and only the *way* to a backend differs from host to host.
+
+mod announcements;
+mod changes;
+mod checks;
+mod compose;
+mod desired;
+mod detours;
+mod frontends;
+mod last;
+mod mss;
+mod nat;
+mod news;
+mod nodes;
+mod ownership;
+mod patch;
+mod peers;
+mod places;
+mod proxies;
+mod seed;
+mod speaker;
+mod statuses;
+#[cfg(test)]
+mod tests;
+mod uplinks;
+mod vips;
+
+pub use self::announcements::{Announcement, Announcements};
+pub use self::checks::{checks, local_server, sights, unready};
+pub use self::compose::{follow, plan, replan};
+pub use self::last::Last;
+pub use self::nat::forwarded;
+pub use self::nodes::{run_on_peers, wanted};
+pub use self::ownership::unbalanced;
+pub use self::peers::{standings, targets};
+pub use self::seed::from as seed;
+pub use self::statuses::Status;
+pub use desired::{
+    Backend, Clients, DataPlane, Desired, Detour, Frontend, Grant, HeldAddress, Mss, NextHop, Node,
+    Pods, Proxy, Through, Uplink, Upstream, Vip, Way, Ways,
+};

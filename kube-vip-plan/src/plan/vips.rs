@@ -1,0 +1,92 @@
+//! Addresses that are ours to judge.
+
+use std::net::IpAddr;
+
+use kube_vip_base::{CowMap, Symbol};
+
+use super::{Grant, Vip};
+use crate::config::{Election, is_link_local};
+use crate::view::{Link, Standing, View};
+
+pub(super) fn plan(view: &View) -> Vips {
+    let config = &view.config;
+    let own_id = Symbol::from(&config.local_peer.id);
+    let mut own: Vec<_> = own_addresses(view).collect();
+    own.sort_unstable();
+    let virtual_ips = config.vips.addresses().map(|address| {
+        let from = own.partition_point(|(own, _)| own < address);
+        let here = own[from..].iter().take_while(|(own, _)| own == address);
+        (*address, vip(view, own_id, address, here.map(|(_, link)| *link)))
+    });
+    let host = |held: bool| {
+        // A host's own address is nobody else's.
+        let owner = held.then_some(own_id);
+        Vip { host_address: true, held, guarded: false, grant: None, owner }
+    };
+    let mut hosts = Vec::new();
+    if config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip) {
+        hosts.extend(super::nodes::remote_addresses(config).map(|address| (address, host(false))));
+        hosts.extend(host_addresses(view).map(|address| (address, host(true))));
+    }
+    // Of those that are there twice the last counts.
+    hosts.into_iter().chain(virtual_ips).collect()
+}
+
+/// What is true of one address; nothing where it is no VIP.
+pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
+    let config = &view.config;
+    let own_id = Symbol::from(&config.local_peer.id);
+    let here = own_addresses(view).filter(|(own, _)| own == address).map(|(_, link)| link);
+    config.vips.contains(address).then(|| vip(view, own_id, address, here))
+}
+
+/// `here`: the numbers of the interfaces that have it.
+fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item = u32>) -> Vip {
+    let config = &view.config;
+    let standing = view.standings.get(address);
+    let (grant, owner) = match standing {
+        // This host has no interface for it.
+        Some(Standing::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
+        Some(Standing::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
+        Some(Standing::Follower { owner }) => (None, *owner),
+        None => (None, None),
+    };
+    // It stays with its last owner, for that one's own processes and for clients that have yet to hear of another
+    // owner. The fence keeps this host silent about it.
+    let stays = config.election == (Election::Lease { keeps_address: true })
+        && view.fenced
+        && standing == Some(&Standing::Follower { owner: None });
+    let its_link = link(view, address).map(|link| link.index);
+    // Only what the kernel really has may be left to it.
+    let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
+    let guarded = config.vips.get(address).is_some_and(|vip| vip.guarded);
+    Vip { host_address: false, held, guarded, grant, owner }
+}
+
+pub(super) type Vips = CowMap<IpAddr, Vip>;
+
+/// Whether this host owns a VIP.
+pub(super) fn is_owned(vips: &Vips, vip: &IpAddr) -> bool {
+    vips.get(vip).is_some_and(|vip| vip.grant.is_some())
+}
+
+/// The interface that a VIP is on.
+pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
+    view.links.get(view.config.interface_of(vip)?)
+}
+
+/// This host's addresses, and the numbers of the interfaces that have them.
+fn own_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
+    let links = view.links.values();
+    links.flat_map(|link| link.addresses.iter().map(|net| (net.addr(), link.index)))
+}
+
+/// This host's own addresses that clients may use: as the file names them, and the uplinks'.
+pub(super) fn host_addresses(view: &View) -> impl Iterator<Item = IpAddr> {
+    let uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
+    let linked = uplinks.flat_map(|link| &link.addresses).map(ipnet::IpNet::addr);
+    let named = view.config.local_peer.addresses.iter().copied();
+    named
+        .chain(linked.filter(|address| !is_link_local(*address)))
+        .filter(|address| !view.config.vips.contains(address))
+}

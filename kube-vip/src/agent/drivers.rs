@@ -1,0 +1,136 @@
+//! The drivers that change the host, and the order in which they act: build new, switch, retire old.
+
+mod kernel;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use tracing::warn;
+
+use self::kernel::KernelDriver;
+use crate::address::Addresses;
+use crate::announce::Announcer;
+use crate::announce::link::LinkAnnouncer;
+use crate::config::{Config, ServicePorts};
+use crate::dataplane::{self, World};
+use crate::host::PacketSocket;
+use crate::peers::Peers;
+use crate::plan::{Desired, HeldAddress};
+use crate::proxy::Proxies;
+
+/// No driver calls another: what one needs of another passes through here.
+pub(super) struct Drivers {
+    pub(super) addresses: Addresses,
+    pub(super) proxies: Proxies,
+    pub(super) dataplane: dataplane::Driver,
+    pub(super) announcers: Vec<Box<dyn Announcer>>,
+    /// Replication of connections to other agents, where VIPs fail over.
+    pub(super) peers: Option<Arc<Peers>>,
+}
+
+/// The way from one plan to the next.
+pub(super) struct Transition<'a> {
+    pub(super) config: &'a Arc<Config>,
+    pub(super) ports: &'a ServicePorts,
+    pub(super) from: &'a Desired,
+    pub(super) to: &'a Desired,
+    /// The last transition has failed in part, so `from` may never have been in force.
+    pub(super) is_retry: bool,
+    /// Kernel programs are loaded.
+    pub(super) has_programs: bool,
+    /// The programs for IPv6 are still being loaded, and the plan is without that family.
+    pub(super) awaits_ipv6: bool,
+}
+
+/// What the drivers have done and found during a transition.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// One failure stops nothing else.
+    pub(super) failures: Vec<String>,
+    /// VIPs that were on this host before the agent.
+    pub(super) foreign: Vec<HeldAddress>,
+    /// The data plane is another one than before.
+    switched: bool,
+    /// Some addresses are to be added after the switch.
+    postponed: bool,
+}
+
+/// One announcer for each way in which the network learns of VIPs.
+///
+/// # Errors
+/// The kernel refuses a socket.
+pub(super) fn announcers(dataplane: &dataplane::Driver) -> anyhow::Result<Vec<Box<dyn Announcer>>> {
+    // Programs that an earlier agent has left must take the frames of an agent without programs for foreign, and step aside.
+    let socket =
+        if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
+    let socket = socket.context("cannot open a packet socket to announce VIPs")?;
+    let fence = dataplane.fence();
+    Ok(vec![Box::new(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))])
+}
+
+impl Drivers {
+    /// In the order of each step. Addresses go before the data plane: without its fence the kernel would answer for them.
+    fn kernel(&mut self) -> [&mut dyn KernelDriver; 3] {
+        [&mut self.addresses, &mut self.proxies, &mut self.dataplane]
+    }
+
+    /// Makes what packets will need, before any are led there.
+    pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.kernel() {
+            driver.build(transition, outcome).await;
+        }
+    }
+
+    /// Leads packets by the new plan, and tells the other agents and the network.
+    pub(super) fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.kernel() {
+            driver.switch(transition, outcome);
+        }
+        if let Some(peers) = self.peers.as_ref().filter(|_| outcome.switched)
+            && let Some(world) = self.dataplane.world(&transition.to.dataplane, transition.config)
+        {
+            peers.show(World { awaits_ipv6: transition.awaits_ipv6, ..world });
+        }
+        for announcer in &mut self.announcers {
+            announcer.apply(&transition.to.announcements);
+        }
+    }
+
+    /// Removes what only the old plan needed.
+    pub(super) async fn retire(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        for driver in self.kernel() {
+            driver.retire(transition, outcome).await;
+        }
+    }
+
+    /// Takes back everything that the drivers have done to the host.
+    pub(super) async fn close(&mut self) {
+        self.stop_announcing().await;
+        if let Err(error) = self.dataplane.fence().give_up_all() {
+            warn!("{error}");
+        }
+        for driver in self.kernel() {
+            driver.close().await;
+        }
+    }
+
+    pub(super) async fn stop_announcing(&mut self) {
+        for announcer in &mut self.announcers {
+            announcer.stop().await;
+        }
+    }
+
+    /// Answers a foreign claim to a VIP.
+    pub(super) fn defend(&self, vip: IpAddr) {
+        self.announcers.iter().for_each(|announcer| announcer.defend(vip));
+    }
+
+    /// Extends the lifetimes of addresses that would expire.
+    pub(super) async fn renew(&mut self, desired: &Desired) {
+        if self.addresses.are_limited() {
+            let errors = self.addresses.build(&desired.addresses).await.errors;
+            errors.into_iter().for_each(|error| warn!("{}", kernel::describe(error)));
+        }
+    }
+}

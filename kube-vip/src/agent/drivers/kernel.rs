@@ -1,0 +1,141 @@
+//! Each kernel-facing driver's part in the steps of a transition.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tracing::warn;
+
+use super::{Outcome, Transition};
+use crate::address::Addresses;
+use crate::dataplane::{self, Changes};
+use crate::host::netlink;
+use crate::netfilter;
+use crate::plan::{self, HeldAddress};
+use crate::proxy::Proxies;
+
+/// Of more new addresses than this, only those come before the switch that clients need.
+const MANY: usize = 50;
+
+type Step<'a> = BoxFuture<'a, ()>;
+
+/// The steps of [`Drivers`](super::Drivers), for one driver. Each compares what should be with what is, so a repeated call
+/// does no harm.
+pub(super) trait KernelDriver {
+    fn build<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        Box::pin(async {})
+    }
+
+    fn switch(&mut self, _: &Transition<'_>, _: &mut Outcome) {}
+
+    fn retire<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
+        Box::pin(async {})
+    }
+
+    fn close(&mut self) -> Step<'_>;
+}
+
+impl KernelDriver for Addresses {
+    fn build<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        let Transition { config, ports, from, to, has_programs, .. } = *transition;
+        if config.election.fails_over() {
+            let config = Arc::clone(config);
+            self.take_over(Box::new(move |link, address| {
+                config.vips.contains(address)
+                    && config.interface_of(address).is_some_and(|name| name == link)
+            }));
+        }
+        self.limit(!has_programs || to.dataplane.addresses_expire);
+        // Thousands of addresses take the kernel seconds, and the programs balance ports without them.
+        outcome.postponed =
+            has_programs && to.addresses.difference(&from.addresses).nth(MANY).is_some();
+        let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, ports));
+        Box::pin(async move {
+            add(self, urgent.as_ref().unwrap_or(&to.addresses), transition, outcome).await;
+        })
+    }
+
+    fn retire<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        Box::pin(async move {
+            let wanted = &transition.to.addresses;
+            if outcome.postponed {
+                add(self, wanted, transition, outcome).await;
+            }
+            let errors = Addresses::retire(self, wanted).await.errors;
+            outcome.failures.extend(errors.into_iter().map(describe));
+        })
+    }
+
+    fn close(&mut self) -> Step<'_> {
+        Box::pin(async {
+            self.clear().await.errors.into_iter().for_each(|error| warn!("{}", describe(error)));
+        })
+    }
+}
+
+async fn add(
+    addresses: &mut Addresses,
+    wanted: &BTreeSet<HeldAddress>,
+    transition: &Transition<'_>,
+    outcome: &mut Outcome,
+) {
+    let report = addresses.build(wanted).await;
+    let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
+    let flushed: Vec<_> = report.added.iter().map(|held| held.address).filter(is_flushed).collect();
+    netfilter::forget(&flushed);
+    outcome.foreign = report.foreign;
+    outcome.failures.extend(report.errors.into_iter().map(describe));
+}
+
+impl KernelDriver for Proxies {
+    fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        outcome.failures.extend(self.apply(&transition.to.proxies));
+    }
+
+    fn close(&mut self) -> Step<'_> {
+        *self = Self::default();
+        Box::pin(async {})
+    }
+}
+
+impl KernelDriver for dataplane::Driver {
+    fn switch(
+        &mut self,
+        Transition { from, to, is_retry, .. }: &Transition<'_>,
+        outcome: &mut Outcome,
+    ) {
+        match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
+            Ok(changes) => {
+                outcome.switched =
+                    *is_retry || changes != Changes::default() || from.dataplane != to.dataplane;
+                changes.tell();
+            }
+            Err(error) => outcome.failures.push(describe(error)),
+        }
+    }
+
+    fn close(&mut self) -> Step<'_> {
+        let qdiscs = std::mem::replace(self, Self::idle()).close();
+        Box::pin(async {
+            for ifindex in qdiscs {
+                if let Err(error) = netlink::delete_clsact(ifindex).await {
+                    warn!("clsact stays behind on interface {ifindex}: {error}");
+                }
+            }
+        })
+    }
+}
+
+/// An error with its causes, on one line.
+pub(super) fn describe(error: impl Into<anyhow::Error>) -> String {
+    format!("{:#}", error.into())
+}

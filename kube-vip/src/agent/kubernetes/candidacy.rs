@@ -1,0 +1,97 @@
+//! How this node stands for Leases, by the settings.
+
+use anyhow::{Context as _, ensure};
+use kube_vip_kubernetes::client::{Access, ConnectError};
+use kube_vip_kubernetes::lease::{self, Settings, Several, Timing};
+use kube_vip_kubernetes::{Client, etcd};
+
+use super::raft;
+use crate::election::kubernetes::{By, Candidacy};
+use crate::settings::{Agreement, ControlPlane, Lease, Manager};
+use crate::source::kubernetes::lease_name;
+
+/// How this node stands for addresses; not at all where the nodes agree among themselves.
+pub(super) async fn candidacy(
+    manager: &Manager,
+    server: &Access,
+) -> anyhow::Result<Option<Candidacy>> {
+    let (plane, services) = (&manager.control_plane, &manager.services);
+    let by = match (plane, services) {
+        (Some(ControlPlane { agreement: Agreement::Raft(raft), lease, .. }), _) => {
+            raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
+            return Ok(None);
+        }
+        (Some(ControlPlane { agreement: Agreement::Etcd(endpoints), lease, .. }), _) => {
+            // Both have the same names and times.
+            let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
+            let election = format!("{}-{}", lease.namespace, lease.name);
+            let settings = etcd::Settings { election, name, timing };
+            let clients = endpoints.clients(timing.request()).await?;
+            By::Etcd { clients, settings }
+        }
+        (Some(ControlPlane { lease, .. }), _)
+        | (None, Some(crate::settings::Services { lease, .. })) => {
+            let settings = Box::new(settings(manager, lease, server.clone())?);
+            By::Lease { client: client(server, &settings).await?, settings }
+        }
+        (None, None) => return Ok(None),
+    };
+    let seed = match (&by, services) {
+        // Agents that serve Services have the same tables, whatever else they do.
+        (By::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
+        (By::Lease { settings, .. }, None) => settings.lease.to_string(),
+        (By::Etcd { settings, .. }, _) => settings.election.clone(),
+    };
+    let always = plane.is_some() || services.as_ref().is_some_and(|services| !services.elect_each);
+    Ok(Some(Candidacy { by, always, seed, services: None }))
+}
+
+pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {
+    match server.look().await {
+        Ok(way) => {
+            let client = lease::client(server, way, &settings.timing);
+            client.context("no client for the API server")
+        }
+        // kubeadm may write the kubeconfig while this runs already. Whoever has the client looks again.
+        Err(error @ ConnectError::NoWay(_)) => Ok(server.nobody(&error)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The Leases of the Services' addresses, where that of the control plane is another one.
+pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Several>> {
+    let Some(services) = &manager.services else { return Ok(None) };
+    let leases = Several { first: lease_name(&services.lease)?, number: services.leases };
+    if let Some(plane) = &manager.control_plane
+        && lease_name(&plane.lease)? == leases.first
+    {
+        let name = &leases.first;
+        ensure!(
+            leases.number == 1,
+            "svc_leases: {name} (svc_leasename) is the control plane's Lease too; give Services another"
+        );
+        return Ok(None);
+    }
+    Ok(Some(leases))
+}
+
+pub(super) fn settings(
+    manager: &Manager,
+    lease: &Lease,
+    server: Access,
+) -> anyhow::Result<Settings> {
+    let Lease { duration, renew_deadline, retry_period, .. } = *lease;
+    let timing = Timing { lease: duration, renew: renew_deadline, retry: retry_period };
+    Ok(Settings {
+        server,
+        lease: lease_name(lease)?,
+        name: manager.node.clone(),
+        annotations: lease.annotations.clone(),
+        timing: timing.checked()?,
+        // Whoever knows the kernel says so.
+        fenced: false,
+        many: None,
+        number: None,
+        service: None,
+    })
+}

@@ -1,0 +1,123 @@
+//! Starts everything that speaks to the API server.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
+use kube_vip_kubernetes::client::{Access, Wishes};
+use kube_vip_kubernetes::lease;
+use kube_vip_kubernetes::pools::Allocator;
+use tracing::warn;
+
+use super::candidacy::{candidacy, services_leases};
+use super::pools;
+use crate::agent::start::Setup;
+use crate::election::kubernetes::{By, Candidacy, ForServices};
+use crate::peers::Discovery;
+use crate::publish::{KubernetesStatus, RequestStatus};
+use crate::report::Reporter;
+use crate::settings::Manager;
+use crate::source::kubernetes;
+
+/// The port of API servers, where nobody says another.
+const API_PORT: u16 = 6443;
+
+/// At the end the API server gets so long to take the last writes.
+const PARTING: Duration = Duration::from_secs(1);
+
+/// The cluster that this node is in.
+pub(crate) struct Cluster {
+    pub(crate) manager: Manager,
+    /// The main Lease, with its namespace, where one says who owns the VIPs.
+    pub(crate) lease: Option<String>,
+    pub(crate) reporter: Reporter,
+    server: Access,
+    allocator: Option<Allocator>,
+}
+
+/// Starts the watches and the writers.
+///
+/// # Errors
+/// The way to the API server is no good, or the settings do not fit this host.
+pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
+    let server = access(&manager);
+    let mut candidacy = candidacy(&manager, &server).await?;
+    let plane = manager.control_plane.as_ref();
+    if plane.is_some_and(|plane| plane.health.is_some() && plane.balancer.is_some()) {
+        warn!(
+            "control_plane_health_check_address: has no effect beside lb_enable, which leaves API \
+             servers out that do not answer"
+        );
+    }
+    let leases = services_leases(&manager)?;
+    let (source, watches) = kubernetes::follow(manager.clone(), &server, leases.as_ref()).await?;
+    if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
+        let node = manager.node.clone();
+        candidacy.services = leases.map(|leases| ForServices { leases, node, nodes });
+    }
+    let mut lease = None;
+    if let Some(Candidacy { by: By::Lease { settings, .. }, .. }) = &mut candidacy {
+        lease = Some(settings.lease.to_string());
+        if let Some(plane) = plane {
+            let named = source.config.vips.iter().filter(|(_, vip)| vip.named).map(|(it, _)| it);
+            let vips: Vec<IpAddr> = plane.vips.iter().chain(named).copied().collect();
+            settings.annotations.extend([lease::control_plane_annotation(&vips)]);
+        }
+    }
+    let discovery = lease.as_ref().and(watches.nodes.clone()).map(|nodes| Discovery {
+        server: server.clone(),
+        node: manager.node.clone(),
+        key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
+        port: manager.peer_port,
+        addresses: watches.link_addresses,
+        vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
+        nodes,
+        leases: manager.services.as_ref().map_or(1, |services| services.leases),
+    });
+    let allocator = pools::allocator(&manager, &server, watches.nodes, watches.reserved).await?;
+    let reporter = Reporter::start(&manager, &server, watches.services);
+    let keep_on_exit = manager.keeps_data_plane;
+    let cluster = Some(Cluster { manager, lease, reporter, server, allocator });
+    Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster })
+}
+
+impl Cluster {
+    pub(crate) fn status(&self) -> KubernetesStatus {
+        let counts = self.server.requests().counts().into_iter();
+        let requests = counts.map(|(kind, count)| RequestStatus {
+            verb: kind.verb.to_owned(),
+            resource: kind.resource,
+            code: kind.status,
+            count,
+        });
+        KubernetesStatus {
+            server: self.server.server(),
+            lease: self.lease.clone(),
+            requests: requests.collect(),
+        }
+    }
+
+    /// Sends the last reports, and leaves the pools to another node.
+    pub(crate) async fn leave(self) {
+        let allocator = async {
+            if let Some(allocator) = self.allocator {
+                allocator.stop(PARTING).await;
+            }
+        };
+        tokio::join!(allocator, self.reporter.stop(PARTING));
+    }
+}
+
+/// The way to the API server. Each user makes a client of its own, so that an election waits behind no other request.
+fn access(manager: &Manager) -> Access {
+    let plane = manager.control_plane.as_ref();
+    Access::new(Wishes {
+        kubeconfig: Some(manager.kubernetes.config.clone()),
+        address: manager.kubernetes.address.clone(),
+        control_plane: plane.is_some(),
+        detect: manager.kubernetes.detect,
+        port: plane.map_or(API_PORT, |plane| plane.port),
+        vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
+        names: plane.map(|plane| plane.names.clone()).unwrap_or_default(),
+    })
+}

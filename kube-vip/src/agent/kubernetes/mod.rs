@@ -1,0 +1,8 @@
+//! The parts that only an agent in Kubernetes has.
+
+mod candidacy;
+mod cluster;
+mod pools;
+mod raft;
+
+pub(super) use cluster::{Cluster, join};

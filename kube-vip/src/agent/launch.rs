@@ -1,0 +1,58 @@
+//! The two ways in which an agent is run.
+
+use super::preload::Preload;
+use super::signals::Signals;
+use super::start::{self, Setup};
+use super::{kubernetes, requests};
+use crate::config::Config;
+use crate::host::run_dir;
+use crate::instance;
+use crate::publish::AgentSocket;
+use crate::settings::Manager;
+use crate::source::file::{self, Origin};
+use crate::source::kubernetes::least_limits;
+
+/// Runs on a plain host until SIGTERM or SIGINT, and leaves the host as it was found. With `keepOnExit` in the file, or
+/// `keep_on_exit`, SIGTERM leaves the data plane to the next agent.
+///
+/// # Errors
+/// The agent cannot start; nothing was changed on the host then.
+pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> anyhow::Result<()> {
+    let mut signals = Signals::listen()?;
+    let source = file::watch(origin, config);
+    let setup = Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None };
+    start::run(setup, &mut Preload::default(), &mut signals).await
+}
+
+/// As [`run_file`], on a node of Kubernetes.
+///
+/// # Errors
+/// As [`run_file`].
+pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
+    let mut signals = Signals::listen()?;
+    let (instance, limits) = (instance::file_name(&manager.instance), least_limits(&manager));
+    let mut preload = tokio::select! {
+        preload = Preload::begin(&instance, &limits) => preload,
+        _ = signals.end() => return Ok(()),
+    };
+    // `status` gets an answer while the API server is awaited. A socket that is taken fails the start later.
+    let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
+    let answer = async {
+        match &socket {
+            Some(socket) => socket.serve(requests::reply_early).await,
+            None => std::future::pending().await,
+        }
+    };
+    let setup = tokio::select! {
+        setup = kubernetes::join(manager) => setup.map(Some),
+        _ = signals.end() => Ok(None),
+        () = answer => Ok(None),
+    };
+    drop(socket);
+    let result = match setup {
+        Ok(Some(setup)) => start::run(setup, &mut preload, &mut signals).await,
+        other => other.map(drop),
+    };
+    preload.discard().await;
+    result
+}

@@ -1,0 +1,184 @@
+//! Waits for events, and reconciles after each.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use tokio::signal::unix::SignalKind;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tracing::{debug, info, warn};
+
+use super::ending::Ending;
+use super::signals::Signals;
+use super::state::Agent;
+use super::vacancy::Vacancy;
+use crate::config::ConfigError;
+use crate::dataplane::Driver;
+use crate::election::Turn;
+use crate::host::memory;
+use crate::observe::conflicts::Claim;
+use crate::observe::ring_buffers;
+use crate::plan;
+use crate::source::Change;
+
+/// Changes that no event reports (a foreign program has detached ours, a map was edited) are looked for this often.
+const RESYNC: Duration = Duration::from_secs(10);
+
+/// After a failure the next try waits this long.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Between two heartbeats of the main loop.
+const TICK: Duration = Duration::from_secs(1);
+
+/// What wakes the main loop, besides the agent's own parts.
+pub(super) struct Events {
+    pub(super) changes: mpsc::Receiver<Result<Change, ConfigError>>,
+    /// Foreign claims to VIPs.
+    pub(super) claims: mpsc::Receiver<Claim>,
+    /// The programs' clock has stood for so long that they went on without an agent.
+    pub(super) late: Arc<Notify>,
+}
+
+/// The tasks beside the main loop; they end before the hand-over.
+pub(super) struct Tasks {
+    pub(super) set: JoinSet<()>,
+    pub(super) claims: mpsc::Sender<Claim>,
+    /// Clients of translated connections whose packets come from a new MAC address.
+    pub(super) moved: mpsc::Sender<IpAddr>,
+}
+
+impl Tasks {
+    /// Reads the ring buffers of newly loaded programs.
+    pub(super) fn listen_to(&mut self, dataplane: &mut Driver) {
+        if let Some(buffers) = dataplane.ring_buffers() {
+            self.set.spawn(ring_buffers::listen(buffers, self.claims.clone(), self.moved.clone()));
+        }
+    }
+}
+
+impl Agent {
+    /// Runs until a signal ends the agent.
+    pub(super) async fn main_loop(
+        &mut self,
+        events: &mut Events,
+        tasks: &mut Tasks,
+        signals: &mut Signals,
+        keep_on_exit: bool,
+    ) -> Ending {
+        let [mut tick, mut resync] = [TICK, RESYNC].map(interval);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                signal = signals.end() => {
+                    let keep = keep_on_exit || self.written.keep_on_exit;
+                    let keep = keep && signal == SignalKind::terminate();
+                    return if keep { Ending::Keep } else { Ending::Clear };
+                }
+                _ = tick.tick() => {
+                    self.tick().await;
+                    continue;
+                }
+                Some(change) = events.changes.recv() => {
+                    if self.take_up(change).await {
+                        self.beat();
+                        continue;
+                    }
+                }
+                Some(claim) = events.claims.recv() => {
+                    self.defend(claim).await;
+                    continue;
+                }
+                () = events.late.notified() => {}
+                () = self.election.changed(self.last_turn) => {}
+                () = self.sessions.strayed() => {}
+                loaded = self.whole_programs.loaded() => {
+                    if let Some(programs) = loaded {
+                        let dataplane = &mut self.state.lock().await.drivers.dataplane;
+                        dataplane.take_up(programs);
+                        tasks.listen_to(dataplane);
+                    }
+                }
+                Some(()) = OptionFuture::from(self.vacancy.as_mut().map(Vacancy::changed)) => {}
+                () = self.sources.changed() => {}
+                _ = resync.tick() => {
+                    self.try_again().await;
+                    memory::return_freed();
+                }
+            }
+            let began = Instant::now();
+            let succeeded = self.reconcile().await;
+            self.last_turn = Turn::since(began);
+            if !succeeded {
+                resync.reset_after(RETRY);
+            } else if let Some(time) = self.changes_in().await {
+                resync.reset_after(time.min(RESYNC));
+            }
+            self.beat();
+        }
+    }
+
+    /// The housekeeping of each second.
+    async fn tick(&mut self) {
+        self.beat();
+        let state = Arc::clone(&self.state).lock_owned().await;
+        self.set_priority(&state, &state.view);
+        let ports = state.view.ports.clone();
+        drop(state);
+        self.election.tick(&self.written, &ports).await;
+        // A changed health wakes the main loop; a first check that finds all well does not.
+        if let Some(member) = self.election.member().filter(|member| member.was_unsure()) {
+            member.tell(&plan::sights(&self.written, &self.sources.health.borrow()));
+        }
+        let state = &mut *self.state.lock().await;
+        state.drivers.renew(&state.desired).await;
+    }
+
+    /// The time after which there is something to do without any event.
+    async fn changes_in(&self) -> Option<Duration> {
+        let state = self.state.lock().await;
+        let report = state.cluster.as_ref().and_then(|it| it.reporter.settles_in(Instant::now()));
+        // A report that cannot be sent must not make the loop spin.
+        let report = report.map(|time| time.max(RETRY));
+        let whole = self.whole_programs.changes_in(state.owns_any());
+        [self.election.summary().changes_in, report, whole].into_iter().flatten().min()
+    }
+
+    /// Deals with a foreign claim to a VIP.
+    async fn defend(&mut self, claim: Claim) {
+        if let Some(member) = self.election.member() {
+            member.hear(&claim);
+        }
+        let mut state = self.state.lock().await;
+        let (address, mac) = (claim.address, claim.mac);
+        let dataplane = &state.desired.dataplane;
+        let owned = dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
+        let known = dataplane.vips.get(&address).is_some_and(|vip| vip.owner.is_some());
+        if !owned && !known {
+            debug!(%address, "{mac} announces it by {}", claim.by);
+            return;
+        }
+        let peer = dataplane.senders.get(&mac);
+        // A new owner's announcement may arrive before the election's word of the failover.
+        if let Some(peer) = peer.filter(|_| state.config.election.fails_over()) {
+            debug!(%address, "{peer} announces it by {}", claim.by);
+            return;
+        }
+        let of_ours = peer.is_some();
+        warn!(
+            %address, %mac, interface = claim.interface,
+            "address conflict: somebody else claims the VIP by {}", claim.by
+        );
+        if let Some(cluster) = &state.cluster {
+            cluster.reporter.conflict(&claim);
+        }
+        if state.conflicts.note(claim, of_ours || !owned, Instant::now()) {
+            info!(%address, "announced once more, against {mac} (RFC 5227 §2.4)");
+            state.drivers.defend(address);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! Starts all parts, and connects them by the main loop.
+//!
+//! | file | step |
+//! |---|---|
+//! | `launch` | the two ways in: a file, or Kubernetes |
+//! | `start` | checks, locks, and each part in its turn |
+//! | `main_loop` | waits for an event |
+//! | `configuration` | takes up a changed configuration, or refuses it |
+//! | `reconcile` | `sources` → view → plan → `drivers` |
+//! | `ending` | hands over, and leaves the host as it was found |
+
+mod clock;
+mod configuration;
+mod drivers;
+mod ending;
+mod kubernetes;
+mod launch;
+mod main_loop;
+mod preload;
+mod reconcile;
+mod requests;
+mod returns;
+mod rollback;
+mod sessions;
+mod signals;
+mod sources;
+mod start;
+mod state;
+mod status;
+mod vacancy;
+
+pub use launch::{run_file, run_manager};

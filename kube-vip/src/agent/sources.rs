@@ -1,0 +1,111 @@
+//! The sources that every agent has besides that of its configuration.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::config::{Config, Peer, ServicePorts};
+use crate::peers::Said;
+use crate::plan;
+use crate::source::health::{self, Healths};
+use crate::source::links::{self, Links};
+use crate::source::neighbours::{self, Hops};
+use crate::source::probes::{self, Notifier};
+use crate::view::{Check, Hop, Probes, Targets};
+
+/// The kernel resolves the peers that are there within this time.
+const RESOLUTION: Duration = Duration::from_millis(100);
+
+/// Each source's latest observation, and what it is asked to observe.
+pub(super) struct Sources {
+    pub(super) links: watch::Receiver<Links>,
+    pub(super) hops: watch::Receiver<Hops>,
+    destinations: watch::Sender<BTreeSet<IpAddr>>,
+    pub(super) probes: watch::Receiver<Probes>,
+    targets: watch::Sender<Targets>,
+    pub(super) notifier: Notifier,
+    pub(super) health: watch::Receiver<Healths>,
+    checks: watch::Sender<BTreeSet<Check>>,
+    /// The backends that the owner leaves out, where hosts elect by a Lease.
+    pub(super) said: watch::Receiver<Said>,
+}
+
+impl Sources {
+    /// # Errors
+    /// Netlink does not work.
+    pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
+        let destinations = watch::Sender::new(plan::wanted(config, ports));
+        let checks = watch::Sender::new(plan::checks(config));
+        let targets = watch::Sender::default();
+        let (probes, notifier) = probes::follow(targets.subscribe());
+        Ok(Self {
+            links: links::follow().await?,
+            hops: neighbours::follow(destinations.subscribe()).await?,
+            destinations,
+            probes,
+            targets,
+            notifier,
+            health: health::follow(checks.subscribe()),
+            checks,
+            said: watch::Sender::default().subscribe(),
+        })
+    }
+
+    /// Has the next hops found to all hosts and backends that need one.
+    pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
+        update(&self.destinations, plan::wanted(config, ports));
+    }
+
+    /// Has these data planes probed.
+    pub(super) fn probe(&self, targets: Targets) {
+        update(&self.targets, targets);
+    }
+
+    pub(super) fn probes_anybody(&self) -> bool {
+        !self.targets.borrow().peers.is_empty()
+    }
+
+    /// Has the backends of a configuration checked.
+    pub(super) fn check(&self, config: &Config) {
+        self.checks.send_replace(plan::checks(config));
+    }
+
+    /// Waits a moment for the next hops to these peers.
+    pub(super) async fn resolved(&mut self, peers: &[Peer]) {
+        let is_resolved = |hops: &Hops, peer: &Peer| {
+            let is_known = |hop: &Hop| !matches!(hop, Hop::Unresolved { .. });
+            peer.addresses.iter().any(|address| hops.get(address).is_some_and(is_known))
+        };
+        let all = self.hops.wait_for(|hops| peers.iter().all(|peer| is_resolved(hops, peer)));
+        let _ = timeout(RESOLUTION, all).await;
+    }
+
+    /// Waits for an observation since [`Self::mark_seen`]. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.said.changed() => {}
+            Ok(()) = self.links.changed() => {}
+            Ok(()) = self.hops.changed() => {}
+            Ok(()) = self.probes.changed() => {}
+            Ok(()) = self.health.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    /// To be called before the observations are read, so that none is missed.
+    pub(super) fn mark_seen(&mut self) {
+        self.said.mark_unchanged();
+        self.links.mark_unchanged();
+        self.hops.mark_unchanged();
+        self.probes.mark_unchanged();
+        self.health.mark_unchanged();
+    }
+}
+
+/// Wakes the receivers only for a value that differs.
+pub(super) fn update<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+    sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
+}

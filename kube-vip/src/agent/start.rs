@@ -1,0 +1,276 @@
+//! The start: checks and locks first, then data plane, sources, election, drivers and tasks.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::configuration::prune_services;
+use super::drivers::{self, Drivers};
+use super::kubernetes::Cluster;
+use super::main_loop::{Events, Tasks};
+use super::preload::Preload;
+use super::rollback::{Rollback, RunDir};
+use super::signals::Signals;
+use super::sources::Sources;
+use super::state::{Agent, Phase, State};
+use super::vacancy::Vacancy;
+use super::{clock, requests, returns, sessions};
+use crate::address::Addresses;
+use crate::config::{self, Config};
+use crate::dataplane::{Driver, Parameters, Whole};
+use crate::election::fixed::Fixed;
+use crate::election::kubernetes::{By, Candidacy, Candidates};
+use crate::election::quorum::{self, Member};
+use crate::election::{Election, PATIENCE, Turn};
+use crate::host::{capabilities, descriptors, memory, run_dir};
+use crate::observe::conflicts::Claim;
+use crate::peers::{Discovery, Peers};
+use crate::preflight::{check_host, check_host_ports};
+use crate::proxy::Proxies;
+use crate::publish::{AgentSocket, Pages, Question, VipLocks};
+use crate::settings::Unlinked;
+use crate::source::Source;
+use crate::source::links::{self, Links};
+use crate::view::View;
+
+/// Events of the kernel programs that may wait for their readers.
+const EVENTS: usize = 64;
+
+/// Questions of the HTTP pages that may wait.
+const QUESTIONS: usize = 16;
+
+/// With more ports of Services than this, the first tables take long enough to be made once only, and before any VIP is
+/// taken.
+const MANY: usize = 50;
+
+/// What an agent is started with.
+pub(crate) struct Setup {
+    pub(crate) source: Source,
+    /// SIGTERM leaves the data plane, whatever the configuration says.
+    pub(crate) keep_on_exit: bool,
+    /// How this host stands for Leases, where they say who owns the VIPs.
+    pub(crate) candidacy: Option<Candidacy>,
+    /// How it finds the other agents, where Leases are all that they share.
+    pub(crate) discovery: Option<Discovery>,
+    pub(crate) cluster: Option<Cluster>,
+}
+
+/// Starts an agent, and runs it to its end.
+///
+/// # Errors
+/// The agent cannot start; nothing was changed on the host then.
+pub(super) async fn run(
+    setup: Setup,
+    preload: &mut Preload,
+    signals: &mut Signals,
+) -> anyhow::Result<()> {
+    let Setup { source, keep_on_exit, candidacy, discovery, cluster } = setup;
+    let Source { name, mut config, ports, changes } = source;
+    capabilities::check()?;
+    preload.resize(&config.limits);
+    descriptors::allow_all();
+    let links = links::snapshot().await.context("cannot read this host's interfaces")?;
+    let dir = RunDir::of(run_dir());
+    let mut locks = VipLocks::acquire(&dir, &config.instance, [])?;
+    let unpruned = prune_services(&mut config, &links, &mut locks);
+    check(&config, &links)?;
+    let _lock = preload.lock(&dir, &config.instance)?;
+    locks.change(config.vips.addresses().copied())?;
+    let socket = AgentSocket::bind(&dir, &config.instance).await?;
+    let dump = signal(SignalKind::user_defined1())?;
+    config.warnings().iter().for_each(|warning| warn!("{warning}"));
+    let config = Arc::new(config);
+
+    let dataplane = Driver::open(&config.instance, &config.limits, preload.programs().await);
+    let mut dataplane = Rollback::of(dataplane, &config.vips, &links);
+    // Programs without a clock would tell other hosts that they have no agent.
+    let mut clock_writer = dataplane.clock_writer();
+    clock_writer.set()?;
+    // The VIPs of an earlier agent's data plane have been probed for.
+    let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
+    let vacancy = (!is_inherited).then(|| Vacancy::start(&config, &links));
+    let uplinks =
+        config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index)));
+    dataplane.silence(uplinks.collect(), config.vips.addresses())?;
+    let parameters = parameters(&dir, &config, &dataplane);
+    let heartbeat = watch::Sender::new(Instant::now());
+    let progress = heartbeat.clone();
+    dataplane.set_progress(move || {
+        progress.send_replace(Instant::now());
+    });
+
+    let mut sources = Sources::start(&config, &ports).await?;
+    let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
+    let mut election =
+        election(&config, candidacy, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
+    let peers = peers(election.member(), discovery, &mut dataplane);
+    if let Some(peers) = &peers {
+        sources.said = peers.said();
+    }
+    let mut addresses = Addresses::new(&config.instance);
+    addresses.set_progress(heartbeat.clone());
+    addresses.end_with(signals.told());
+    let (sessions, announcers) =
+        (dataplane.sessions().unwrap_or_default(), drivers::announcers(&dataplane)?);
+    let drivers = Drivers {
+        addresses,
+        proxies: Proxies::default(),
+        dataplane: dataplane.commit(),
+        announcers,
+        peers,
+    };
+
+    let has_many = ports.len() > MANY;
+    let view = View::beginning(Arc::clone(&config), ports, links);
+    let state = State::new(&name, view, sources.probes.clone(), drivers, cluster);
+    let (ask, questions) = mpsc::channel(QUESTIONS);
+    let mut agent = Agent {
+        state: Arc::new(Mutex::new(state)),
+        sources,
+        election,
+        vacancy,
+        parameters,
+        locks,
+        pages: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
+        sessions,
+        whole_programs: Whole::to_come(has_many),
+        heartbeat,
+        last_turn: Turn::since(Instant::now()),
+        written: config,
+        unpruned,
+        deferred: None,
+        next_ports: None,
+        has_planned: false,
+        phase: Phase::Serving,
+    };
+    let (mut tasks, claims) = agent.spawn_tasks(socket, questions, dump).await;
+    let mut events = Events { changes, claims, late: Arc::new(Notify::new()) };
+    tokio::spawn(clock::advance(
+        clock_writer,
+        agent.heartbeat.subscribe(),
+        Arc::clone(&events.late),
+    ));
+    if has_many {
+        agent.prepare().await;
+    }
+
+    let ending = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
+    tasks.set.shutdown().await;
+    agent.end(ending).await;
+    Ok(())
+}
+
+fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
+    check_host(config, links)?;
+    check_host_ports(config)?;
+    if let config::Election::Quorum(quorum) = &config.election {
+        quorum::check(quorum)?;
+    }
+    Ok(())
+}
+
+fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Parameters {
+    let mut parameters = Parameters::new(dir, &config.instance);
+    if !dataplane.has_rules() {
+        // An earlier agent without programs may have switched forwarding on.
+        parameters.close();
+    }
+    parameters
+}
+
+async fn election(
+    config: &Config,
+    candidacy: Option<Candidacy>,
+    unlinked: Unlinked,
+    dataplane: &Driver,
+    sources: &Sources,
+    heartbeat: watch::Receiver<Instant>,
+) -> anyhow::Result<Box<dyn Election>> {
+    let fence = dataplane.fence();
+    Ok(match (&config.election, candidacy) {
+        (config::Election::File, _) => Box::new(Fixed::start(config, fence, heartbeat)),
+        (config::Election::Quorum(quorum), _) => {
+            Box::new(Member::start(config, quorum, fence, unlinked, heartbeat).await?)
+        }
+        (config::Election::Lease { .. }, Some(mut candidacy)) => {
+            if let By::Lease { settings, .. } = &mut candidacy.by {
+                settings.fenced = dataplane.unavailable.is_none()
+                    || dataplane.strength(&config.interface).keeps_deadlines();
+            }
+            let probes = sources.probes.clone();
+            Box::new(Candidates::start(config, candidacy, fence, unlinked, probes, heartbeat)?)
+        }
+        (config::Election::Lease { .. }, None) => bail!("the settings name no Lease to stand for"),
+    })
+}
+
+/// Starts to replicate connections, where another agent may take over this host's VIPs.
+fn peers(
+    member: Option<&mut Member>,
+    discovery: Option<Discovery>,
+    dataplane: &mut Driver,
+) -> Option<Arc<Peers>> {
+    let peers = match member {
+        Some(member) => {
+            let peers = Peers::start(member.post(), dataplane.travels()?);
+            member.set_receiver(peers.receiver());
+            peers
+        }
+        None => Peers::discover(discovery?, dataplane.travels()?),
+    };
+    Some(Arc::new(peers))
+}
+
+impl Agent {
+    /// Returns the tasks, and the foreign claims to VIPs that they hear of.
+    async fn spawn_tasks(
+        &mut self,
+        socket: AgentSocket,
+        questions: mpsc::Receiver<Question>,
+        dump: Signal,
+    ) -> (Tasks, mpsc::Receiver<Claim>) {
+        let ((claims, heard), (moved, to_verify)) = (mpsc::channel(EVENTS), mpsc::channel(EVENTS));
+        let mut tasks = Tasks { set: JoinSet::new(), claims, moved };
+        let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
+        tasks.listen_to(dataplane);
+        if let Some(records) = dataplane.records() {
+            tasks.set.spawn(returns::follow(records, self.sources.links.clone(), to_verify));
+        }
+        tasks
+            .set
+            .spawn(sessions::follow(self.sessions.clone(), peers.as_ref().map(Arc::downgrade)));
+        tasks.set.spawn(memory::let_go_of_start());
+        let (state, heartbeat) = (Arc::clone(&self.state), self.heartbeat.subscribe());
+        let orders = self.election.member().map(|member| member.orders());
+        tasks.set.spawn(async move {
+            tokio::join!(
+                socket.serve(|request| requests::reply(
+                    &state,
+                    &heartbeat,
+                    orders.as_ref(),
+                    request
+                )),
+                requests::tell(&state, questions),
+                requests::dump(&state, dump),
+            );
+        });
+        (tasks, heard)
+    }
+
+    /// Makes the tables before any VIP is taken: the kernel answers for an address as soon as it has it, and would refuse
+    /// the clients meanwhile. An earlier agent's data plane has its tables already.
+    async fn prepare(&mut self) {
+        self.sources.resolved(&self.written.remote_peers).await;
+        if self.state.lock().await.drivers.dataplane.begins_anew() {
+            self.phase = Phase::Preparing;
+            self.reconcile().await;
+            self.phase = Phase::Serving;
+        }
+    }
+}

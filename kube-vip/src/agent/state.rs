@@ -1,0 +1,136 @@
+//! What an agent consists of.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use kube_vip_quorum::node;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::drivers::Drivers;
+use super::kubernetes::Cluster;
+use super::sources::Sources;
+use super::vacancy::Vacancy;
+use crate::config::{Config, ServicePorts};
+use crate::dataplane::{Parameters, Sessions, Whole};
+use crate::election::{Election, Turn};
+use crate::observe::conflicts::Conflicts;
+use crate::observe::owners::Owners;
+use crate::plan::Desired;
+use crate::publish::{Pages, VipLocks};
+use crate::view::{Probes, View};
+
+/// The part that only the main loop uses.
+pub(super) struct Agent {
+    pub(super) state: Arc<Mutex<State>>,
+    pub(super) sources: Sources,
+    pub(super) election: Box<dyn Election>,
+    pub(super) vacancy: Option<Vacancy>,
+    pub(super) parameters: Parameters,
+    pub(super) locks: VipLocks,
+    pub(super) pages: Pages,
+    /// Clients with session affinity.
+    pub(super) sessions: Sessions,
+    /// The complete kernel programs, which replace the first ones.
+    pub(super) whole_programs: Whole,
+    /// When the main loop came round last.
+    pub(super) heartbeat: watch::Sender<Instant>,
+    pub(super) last_turn: Turn,
+    /// The source's configuration, without the hosts that only the quorum knows.
+    pub(super) written: Arc<Config>,
+    /// `written` with the Services' addresses that this host cannot serve, where there are any.
+    pub(super) unpruned: Option<Config>,
+    /// A newer configuration that this host cannot run yet.
+    pub(super) deferred: Option<Config>,
+    /// The ports of Services for the next plan, where they are not those of the last.
+    pub(super) next_ports: Option<ServicePorts>,
+    /// There has been a plan.
+    pub(super) has_planned: bool,
+    pub(super) phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Tables are made before any VIP is taken.
+    Preparing,
+    Serving,
+    /// The VIPs are handed over before the end.
+    Leaving,
+}
+
+/// The part that the status reads too.
+pub(super) struct State {
+    pub(super) config_path: PathBuf,
+    pub(super) config: Arc<Config>,
+    /// Why the latest configuration is not in force.
+    pub(super) refused: Option<String>,
+    /// The input of the last plan.
+    pub(super) view: View,
+    /// The last plan.
+    pub(super) desired: Desired,
+    /// What the other hosts' data planes have answered, up to this moment.
+    pub(super) probes: watch::Receiver<Probes>,
+    pub(super) drivers: Drivers,
+    pub(super) cluster: Option<Cluster>,
+    /// What the last reconcile could not do.
+    pub(super) failures: Vec<String>,
+    /// VIPs on this host that somebody else put there.
+    pub(super) foreign: Vec<String>,
+    /// What the hosts have agreed on, where they elect among themselves.
+    pub(super) quorum: Option<node::Standing>,
+    /// Foreign claims to VIPs.
+    pub(super) conflicts: Conflicts,
+    /// How often VIPs have changed hands.
+    pub(super) owners: Owners,
+    /// Addresses at which metrics and health cannot be served.
+    pub(super) unserved: Vec<String>,
+    pub(super) election_notice: Option<String>,
+    pub(super) ready: bool,
+}
+
+impl Agent {
+    /// Says that the main loop has come round.
+    pub(super) fn beat(&self) {
+        self.heartbeat.send_replace(Instant::now());
+    }
+}
+
+impl State {
+    /// The state before the first plan; `source` is the name of the configuration's source.
+    pub(super) fn new(
+        source: &str,
+        view: View,
+        probes: watch::Receiver<Probes>,
+        drivers: Drivers,
+        cluster: Option<Cluster>,
+    ) -> Self {
+        Self {
+            config_path: source.into(),
+            config: Arc::clone(&view.config),
+            refused: None,
+            view,
+            desired: Desired::default(),
+            probes,
+            drivers,
+            cluster,
+            failures: Vec::new(),
+            foreign: Vec::new(),
+            quorum: None,
+            conflicts: Conflicts::default(),
+            owners: Owners::default(),
+            unserved: Vec::new(),
+            election_notice: None,
+            ready: false,
+        }
+    }
+
+    /// Whether this host answers for any VIP.
+    pub(super) fn owns_any(&self) -> bool {
+        self.desired.dataplane.vips.values().any(|vip| vip.grant.is_some())
+    }
+
+    /// Whether the kernel ends this host's ownership on time, also without the agent.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.drivers.dataplane.strength(&self.config.interface).keeps_deadlines()
+    }
+}

@@ -1,0 +1,273 @@
+//! ARP and neighbour discovery frames, byte by byte. No I/O.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use bytes::BufMut;
+use kube_vip_common::checksum::Sum;
+
+use crate::view::Mac;
+
+/// The shortest Ethernet frame without its checksum (IEEE 802.3 §3.2.8); ARP is padded to it.
+const MIN_FRAME: usize = 60;
+/// Ethernet 14, IPv6 40, neighbour advertisement 24, one option of 8.
+const ADVERTISEMENT: usize = 86;
+/// The same without the option.
+const SOLICITATION: usize = 78;
+
+const BROADCAST: Mac = Mac([0xff; 6]);
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ICMPV6: u8 = 58;
+
+/// Every frame that says once where a VIP is: both ARP forms, because some implementations
+/// heed only the one and some only the other, or one neighbour advertisement.
+pub(crate) fn announcement(mac: Mac, address: IpAddr) -> Vec<Vec<u8>> {
+    match address {
+        IpAddr::V4(vip) => vec![arp_request(mac, vip).to_vec(), arp_reply(mac, vip).to_vec()],
+        IpAddr::V6(vip) => vec![neighbour_advertisement(mac, vip).to_vec()],
+    }
+}
+
+/// An ARP announcement: a request for the VIP by the VIP (RFC 5227 §1.1, §2.3). Nothing is
+/// asked, so the target hardware address is left zero.
+pub(crate) fn arp_request(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
+    arp(1, (mac, vip), (Mac::default(), vip))
+}
+
+/// A reply nobody asked for, in the form of RFC 5944 §4.6: the target hardware address is the
+/// one to be remembered, too.
+pub(crate) fn arp_reply(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
+    arp(2, (mac, vip), (mac, vip))
+}
+
+/// Asks who has an address without naming one as sender, so that no cache learns anything (RFC 5227
+/// §2.1.1, RFC 4862 §5.4.2).
+pub(crate) fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(v4) => arp(1, (mac, Ipv4Addr::UNSPECIFIED), (Mac::default(), v4)).to_vec(),
+        IpAddr::V6(v6) => neighbour_probe(mac, v6).to_vec(),
+    }
+}
+
+/// Who says in this frame to have which address: the sender of ARP, the target of an advertisement.
+pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+    let mac = |at| frame.get(at..at + 6)?.try_into().ok().map(Mac);
+    match frame.get(12..14)? {
+        [8, 6] => {
+            let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
+            Some((sender.into(), mac(22)?))
+        }
+        // Without extension headers, as RFC 4861 senders write it.
+        [0x86, 0xdd] if frame.get(20) == Some(&58) && frame.get(54) == Some(&136) => {
+            let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
+            Some((target.into(), mac(6)?))
+        }
+        _ => None,
+    }
+}
+
+fn arp(
+    operation: u16,
+    (sender, at_sender): (Mac, Ipv4Addr),
+    (target, at_target): (Mac, Ipv4Addr),
+) -> [u8; MIN_FRAME] {
+    let mut frame = [0; MIN_FRAME];
+    let mut at = &mut frame[..];
+    put_ethernet(&mut at, BROADCAST, sender, ETHERTYPE_ARP);
+    // RFC 826: Ethernet, IPv4, and the lengths of their addresses.
+    at.put_slice(&[0, 1, 0x08, 0, 6, 4]);
+    at.put_u16(operation);
+    at.put_slice(&sender.0);
+    at.put_slice(&at_sender.octets());
+    at.put_slice(&target.0);
+    at.put_slice(&at_target.octets());
+    frame
+}
+
+/// An unsolicited neighbour advertisement to all nodes (RFC 4861 §7.2.6): override set, solicited
+/// clear, and the target link-layer address that caches are to take.
+///
+/// The router flag is clear even on a host that forwards: caches keep it per address, to know
+/// whether a default router still is one (§7.3.3), and a VIP is nobody's router.
+pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISEMENT] {
+    const OVERRIDE: u8 = 0x20;
+    const TARGET_LINK_LAYER_ADDRESS: u8 = 2;
+
+    let mut message = [0; 32];
+    let mut at = &mut message[..];
+    at.put_slice(&[136, 0, 0, 0]);
+    at.put_slice(&[OVERRIDE, 0, 0, 0]);
+    at.put_slice(&vip.octets());
+    at.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
+    at.put_slice(&mac.0);
+    let mut frame = [0; ADVERTISEMENT];
+    put_discovery(&mut frame, mac, (vip, ALL_NODES), &mut message);
+    frame
+}
+
+/// A solicitation from nobody, to those whose addresses end as this one does.
+fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
+    let mut message = [0; 24];
+    message[0] = 135;
+    message[8..].copy_from_slice(&address.octets());
+    // RFC 4291 §2.7.1.
+    let [.., a, b, c] = address.octets();
+    let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
+    let mut frame = [0; SOLICITATION];
+    put_discovery(&mut frame, mac, (Ipv6Addr::UNSPECIFIED, group), &mut message);
+    frame
+}
+
+/// Everything before the message, and its checksum.
+fn put_discovery(
+    mut at: &mut [u8],
+    mac: Mac,
+    (source, destination): (Ipv6Addr, Ipv6Addr),
+    message: &mut [u8],
+) {
+    let checksum = icmpv6_checksum(source, destination, message);
+    message[2..4].copy_from_slice(&checksum.to_ne_bytes());
+    put_ethernet(&mut at, multicast_mac(destination), mac, ETHERTYPE_IPV6);
+    at.put_u32(0x6000_0000);
+    at.put_u16(message.len() as u16);
+    // Receivers drop neighbour discovery with any other hop limit (RFC 4861 §7.1.2).
+    at.put_slice(&[ICMPV6, 255]);
+    at.put_slice(&source.octets());
+    at.put_slice(&destination.octets());
+    at.put_slice(message);
+}
+
+fn put_ethernet(at: &mut impl BufMut, destination: Mac, source: Mac, ethertype: u16) {
+    at.put_slice(&destination.0);
+    at.put_slice(&source.0);
+    at.put_u16(ethertype);
+}
+
+/// RFC 2464 §7.
+fn multicast_mac(group: Ipv6Addr) -> Mac {
+    let [.., a, b, c, d] = group.octets();
+    Mac([0x33, 0x33, a, b, c, d])
+}
+
+/// RFC 4443 §2.3: over the pseudo-header of RFC 8200 §8.1 and the message; as it lies in memory.
+fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
+    let pseudo = [[0, 0, 0, message.len() as u8], [0, 0, 0, ICMPV6]].concat();
+    let (source, destination) = (source.octets(), destination.octets());
+    let parts = [&source[..], &destination, &pseudo, message];
+    let words = parts.into_iter().flat_map(|part| part.chunks_exact(4));
+    words
+        .fold(Sum::default(), |sum, word| {
+            sum.add(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]))
+        })
+        .checksum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: Mac = Mac([0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee]);
+
+    /// Written out by hand from RFC 826, RFC 5227 and RFC 5944.
+    #[test]
+    fn arp_frames_have_these_bytes() {
+        let vip = Ipv4Addr::new(192, 0, 2, 10);
+        #[rustfmt::skip]
+        let table: [(&str, [u8; 60], &[u8]); 2] = [
+            ("request", arp_request(MAC, vip), &[
+                0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0x08, 0x06,
+                0, 1, 8, 0, 6, 4, 0, 1,
+                0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 192, 0, 2, 10,
+                0, 0, 0, 0, 0, 0, 192, 0, 2, 10,
+            ]),
+            ("reply", arp_reply(MAC, vip), &[
+                0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0x08, 0x06,
+                0, 1, 8, 0, 6, 4, 0, 2,
+                0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 192, 0, 2, 10,
+                0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 192, 0, 2, 10,
+            ]),
+        ];
+        for (form, frame, expected) in table {
+            assert_eq!(frame[..42], *expected, "{form}");
+            assert_eq!(frame[42..], [0; 18], "{form}: padding");
+        }
+    }
+
+    #[test]
+    fn an_advertisement_has_these_bytes() {
+        let frame = neighbour_advertisement(MAC, "2001:db8::10".parse().unwrap());
+        #[rustfmt::skip]
+        let expected: [u8; 86] = [
+            0x33, 0x33, 0, 0, 0, 1, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0x86, 0xdd,
+            0x60, 0, 0, 0, 0, 32, 58, 255,
+            0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
+            0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1,
+            136, 0, frame[56], frame[57], 0x20, 0, 0, 0,
+            0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
+            2, 1, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee,
+        ];
+        assert_eq!(frame, expected);
+    }
+
+    #[test]
+    fn a_probe_names_no_sender() {
+        let frame = probe(MAC, [192, 0, 2, 10].into());
+        assert_eq!(
+            frame[20..42],
+            [0, 1, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 192, 0, 2, 10,]
+        );
+        let frame = probe(MAC, "2001:db8::1:2345".parse().unwrap());
+        #[rustfmt::skip]
+        let expected: [u8; 78] = [
+            0x33, 0x33, 0xff, 1, 0x23, 0x45, 0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0x86, 0xdd,
+            0x60, 0, 0, 0, 0, 24, 58, 255,
+            0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+            0xff, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 1, 0x23, 0x45,
+            135, 0, frame[56], frame[57], 0, 0, 0, 0,
+            0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0x23, 0x45,
+        ];
+        assert_eq!(frame, expected);
+    }
+
+    #[test]
+    fn a_claim_is_known_by_whoever_makes_it() {
+        let mac = Mac([2, 0, 0, 0, 0, 7]);
+        let (v4, v6): (Ipv4Addr, Ipv6Addr) = ([10, 0, 0, 100].into(), "fd00::100".parse().unwrap());
+        assert_eq!(claim(&arp_reply(mac, v4)), Some((v4.into(), mac)));
+        assert_eq!(claim(&neighbour_advertisement(mac, v6)), Some((v6.into(), mac)));
+        // A question claims nothing.
+        assert_eq!(claim(&probe(mac, v6.into())), None);
+        let asked = claim(&probe(mac, v4.into())).map(|(address, _)| address);
+        assert_eq!(asked, Some(IpAddr::from([0, 0, 0, 0])));
+        assert_eq!(claim(&[0; 20]), None);
+    }
+
+    proptest::proptest! {
+        /// What the receiver checks (RFC 1071): pseudo-header and message together sum up to ones.
+        #[test]
+        fn a_receiver_finds_the_checksum_right(mac: [u8; 6], vip: u128) {
+            let frame = neighbour_advertisement(Mac(mac), Ipv6Addr::from(vip));
+            let mut covered = frame[22..54].to_vec();
+            covered.extend([0, 0, 0, 32, 0, 0, 0, 58]);
+            covered.extend(&frame[54..]);
+            let sum = covered.chunks(2).fold(0u64, |sum, pair| {
+                sum + u64::from(pair[0]) * 256 + u64::from(pair[1])
+            });
+            // Ones' complement zero, however many times 0xffff it holds.
+            proptest::prop_assert_eq!(sum % 0xffff, 0);
+        }
+    }
+
+    #[test]
+    fn an_announcement_takes_both_arp_forms_or_one_advertisement() {
+        let operations = |address: &str| -> Vec<u8> {
+            announcement(MAC, address.parse().unwrap())
+                .iter()
+                .map(|frame| if frame[12..14] == [8, 6] { frame[21] } else { frame[54] })
+                .collect()
+        };
+        assert_eq!(operations("192.0.2.10"), [1, 2]);
+        assert_eq!(operations("2001:db8::10"), [136]);
+    }
+}

@@ -1,0 +1,18 @@
+//! The Linux host, as sources and drivers both need it. Nothing here knows of either.
+
+mod boot_time;
+pub(crate) mod capabilities;
+pub(crate) mod descriptors;
+pub(crate) mod frames;
+pub(crate) mod memory;
+pub mod netlink;
+mod packet_socket;
+pub(crate) mod private;
+pub(crate) mod rights;
+pub(crate) mod run_dir;
+pub(crate) mod tcp;
+pub(crate) mod tls;
+
+pub use boot_time::boot_time;
+pub use packet_socket::{PacketSocket, Wire};
+pub use run_dir::{RUN_DIR_VARIABLE, run_dir};

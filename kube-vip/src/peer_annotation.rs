@@ -1,0 +1,42 @@
+//! What an agent says of itself in an annotation of its Node.
+
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
+use kube_vip_kubernetes::nodes::Node;
+use kube_vip_quorum::transport::PublicKey;
+use serde::{Deserialize, Serialize};
+
+/// What the annotation says. What a later version adds an earlier one ignores.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PeerAnnotation {
+    pub(crate) port: u16,
+    pub(crate) key: PublicKey,
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub(crate) leases: u32,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+fn one() -> u32 {
+    1
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+fn is_one(number: &u32) -> bool {
+    *number == 1
+}
+
+/// How many Leases the agent for Services on a node spreads their addresses over; nothing without one that
+/// others can find.
+pub(crate) fn services_leases(node: &Node) -> Option<u32> {
+    let card: PeerAnnotation = serde_json::from_str(node.peers.get(SERVICES_PEER)?).ok()?;
+    Some(card.leases)
+}
+
+/// The addresses that a node has on further links, as its agents say; nothing where there is none.
+pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
+    let cards = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
+    let mut cards = cards.filter_map(|card| serde_json::from_str::<PeerAnnotation>(card).ok());
+    Some(cards.next()?.addresses)
+}

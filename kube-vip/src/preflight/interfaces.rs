@@ -1,0 +1,198 @@
+//! On which interface a VIP is: the first uplink, unless its Service or the settings say another.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::links::{missing_interface, unfit_interface};
+use crate::config::{Config, Trouble, VipInterface, is_network};
+use crate::view::Link;
+
+/// Calls interfaces what the kernel calls them first, where the configuration has an alternative name.
+pub(crate) fn use_first_names(config: &mut Config, links: &BTreeMap<String, Link>) {
+    let first = |name: &String| first_name(name, links).unwrap_or(name).clone();
+    config.vips.set_interfaces(|_, interface| match interface {
+        VipInterface::Named(name) => Some(VipInterface::Named(first(name))),
+        other => Some(other.clone()),
+    });
+    config.interface = first(&config.interface);
+    config.uplinks =
+        config.uplinks.iter().map(first).filter(|it| *it != config.interface).collect();
+}
+
+/// Keeps the uplinks of an earlier configuration while they exist: where one is taken away, the programs on the
+/// others may have to be attached anew.
+pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
+    for name in before.uplinks.iter().filter(|name| links.contains_key(*name)) {
+        if !config.uplinks.contains(name) {
+            config.uplinks.push(name.clone());
+        }
+    }
+}
+
+/// Finds the interfaces of Services' VIPs among this host's, and makes uplinks of them. Services whose VIPs
+/// have none here say why.
+pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, Link>) {
+    config.vips.set_interfaces(|vip, wanted| {
+        let found = match wanted {
+            VipInterface::Named(name) => by_name(vip, name.clone(), links),
+            VipInterface::Auto => by_network(vip, links, None),
+            VipInterface::OneOf(names) => by_network(vip, links, Some(names)),
+            VipInterface::Missing => return None,
+        };
+        match found {
+            Ok(name) if name == config.interface => None,
+            Ok(name) => {
+                if !config.uplinks.contains(&name) {
+                    config.uplinks.push(name.clone());
+                }
+                Some(VipInterface::Named(name))
+            }
+            Err(why) => {
+                let trouble = Trouble::new("NotOnThisNode", why);
+                let services = config.services.iter_mut().filter(|it| it.vips.contains(&vip));
+                services.for_each(|it| Arc::make_mut(it).troubles.push(trouble.clone()));
+                Some(VipInterface::Missing)
+            }
+        }
+    });
+}
+
+/// What an interface is called first, if that is another name of its.
+pub(crate) fn first_name<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> Option<&'a String> {
+    if links.contains_key(name) {
+        return None;
+    }
+    let (first, _) = links.iter().find(|(_, link)| link.other_names.iter().any(|it| it == name))?;
+    Some(first)
+}
+
+fn by_name(vip: IpAddr, name: String, links: &BTreeMap<String, Link>) -> Result<String, String> {
+    let obstacle = match links.get(&name) {
+        None => Some(missing_interface(&name, links)),
+        Some(link) => unfit_interface(&name, link, links),
+    };
+    obstacle.map_or(Ok(name), |why| Err(format!("{vip} cannot be held on this node: {why}")))
+}
+
+/// The interface with the narrowest network that an address is in, of those that are `allowed`.
+fn by_network(
+    vip: IpAddr,
+    links: &BTreeMap<String, Link>,
+    allowed: Option<&[String]>,
+) -> Result<String, String> {
+    let networks = || {
+        let links = links.iter().filter(|(name, _)| allowed.is_none_or(|it| it.contains(name)));
+        let all = links.flat_map(|(name, link)| link.addresses.iter().map(move |it| (name, it)));
+        all.filter(|(_, net)| is_network(net))
+    };
+    let around = networks().filter(|(_, net)| net.contains(&vip));
+    if let Some((name, _)) = around.max_by_key(|(_, net)| net.prefix_len()) {
+        return Ok(name.clone());
+    }
+    let same = networks().filter(|(_, net)| net.addr().is_ipv4() == vip.is_ipv4());
+    let known: Vec<String> = same.map(|(name, net)| format!("{name} {}", net.trunc())).collect();
+    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    Err(format!(
+        "no interface of this node that Services may be on has a network with {vip}; there is {known}; \
+         take an address out of these, or name the interface (annotation kube-vip.io/serviceInterface)"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use kube_vip_kubernetes::services::Name;
+
+    use super::*;
+    use crate::config::{Service, Vip};
+    use crate::testing::link;
+
+    /// Two networks, and what no Service can be found on.
+    fn links() -> BTreeMap<String, Link> {
+        let links = [
+            ("lo", link(0, &["127.0.0.1/8", "::1/128"])),
+            ("eth0", link(1, &["10.0.0.1/24", "fd00::1/64", "fe80::1/64"])),
+            ("eth1", link(2, &["10.1.0.1/16", "10.2.0.9/32", "169.254.1.1/16"])),
+            ("eth2", link(3, &["10.1.2.1/24"])),
+        ];
+        links.map(|(name, link)| (name.to_owned(), link)).into()
+    }
+
+    /// Where an address is to be found, or why it is not.
+    fn place(vip: &str, wanted: &str) -> (Config, Result<String, String>) {
+        let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n";
+        let mut config = Config::parse(text, "test", "a").unwrap();
+        let vip: IpAddr = vip.parse().unwrap();
+        config.vips.insert(vip, Vip { interface: VipInterface::read(wanted), ..Vip::default() });
+        config.services.push(Arc::new(Service {
+            name: Name { namespace: "shop".into(), name: "web".into() },
+            uid: "".into(),
+            policy: Default::default(),
+            vips: vec![vip],
+            ports: Vec::new(),
+            last_owner: None,
+            true_status: None,
+            troubles: Vec::new(),
+        }));
+        find_vip_interfaces(&mut config, &links());
+        let trouble = config.services[0].troubles.first().map(|it| it.text.clone());
+        let found = config.interface_of(&vip).cloned().ok_or_else(|| trouble.clone().unwrap());
+        assert_eq!(found.is_err(), trouble.is_some());
+        (config, found)
+    }
+
+    #[test]
+    fn an_address_is_on_the_interface_that_is_named_or_has_its_network() {
+        for (vip, wanted, expected, uplinks) in [
+            ("10.1.0.9", "", "eth0", &[][..]),
+            ("10.1.0.9", "eth0", "eth0", &[]),
+            ("10.0.0.8", "auto", "eth0", &[]),
+            ("fd00::8", "auto", "eth0", &[]),
+            ("192.0.2.1", "eth1", "eth1", &["eth1"]),
+            ("10.1.0.9", " auto ", "eth1", &["eth1"]),
+            ("10.1.2.9", "auto", "eth2", &["eth2"]),
+        ] {
+            let (config, found) = place(vip, wanted);
+            assert_eq!(found.as_deref(), Ok(expected), "{vip} {wanted}");
+            assert_eq!(config.uplinks, uplinks, "{vip} {wanted}");
+        }
+    }
+
+    #[test]
+    fn an_address_without_interface_says_which_there_are() {
+        for (vip, wanted, expected) in [
+            (
+                "10.1.0.9",
+                "eth9",
+                "interface \"eth9\" does not exist; this host has eth0, eth1, eth2",
+            ),
+            ("10.1.0.9", "lo", "interface \"lo\" is the loopback"),
+            (
+                "10.2.0.9",
+                "auto",
+                "there is eth0 10.0.0.0/24, eth1 10.1.0.0/16, eth2 10.1.2.0/24; take an address",
+            ),
+            ("fd01::9", "auto", "there is eth0 fd00::/64; take"),
+        ] {
+            let (config, found) = place(vip, wanted);
+            let why = found.unwrap_err();
+            assert!(why.contains(vip) && why.contains(expected), "{why}");
+            assert!(config.uplinks.is_empty() && config.vips.len() == 2, "others may own it");
+        }
+    }
+
+    #[test]
+    fn an_interface_may_be_called_by_any_of_its_names() {
+        let mut links = links();
+        links.get_mut("eth1").unwrap().other_names.push("lan-of-the-second-floor".to_owned());
+        let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: lan-of-the-second-floor\n\
+                    uplinks: [eth0, eth1]\nvip: 10.1.0.9\n";
+        let mut config = Config::parse(text, "test", "a").unwrap();
+        let vip = "10.1.0.8".parse().unwrap();
+        let named = |name: &str| Vip { interface: VipInterface::read(name), ..Vip::default() };
+        config.vips.insert(vip, named("lan-of-the-second-floor"));
+        use_first_names(&mut config, &links);
+        assert_eq!((&*config.interface, &config.uplinks[..]), ("eth1", &["eth0".to_owned()][..]));
+        assert_eq!(config.vips.get(&vip), Some(&named("eth1")));
+    }
+}

@@ -1,0 +1,6 @@
+//! Driver: what the Kubernetes API is told. Events, the statuses of Services, and the owner's label.
+
+mod events;
+mod reporter;
+
+pub use reporter::Reporter;

@@ -1,0 +1,77 @@
+//! The writers to the API, fed from the plan.
+
+use std::time::Duration;
+
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::label::Label;
+use kube_vip_kubernetes::services::{Services, Statuses};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::events::Chronicle;
+use crate::observe::conflicts::Claim;
+use crate::plan::{Desired, Status};
+use crate::settings::Manager;
+
+/// Writes to the API in the background; no call waits for the API server.
+pub struct Reporter {
+    events: Events,
+    label: Option<Label>,
+    statuses: Option<Statuses<Status>>,
+    chronicle: Chronicle,
+}
+
+impl Reporter {
+    /// `services` are the Services as the API has them, where this agent follows any.
+    pub fn start(
+        manager: &Manager,
+        server: &Access,
+        services: Option<watch::Receiver<Option<Services>>>,
+    ) -> Self {
+        let node = &manager.node;
+        let writes = manager.services.as_ref().is_some_and(|services| services.writes);
+        let services = services.filter(|_| writes);
+        Self {
+            events: Events::start(server.clone(), node),
+            label: manager.label_node.then(|| Label::start(server.clone(), node)),
+            statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
+            chronicle: Chronicle::new(node),
+        }
+    }
+
+    /// Tells what has changed. `leaving`: this node gives up what it owns, and means to.
+    pub(crate) fn apply(&mut self, desired: &Desired, leaving: bool) {
+        if let Some(label) = &self.label {
+            let mut vips = desired.dataplane.vips.iter();
+            label.set(vips.find(|(_, vip)| vip.grant.is_some()).map(|(address, _)| *address));
+        }
+        if let Some(statuses) = &self.statuses {
+            statuses.set(&desired.statuses);
+        }
+        let events = &self.events;
+        self.chronicle.follow(desired, leaving, Instant::now(), |event| events.tell(event));
+    }
+
+    /// How long nothing has to happen until there is something to tell.
+    pub(crate) fn settles_in(&self, now: Instant) -> Option<Duration> {
+        self.chronicle.settles_in(now)
+    }
+
+    /// Tells of somebody else's claim to a VIP that this node owns.
+    pub(crate) fn conflict(&self, claim: &Claim) {
+        for event in self.chronicle.conflict(claim) {
+            self.events.tell(event);
+        }
+    }
+
+    /// Takes the label away and sends the last events, within that time.
+    pub(crate) async fn stop(self, patience: Duration) {
+        let label = async {
+            if let Some(label) = self.label {
+                label.stop(patience).await;
+            }
+        };
+        tokio::join!(label, self.events.stop(patience));
+    }
+}

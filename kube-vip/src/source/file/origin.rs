@@ -1,0 +1,97 @@
+//! Where a configuration comes from: a file, the command line, the environment.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use kube_vip_config::file::Given;
+use nix::fcntl::OFlag;
+
+use crate::config::{Config, ConfigError, Election, SecretSource};
+use crate::host::private;
+use crate::text::{MAX_FILE_BYTES, host_name, read_file};
+
+/// Where a configuration comes from.
+#[derive(Clone, Debug, Default)]
+pub struct Origin {
+    /// The file. Without one everything is in words of the command line and the environment.
+    pub file: Option<PathBuf>,
+    /// What counts besides.
+    pub given: Given,
+}
+
+impl Origin {
+    /// A file and nothing else.
+    pub fn file(path: &Path) -> Self {
+        Self { file: Some(path.to_owned()), given: Given::default() }
+    }
+
+    /// Its name, for people.
+    pub fn name(&self) -> String {
+        match &self.file {
+            Some(path) => path.display().to_string(),
+            None => "the command line".to_owned(),
+        }
+    }
+
+    /// Reads and checks everything.
+    ///
+    /// # Errors
+    /// Everything that is wrong, in one error, or that the file cannot be read.
+    pub fn load(&self) -> Result<Config, ConfigError> {
+        let bytes = match &self.file {
+            Some(path) => read_file(path).map_err(|error| unreadable(&self.name(), &error))?,
+            None => Vec::new(),
+        };
+        self.parse(&bytes)
+    }
+
+    /// As [`Origin::load`], with the file's content.
+    ///
+    /// # Errors
+    /// Everything that is wrong, in one error.
+    pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
+        let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
+        if let Election::Quorum(quorum) = &config.election
+            && let (SecretSource::Text(_), Some(path)) = (&quorum.secret, &self.file)
+        {
+            config.notices.extend(private::exposure(path));
+        }
+        Ok(config)
+    }
+}
+
+/// The file's content, without waiting for a writer: a pipe or a device that has taken the file's place is refused.
+pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
+    let file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
+    let kind = file.metadata()?.file_type();
+    if !kind.is_file() && !kind.is_dir() {
+        return Err(std::io::Error::other("it is no regular file"));
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(super) fn unreadable(source: &str, error: &std::io::Error) -> ConfigError {
+    let way_out = match error.kind() {
+        std::io::ErrorKind::NotFound => "; `kube-vip sample config` prints one to begin with",
+        _ => "",
+    };
+    ConfigError::whole(source, None, format!("cannot be read: {error}{way_out}"))
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_not_there_is_named() {
+        let error =
+            Origin::file(Path::new("/nonexistent/kube-vip.yaml")).load().unwrap_err().to_string();
+        assert!(
+            error.starts_with("/nonexistent/kube-vip.yaml: cannot be read: No such file"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,15 @@
+//! The Lease that a setting names, which depends on the Pod's namespace.
+
+use kube_vip_kubernetes::client;
+use kube_vip_kubernetes::lease::LeaseName;
+
+use crate::settings::Lease;
+
+pub(crate) fn lease_name(lease: &Lease) -> anyhow::Result<LeaseName> {
+    let name = match &lease.namespace {
+        Some(namespace) => format!("{namespace}/{}", lease.name),
+        None => lease.name.clone(),
+    };
+    let pod = client::own_namespace();
+    Ok(LeaseName::new(&name, pod.as_deref(), &lease.fallback_namespace)?)
+}

@@ -1,0 +1,303 @@
+//! This node's configuration, from the settings and from what the cluster says at each moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use anyhow::Context as _;
+use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::lease::{LeaseName, Several};
+use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::services::Services;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::claims::{Claims, Grounds};
+use super::control_plane::{self, Host, NAME};
+use super::known::{Following, Snapshot};
+use super::link_addresses::{self, Told};
+use super::memory::Memory;
+use super::pace::Pace;
+use super::reserved::Reserved;
+use super::{own_links, room, services, uplink};
+use crate::config::{
+    Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr, VipInterface,
+    is_link_local,
+};
+use crate::preflight;
+use crate::settings::Manager;
+use crate::source::links::{self, Links};
+use crate::source::names::Wanted;
+use crate::source::{Change, Source};
+use crate::view::{Link, Mac};
+
+/// What the source follows and other parts of the agent read too, so that the API server has one watch of each kind.
+pub struct Watches {
+    /// The Nodes, where the settings need them.
+    pub nodes: Option<watch::Receiver<Option<Nodes>>>,
+    /// The Services, where any are served.
+    pub services: Option<watch::Receiver<Option<Services>>>,
+    /// The addresses that no pool may give out.
+    pub reserved: Reserved,
+    /// The addresses of this node that its object does not have.
+    pub link_addresses: Vec<IpAddr>,
+}
+
+/// Follows the cluster. It begins without the API server: the first one of a cluster may only come up once its virtual
+/// IP is there. `leases` are the Leases of Services' addresses, where the control plane has another one.
+///
+/// # Errors
+/// The settings do not fit this host.
+pub async fn follow(
+    mut manager: Manager,
+    server: &Access,
+    leases: Option<&Several>,
+) -> anyhow::Result<(Source, Watches)> {
+    let all = links::follow().await.context("cannot read this host's interfaces")?;
+    let interface = uplink::interface(&manager, &all.borrow().clone()).await?;
+    uplink::addressed(&manager, &interface, all.clone()).await;
+    let links = own_links::follow(all);
+    if let Some(VipInterface::Named(name)) =
+        manager.services.as_mut().and_then(|it| it.interface.as_mut())
+        && let Some(first) = preflight::first_name(name, &links.borrow())
+    {
+        first.clone_into(name);
+    }
+    let mut following = Following::start(server, &manager);
+    let node = Node {
+        claims: Claims::start(server, &manager, following.nodes()),
+        server: server.clone(),
+        leases: leases.map(|leases| keys(&manager, leases)).unwrap_or_default(),
+        manager,
+        interface,
+        links,
+        room: OnceLock::new(),
+        memory: Mutex::default(),
+    };
+    // The Services that an earlier agent's data plane serves must be in the first configuration.
+    node.claims.listed(server, &mut following).await;
+    let names = following.look(|known| node.names(known));
+    following.find(names);
+    following.found().await;
+    let (mut config, mut ports) = node.look(&mut following, &BTreeMap::new())?;
+    if node.claims.answered().await {
+        (config, ports) = node.look(&mut following, &BTreeMap::new())?;
+    }
+    let watches = Watches {
+        nodes: following.nodes(),
+        services: following.services(),
+        reserved: Reserved {
+            manager: node.manager.clone(),
+            names: following.names(),
+            facts: node.claims.facts(),
+        },
+        link_addresses: link_addresses::own(&config, &node.links.borrow()),
+    };
+    let (sender, changes) = mpsc::channel(1);
+    tokio::spawn(node.follow((config.clone(), ports.clone()), following, sender));
+    Ok((Source { name: NAME.to_owned(), config, ports, changes }, watches))
+}
+
+/// The sizes of the maps that an agent needs whatever the cluster says.
+pub fn least_limits(manager: &Manager) -> Limits {
+    match manager.services {
+        Some(_) => room::usual(&Limits::default()),
+        None => room::of_api_servers(&Limits::default()),
+    }
+}
+
+/// What addresses are said to hang on; nothing stands for the Lease for all.
+fn keys(manager: &Manager, leases: &Several) -> Vec<Option<LeaseName>> {
+    let is_for_all = |name: &LeaseName| manager.control_plane.is_none() && *name == leases.first;
+    leases.names().map(|name| (!is_for_all(&name)).then_some(name)).collect()
+}
+
+/// This node, and what it is told to do.
+struct Node {
+    manager: Manager,
+    /// The Leases that Services' addresses are spread over; nothing is the one for all VIPs.
+    leases: Vec<Option<LeaseName>>,
+    interface: String,
+    /// Without virtual IPs.
+    links: watch::Receiver<Links>,
+    /// Sizes of the maps, which stay as they were at the start.
+    room: OnceLock<Limits>,
+    /// What Services came to last time.
+    memory: Mutex<Memory>,
+    /// What Services may ask for.
+    claims: Claims,
+    /// The way to the API server.
+    server: Access,
+}
+
+impl Node {
+    async fn follow(
+        self,
+        mut current: (Config, ServicePorts),
+        mut following: Following,
+        changes: mpsc::Sender<Result<Change, ConfigError>>,
+    ) {
+        let (mut pace, mut ended) = (Pace::default(), Instant::now());
+        let mut news = self.claims.news();
+        let mut links = self.links.clone();
+        loop {
+            let others = tokio::select! {
+                () = changes.closed() => return,
+                () = following.changed() => false,
+                () = self.claims.changed(&mut news) => true,
+                Ok(()) = links.changed() => true,
+            };
+            let begun = Instant::now();
+            let ports = if others { None } else { self.look_at_slices(&mut following) };
+            let change = match ports {
+                Some(ports) => {
+                    current.1.extend(ports.iter().cloned());
+                    (!ports.is_empty()).then_some(Ok(Change::Ports(ports)))
+                }
+                None => match self.look(&mut following, &current.0.link_addresses) {
+                    Ok(new) if new == current => None,
+                    Ok(new) => {
+                        current.clone_from(&new);
+                        Some(Ok(Change::All(Box::new(new.0), new.1)))
+                    }
+                    Err(error) => Some(Err(error)),
+                },
+            };
+            if let Some(change) = change
+                && changes.send(change).await.is_err()
+            {
+                return;
+            }
+            // Those that come meanwhile are taken up together.
+            let pause = pace.pause(begun - ended, begun.elapsed());
+            ended = Instant::now();
+            sleep(pause).await;
+        }
+    }
+
+    /// What it comes to now. Names that are new are looked up from now on. `told` is what agents on other nodes have
+    /// said of their addresses so far.
+    fn look(
+        &self,
+        following: &mut Following,
+        told: &Told,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        let (names, config) = following.look(|known| (self.names(known), self.config(known, told)));
+        following.find(names);
+        config
+    }
+
+    /// The ports that are served by others now, where that is all that has changed.
+    fn look_at_slices(
+        &self,
+        following: &mut Following,
+    ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
+        following.look_at_slices(|slices, changed| {
+            let mut memory = self.memory();
+            let ports = changed.iter().map(|name| memory.follow(name, slices.of(name)));
+            ports.collect::<Option<Vec<_>>>().map(|all| all.into_iter().flatten().collect())
+        })?
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The DNS names that lead to virtual IPs.
+    fn names(&self, known: &Snapshot<'_>) -> Wanted {
+        let services = self.manager.services.iter().zip(known.services);
+        let mut wanted: Wanted =
+            services.flat_map(|(rules, (all, _))| services::names(all, rules)).collect();
+        let plane = self.manager.control_plane.iter().flat_map(|plane| plane.names.clone());
+        wanted.extend(plane.map(|name| (name, None)));
+        wanted
+    }
+
+    fn config(
+        &self,
+        known: &Snapshot<'_>,
+        told: &Told,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        let (nodes, plane) = (known.nodes, self.manager.control_plane.as_ref());
+        let links = &self.links.borrow().clone();
+        let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
+        let mut named = control_plane::named(&self.manager, known.names);
+        named.retain(|vip| !vips.contains(vip));
+        vips.extend(&named);
+        let addresses = self.addresses(links, nodes, &vips);
+        let host = Host { interface: self.interface.clone(), addresses };
+        if !nodes.is_empty() && !nodes.contains_key(&self.manager.node) {
+            warn!("the API knows no node called {}", self.manager.node);
+        }
+        let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
+        let mut ports = ServicePorts::default();
+        let told = link_addresses::told(nodes, told);
+        if let Some(rules) = &self.manager.services {
+            services::prepare(&mut config);
+            let room = || room::of(&config.limits, known.services);
+            config.limits = self.room.get_or_init(room).clone();
+            if let Some((services, slices)) = known.services {
+                let grounds = Grounds {
+                    rules,
+                    nodes,
+                    told: &told,
+                    links,
+                    interface: &self.interface,
+                    control_plane: &vips,
+                    server: self.server.server(),
+                    names: known.names,
+                };
+                let judged = self.claims.judge(services, slices, &grounds);
+                let known = &Snapshot { services: Some((judged.of(services), slices)), ..*known };
+                ports = services::add(&mut config, rules, &self.leases, known, &mut self.memory());
+                judged.tell(&mut config);
+                self.claims.note(&config);
+            }
+        } else {
+            config.limits = room::of_api_servers(&config.limits);
+        }
+        config.limits.ipv6 = config.vips.addresses().any(IpAddr::is_ipv6);
+        let uplinks = self.home(links, &config).into_iter().chain(self.of_services(links));
+        config.uplinks.extend(uplinks.collect::<BTreeSet<_>>());
+        // Known before there is a Service on such a link: its owner is to be no stranger there.
+        config.link_addresses = link_addresses::of_others(&config, links, &told);
+        Ok((config, ports))
+    }
+
+    /// The interface on which the other nodes are, where it is not the one that virtual IPs are on.
+    fn home(&self, links: &Links, config: &Config) -> Option<String> {
+        let known_by =
+            config.local_peer.addresses.first().filter(|_| !config.remote_peers.is_empty())?;
+        let is_there = |link: &Link| {
+            link.mac != Mac::default() && link.addresses.iter().any(|net| net.addr() == *known_by)
+        };
+        let (name, _) = links.iter().find(|(_, link)| is_there(link))?;
+        Some(name.clone()).filter(|name| *name != self.interface)
+    }
+
+    /// The interface that the settings name for Services, if this node has it: packets may arrive there as soon as
+    /// another node knows of a Service.
+    fn of_services(&self, links: &Links) -> Option<String> {
+        let named = match &self.manager.services.as_ref()?.interface {
+            Some(VipInterface::Named(name)) if *name != self.interface => name,
+            _ => return None,
+        };
+        let link = links.get(named).filter(|link| link.mac != Mac::default());
+        link.map(|_| named.clone())
+    }
+
+    /// One address of each family: the one that the others know this node by, else the first that
+    /// its uplink has.
+    fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
+        let on = |link: &Link| link.addresses.iter().map(ipnet::IpNet::addr).collect::<Vec<_>>();
+        let here: Vec<IpAddr> = links.values().flat_map(on).collect();
+        let uplink = links.get(&self.interface).map(on).unwrap_or_default();
+        let known = nodes.get(&self.manager.node).map(|node| node.addresses.clone());
+        let known = known.unwrap_or_default().into_iter().filter(|ip| here.contains(ip));
+        let fit = |ip: &IpAddr| !vips.contains(ip) && !is_link_local(*ip);
+        let candidates: Vec<IpAddr> = known.chain(uplink).filter(fit).collect();
+        let first = |v4| candidates.iter().find(move |ip| ip.is_ipv4() == v4).copied();
+        [first(true), first(false)].into_iter().flatten().collect()
+    }
+}
