@@ -9,7 +9,7 @@ use crate::assert_size;
 pub struct Event {
     /// Nanoseconds of `CLOCK_BOOTTIME`.
     pub time: u64,
-    /// One of [`CLIENT_ELSEWHERE`], [`ARP_CONFLICT`], [`ND_CONFLICT`], [`PORTS_EXHAUSTED`].
+    /// One of [`CLIENT_ELSEWHERE`], [`ARP_CONFLICT`], [`ND_CONFLICT`], [`PORTS_EXHAUSTED`], [`LOG_LINE`].
     pub kind: u32,
     /// Interface it arrived on.
     pub ifindex: u32,
@@ -37,6 +37,8 @@ pub const ARP_CONFLICT: u32 = 1;
 pub const ND_CONFLICT: u32 = 2;
 /// No port was found for another translated connection to a backend.
 pub const PORTS_EXHAUSTED: u32 = 3;
+/// A line for the log; the lower bits are a [`Reason`](crate::stats::Reason). Not limited by [`INTERVAL`].
+pub const LOG_LINE: u32 = 1 << 16;
 
 /// Two events of one kind are at least this far apart, in nanoseconds; the rest is only counted.
 pub const INTERVAL: u64 = 100_000_000;

@@ -1,12 +1,20 @@
 //! Log lines for people, on rare paths only, switched by the agent at run time.
+//!
+//! They travel as events. The records of `aya-log` have a size that is computed, over which the verifier of
+//! Linux 7.3 begins the whole program again eight times.
 
 use aya_ebpf::programs::XdpContext;
-use aya_log_ebpf::info;
+use kube_vip_common::address::MacAddress;
+use kube_vip_common::event::{Event, LOG_LINE};
 use kube_vip_common::settings;
 use kube_vip_common::stats::Reason;
 
-use crate::maps::SETTINGS;
+use crate::helpers::boot_time;
+use crate::maps::{EVENTS, SETTINGS, unread_events};
 use crate::stage;
+
+/// Bytes of `EVENTS` that log lines may fill: half, so that a flood of them displaces no other event.
+const ROOM: u64 = 32768;
 
 /// Logs that a frame from `mac` met this end.
 #[inline(always)]
@@ -22,6 +30,11 @@ pub fn rare(ctx: &XdpContext, reason: Reason, mac: [u8; 6]) {
 #[inline(always)]
 pub fn write(ctx: &XdpContext, reason: u32, mac: u64) {
     let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
-    let mac = [a, b, c, d, e, f];
-    info!(ctx, "reason {} from {:mac} on interface {}", reason, mac, ctx.ingress_ifindex());
+    if unread_events() < ROOM {
+        let (ifindex, mac) = (ctx.ingress_ifindex() as u32, MacAddress::new([a, b, c, d, e, f]));
+        let event =
+            Event { time: boot_time(), kind: LOG_LINE | reason, ifindex, mac, ..Event::default() };
+        // The reason has been counted, so a line may be lost.
+        let _ = EVENTS.output(event, 0);
+    }
 }

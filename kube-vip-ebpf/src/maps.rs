@@ -2,9 +2,11 @@
 //!
 //! Sizes here are the smallest that make sense; the agent sets the real ones when it loads.
 
+use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::btf_maps::{
     Array, ArrayOfMaps, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf, lpm_trie,
 };
+use aya_ebpf::helpers::generated::bpf_ringbuf_query;
 use aya_ebpf::macros::btf_map;
 use kube_vip_common::address::Address;
 use kube_vip_common::affinity::{self, Affinity};
@@ -231,28 +233,45 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
 /// is then sent as a packet a moment later would be.
 ///
 /// The entry is copied at once, in whole words: where it lies in one of two maps the verifier would
-/// walk everything that follows twice.
+/// walk everything that follows twice. Each map has its own copy: the verifier of Linux 7.3 cannot bound
+/// one pointer into both, and begins the whole program again.
 #[inline(always)]
 pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
-    entry(key).map(Key::whole)
+    if let Some(entry) = listed(key) {
+        return Some(entry.whole());
+    }
+    let entry = hashed(key)?.whole();
+    // Keeps LLVM from merging the two copies.
+    core::hint::black_box(());
+    Some(entry)
 }
 
 /// Whether a port is balanced.
 #[inline(always)]
 pub fn is_frontend(key: [u64; 3]) -> bool {
-    entry(key).is_some()
+    listed(key).is_some() || hashed(key).is_some()
 }
 
 #[inline(always)]
-fn entry(key: [u64; 3]) -> Option<&'static Frontend> {
-    if let Some(id) = FRONTEND_IDS.get(place(key)).and_then(|id| id.checked_sub(1))
-        && let Some(listed) = FRONTEND_LIST.get(id)
-        && is_same(listed.key.to_words(), key)
-    {
-        return Some(&listed.frontend);
-    }
+fn listed(key: [u64; 3]) -> Option<&'static Frontend> {
+    let listed = FRONTEND_LIST.get(FRONTEND_IDS.get(place(key))?.checked_sub(1)?)?;
+    is_same(listed.key.to_words(), key).then_some(&listed.frontend)
+}
+
+#[inline(always)]
+fn hashed(key: [u64; 3]) -> Option<&'static Frontend> {
     // SAFETY: the agent replaces an entry as a whole (a new element, RCU), never in place.
     unsafe { FRONTENDS.get(FrontendKey::from_words(key)) }
+}
+
+/// Bytes in [`EVENTS`] that the agent has yet to read.
+///
+/// Minimum kernel: 5.8.
+#[inline(always)]
+pub fn unread_events() -> u64 {
+    let map = core::ptr::from_ref(&EVENTS).cast_mut().cast();
+    // SAFETY: the map is a ring buffer.
+    unsafe { bpf_ringbuf_query(map, BPF_RB_AVAIL_DATA.into()) }
 }
 
 /// That line of a frontend's table.

@@ -17,7 +17,7 @@ pub enum Format {
     Json,
 }
 
-/// Sets up the log of this process; records of the `log` crate (the kernel programs') come along.
+/// Sets up the log of this process; records of the `log` crate (libraries') come along.
 ///
 /// `level` wins over the variable `RUST_LOG`; without either it is `info`.
 ///

@@ -20,7 +20,7 @@ use crate::dataplane::Driver;
 use crate::election::Turn;
 use crate::host::memory;
 use crate::observe::conflicts::Claim;
-use crate::observe::ring_buffers;
+use crate::observe::events;
 use crate::plan;
 use crate::source::Change;
 
@@ -51,10 +51,10 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// Reads the ring buffers of newly loaded programs.
+    /// Reads the events of newly loaded programs.
     pub(super) fn listen_to(&mut self, dataplane: &mut Driver) {
-        if let Some(buffers) = dataplane.ring_buffers() {
-            self.set.spawn(ring_buffers::listen(buffers, self.claims.clone(), self.moved.clone()));
+        if let Some(buffer) = dataplane.events() {
+            self.set.spawn(events::listen(buffer, self.claims.clone(), self.moved.clone()));
         }
     }
 }

@@ -86,14 +86,6 @@ pub enum DriverError {
     Fence(#[from] FenceError),
 }
 
-/// What the programs tell of their own accord.
-pub struct RingBuffers {
-    /// `EVENTS`.
-    pub events: Option<RingBuf<MapData>>,
-    /// Log lines.
-    pub logger: Option<aya_log::EbpfLogger<&'static dyn log::Log>>,
-}
-
 impl Driver {
     /// One that does nothing, and has nothing in the kernel.
     pub(crate) fn idle() -> Self {
@@ -221,12 +213,9 @@ impl Driver {
         ClockWriter::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
     }
 
-    /// What the programs tell of their own accord and nobody listens to yet.
-    pub fn ring_buffers(&mut self) -> Option<RingBuffers> {
-        let object = &mut self.kernel.as_mut()?.object;
-        let ring_buffers =
-            RingBuffers { events: object.maps.events.take(), logger: object.logger.take() };
-        (ring_buffers.events.is_some() || ring_buffers.logger.is_some()).then_some(ring_buffers)
+    /// `EVENTS`, once for each set of loaded programs.
+    pub fn events(&mut self) -> Option<RingBuf<MapData>> {
+        self.kernel.as_mut()?.object.maps.events.take()
     }
 
     /// The records of connections, once, for whoever finds out where clients are.

@@ -46,7 +46,7 @@ pub use affinity::{Session, Sessions};
 pub use attach::{Attachment, Egress, Ingress};
 pub use cgroup::Sockets;
 pub use clock::ClockWriter;
-pub use driver::{Balancer, Driver, DriverError, RingBuffers};
+pub use driver::{Balancer, Driver, DriverError};
 pub use dry_run::{Action, Chosen, DryRun, DryRunError, FlowRecord, Live, NextHop, Outcome};
 pub use first::{Begun, First};
 pub use ids::Full;

@@ -76,8 +76,6 @@ pub struct Object {
     pub programs: Ebpf,
     /// The maps.
     pub maps: Maps,
-    /// The kernel's side of the log, if it has one.
-    pub logger: Option<aya_log::EbpfLogger<&'static dyn log::Log>>,
     /// Name of the XDP program.
     xdp: &'static str,
     /// Whether the XDP program hands on to the next instance's.
@@ -155,10 +153,9 @@ impl Object {
         }
         let mut programs = loader.load(object)?;
         undisturbed(|| load_both(&mut programs, xdp))?;
-        let logger = aya_log::EbpfLogger::init(&mut programs).ok();
         let maps = Maps::take(&mut programs)?;
         memory::return_freed();
-        Ok(Self { maps, programs, logger, xdp, hands_on })
+        Ok(Self { maps, programs, xdp, hands_on })
     }
 
     /// The XDP program.

@@ -2,49 +2,37 @@
 
 use std::net::IpAddr;
 
-use kube_vip_common::event::{ARP_CONFLICT, CLIENT_ELSEWHERE, Event, ND_CONFLICT, PORTS_EXHAUSTED};
+use aya::maps::{MapData, RingBuf};
+use kube_vip_common::event::{
+    ARP_CONFLICT, CLIENT_ELSEWHERE, Event, LOG_LINE, ND_CONFLICT, PORTS_EXHAUSTED,
+};
 use nix::net::if_::if_indextoname;
 use tokio::sync::mpsc;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::conflicts::Claim;
-use crate::dataplane::{RingBuffers, event, poll};
+use crate::dataplane::{event, poll};
 use crate::view::Mac;
 
 /// Passes on what the programs tell, for ever: to the log, and to whom it concerns who else claims a VIP, and which
 /// clients of translated connections come from `elsewhere` on the link.
 pub async fn listen(
-    ring_buffers: RingBuffers,
+    events: RingBuf<MapData>,
     claims: mpsc::Sender<Claim>,
     elsewhere: mpsc::Sender<IpAddr>,
 ) {
-    let RingBuffers { events, logger } = ring_buffers;
-    let logs = async {
-        let Some(Ok(mut logger)) = logger.map(poll) else {
-            return std::future::pending().await;
-        };
-        while let Ok(mut ready) = logger.readable_mut().await {
-            ready.get_inner_mut().flush();
-            ready.clear_ready();
-        }
-    };
-    let conflicts = async {
-        let Some(Ok(mut events)) = events.map(poll) else {
-            return std::future::pending().await;
-        };
-        while let Ok(mut ready) = events.readable_mut().await {
-            while let Some(record) = ready.get_inner_mut().next() {
-                // Who is behind with older ones has enough to do.
-                match tell(&record) {
-                    Some(Said::Claim(claim)) => drop(claims.try_send(claim)),
-                    Some(Said::Elsewhere(client)) => drop(elsewhere.try_send(client)),
-                    None => {}
-                }
+    let Ok(mut events) = poll(events) else { return };
+    while let Ok(mut ready) = events.readable_mut().await {
+        while let Some(record) = ready.get_inner_mut().next() {
+            // Who is behind with older ones has enough to do.
+            match tell(&record) {
+                Some(Said::Claim(claim)) => drop(claims.try_send(claim)),
+                Some(Said::Elsewhere(client)) => drop(elsewhere.try_send(client)),
+                None => {}
             }
-            ready.clear_ready();
         }
-    };
-    tokio::join!(logs, conflicts);
+        ready.clear_ready();
+    }
 }
 
 enum Said {
@@ -62,6 +50,11 @@ fn tell(record: &[u8]) -> Option<Said> {
             return None;
         }
         CLIENT_ELSEWHERE => return Some(Said::Elsewhere(event.address.to_ip())),
+        kind if kind & LOG_LINE != 0 => {
+            let (reason, mac) = (kind ^ LOG_LINE, Mac(event.mac.octets));
+            info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);
+            return None;
+        }
         _ => return None,
     };
     let (address, mac) = (event.address.to_ip(), Mac(event.mac.octets));
