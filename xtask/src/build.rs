@@ -37,6 +37,9 @@ const FOR_USE: [&str; 2] = ["-Ctarget-feature=+crt-static", "-Cforce-unwind-tabl
 const FOLDED: (&str, [&str; 2]) =
     ("x86_64", ["-Clink-arg=-Wl,--icf=all", "-Clink-arg=-Wl,-z,pack-relative-relocs"]);
 
+/// Removes the unwind tables that LTO leaves. rustc runs in the root of the workspace.
+const LINKER: &str = "-Clinker=xtask/release-linker.sh";
+
 /// Which build of the user-space programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
@@ -74,14 +77,14 @@ pub(crate) fn program(
     why: &str,
 ) -> Result<PathBuf> {
     let step = Step::start(&format!("building {name}, {} profile", profile.directory()), why);
-    let mut cargo = cargo("build");
+    let mut cargo = cargo(if profile == Profile::Release { "rustc" } else { "build" });
     cargo.args(selection).args(["--bin", name]);
     let path = paths::target().join(profile.directory()).join(name);
     match profile {
         Profile::Debug => child::stream(&mut cargo, &format!("building {name}"))?,
         Profile::Release => {
             let host = toolchain::host()?;
-            set_for_use(&mut cargo, &host);
+            set_for_use(&mut cargo, &host, None);
             child::stream(&mut cargo, &format!("building {name}"))?;
             let built = paths::target().join(host).join("release").join(name);
             fs::create_dir_all(paths::target().join("release"))?;
@@ -102,12 +105,9 @@ pub(crate) fn program(
 /// others; returns its path.
 pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
     let step = Step::start(&format!("building kube-vip for {target}"), "as for use");
-    let mut cargo = cargo("build");
+    let mut cargo = cargo("rustc");
     cargo.args(["--package", "kube-vip", "--bin", "kube-vip"]);
-    set_for_use(&mut cargo, target);
-    if let Some(linker) = linker {
-        cargo.arg("--config").arg(format!("target.{target}.linker = {linker:?}"));
-    }
+    set_for_use(&mut cargo, target, linker);
     child::stream(&mut cargo, &format!("building kube-vip for {target}"))?;
     let path = paths::target().join(target).join("release/kube-vip");
     let bytes = fs::metadata(&path).with_context(|| format!("no {}", path.display()))?.len();
@@ -115,12 +115,14 @@ pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn set_for_use(cargo: &mut Command, target: &str) {
+/// Completes a `cargo rustc` command.
+fn set_for_use(cargo: &mut Command, target: &str, linker: Option<&str>) {
     let folded = if target.starts_with(FOLDED.0) { &FOLDED.1[..] } else { &[] };
     let flags = FOR_USE.iter().chain(folded).map(|flag| (*flag).to_owned());
     let flags: Vec<String> = flags.chain(without_places()).collect();
     cargo.args(["--release", "--target", target]);
     cargo.arg("--config").arg(format!("target.{target}.rustflags = {flags:?}"));
+    cargo.args(["--", LINKER]).env("KUBE_VIP_CC", linker.unwrap_or("cc"));
 }
 
 /// A panic names the file that it was in. Those of dependencies lie in somebody's home, and the same source is
