@@ -54,18 +54,20 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
     entries.extend(scripts.map(|(name, text)| Entry::program(name, text.as_bytes())));
     let control = zipped(&tar(&entries, time)?)?;
 
+    // Debian's zsh does not search /usr/share/zsh/site-functions.
+    let place =
+        |path: &str| format!("./{}", path.replace("zsh/site-functions", "zsh/vendor-completions"));
+    let names: Vec<String> = content.files.iter().map(|file| place(&file.path)).collect();
     // Each directory comes before what is in it.
-    let mut directories = BTreeSet::from(["./".to_owned()]);
-    for file in &content.files {
-        let parts = file.path.match_indices('/').map(|(at, _)| format!("./{}/", &file.path[..at]));
-        directories.extend(parts);
+    let mut directories = BTreeSet::new();
+    for name in &names {
+        directories.extend(name.match_indices('/').map(|(at, _)| &name[..=at]));
     }
-    let names: Vec<String> = content.files.iter().map(|file| format!("./{}", file.path)).collect();
     let files = names.iter().zip(&content.files).map(|(name, file)| match file.is_program {
         true => Entry::program(name, &file.content),
         false => Entry::file(name, &file.content),
     });
-    let entries: Vec<_> = directories.iter().map(|it| Entry::directory(it)).chain(files).collect();
+    let entries: Vec<_> = directories.into_iter().map(Entry::directory).chain(files).collect();
     let data = zipped(&tar(&entries, time)?)?;
 
     let mut package = Builder::new(Vec::new());

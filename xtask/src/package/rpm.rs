@@ -9,6 +9,17 @@ use super::target::Target;
 
 const SUMMARY: &str = "Virtual IP and load balancer for Kubernetes and plain hosts";
 
+/// rpm removes only the directories that a package owns, and the shells may not be installed.
+const DIRECTORIES: [&str; 7] = [
+    "/usr/share/bash-completion",
+    "/usr/share/bash-completion/completions",
+    "/usr/share/doc/kube-vip",
+    "/usr/share/fish",
+    "/usr/share/fish/vendor_completions.d",
+    "/usr/share/zsh",
+    "/usr/share/zsh/site-functions",
+];
+
 /// As Debian's: what runs goes on while its program is exchanged.
 const INSTALLED: &str = "if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
@@ -37,6 +48,9 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
     let license = env!("CARGO_PKG_LICENSE");
     let mut package = PackageBuilder::new("kube-vip", VERSION, license, target.red_hat(), SUMMARY);
     package.using_config(config).release("1").build_host("kube-vip").description(SUMMARY);
+    for directory in DIRECTORIES {
+        package.with_dir_entry(FileOptions::dir(directory).permissions(0o755))?;
+    }
     for file in &content.files {
         let mode = if file.is_program { 0o755 } else { 0o644 };
         let options = FileOptions::new(format!("/{}", file.path)).permissions(mode);
