@@ -68,6 +68,8 @@ hostAliases: []
 volumes: []
 volumeMounts: []
 
+# A rolling update stops at the first node whose new agent exits within this time.
+minReadySeconds: 10
 updateStrategy:
   type: RollingUpdate
 

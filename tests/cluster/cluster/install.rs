@@ -32,8 +32,7 @@ const CHART: Form = Form {
         --set env.cp_enable=true --set config.address=$VIP",
     upgrade: "./helm upgrade kube-vip kube-vip-$VERSION.tgz -n kube-system --reuse-values \
         --set image.tag=next",
-    release: "./helm upgrade kube-vip kube-vip-$VERSION.tgz -n kube-system --reuse-values \
-        --set env.vip_keeponexit=false",
+    release: "kubectl -n kube-system set env daemonset/kube-vip vip_keeponexit=false",
     remove: "./helm uninstall kube-vip -n kube-system",
 };
 

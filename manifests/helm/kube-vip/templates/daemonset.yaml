@@ -11,6 +11,7 @@ spec:
   selector:
     matchLabels:
       {{- include "kube-vip.selectorLabels" . | nindent 6 }}
+  minReadySeconds: {{ .Values.minReadySeconds }}
   updateStrategy:
     {{- toYaml .Values.updateStrategy | nindent 4 }}
   template:
