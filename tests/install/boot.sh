@@ -24,6 +24,8 @@ mount -t cgroup2 cgroup2 sys/fs/cgroup
 rm -rf usr/lib/systemd/system/*.wants usr/lib/systemd/system-generators
 mkdir -p etc/systemd/system/multi-user.target.wants
 ln -s /usr/lib/systemd/system/systemd-journald.service etc/systemd/system/multi-user.target.wants
+# Its cgroup programs would get new ids at each daemon-reload, and show up as changes of the host.
+sed -i '/^IPAddressDeny=/d; /^DeviceAllow=/d; /^ProtectClock=/d' usr/lib/systemd/system/systemd-journald.service
 # The image's packages were unpacked, never configured.
 cp usr/share/base-passwd/passwd.master etc/passwd
 cp usr/share/base-passwd/group.master etc/group

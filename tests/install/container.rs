@@ -17,7 +17,7 @@ exec unshare --mount --pid --ipc --cgroup --kill-child sh -euc "$2""#;
 
 const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin";
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
 /// A running container, with the network and the bpffs of its host.
 pub(crate) struct Container {

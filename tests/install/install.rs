@@ -1,9 +1,10 @@
 //! Each form is installed, serves, is upgraded over itself and removed.
 
 use anyhow::{Context as _, Result, ensure};
+use lab::release::{self, VERSION};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Lab, Server, Topology, Transport,
-    VIPS, backends, eventually, owner,
+    Agent, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Lab, Launch, SECRET, Server,
+    Transport, VIPS, backends, eventually, owner,
 };
 use serde_json::Value;
 
@@ -51,21 +52,22 @@ fn deb() -> Result<()> {
 #[ignore = "needs a release build"]
 fn rpm() -> Result<()> {
     run(&Form {
-        install: "rpm --install kube-vip-*.x86_64.rpm; rpm --verify kube-vip",
-        upgrade: "rpm --reinstall kube-vip-*.x86_64.rpm",
+        // On Debian the database of rpm does not know /bin/sh.
+        install: "rpm --nodeps --install kube-vip-*.x86_64.rpm; rpm --nodeps --verify kube-vip",
+        upgrade: "rpm --nodeps --reinstall kube-vip-*.x86_64.rpm",
         remove: "rpm --erase kube-vip",
         purge: PURGE,
     })
 }
 
 fn run(form: &Form) -> Result<()> {
-    let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
+    let lab = Lab::bridge(2, 1)?;
     let system = Container::boot(lab.host("n1"))?;
     life_cycle(form, &lab, &system).with_context(|| system.log())
 }
 
 fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
-    let (node, other) = (lab.host("n1"), lab.host("x1"));
+    let (node, other) = (lab.host("n1"), lab.host("n2"));
     let _servers = [Server::on_port(node, BACKEND_PORT)?, Server::on_port(other, BACKEND_PORT)?];
     let client = Client::start(lab.host("c1"))?;
     let (network, files) = (node.snapshot()?, system.files()?);
@@ -73,11 +75,17 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
     system.shell(form.install)?;
     let state = system.shell("systemctl show --value -p ActiveState kube-vip")?;
     ensure!(state.trim() == "inactive", "without a configuration the unit is {state}");
-    let web = Balancer::new("web", Transport::Tcp, 80, backends([node, other], BACKEND_PORT));
-    let extra = "election: quorum\nsecretFile: /etc/kube-vip/secret\n".to_owned();
-    let config = Config { extra, ..Config::of(lab, node, &[web]) };
+    let web = [Balancer::new("web", Transport::Tcp, 80, backends([node, other], BACKEND_PORT))];
+    let config_of = |host| {
+        let extra = format!("election: quorum\nsecret: {SECRET}\n");
+        Config { extra, ..Config::of(lab, host, &web) }.to_string()
+    };
+    // With a peer there is an election, and with that a state to keep.
+    let program = release::directory()?.join(format!("kube-vip-{VERSION}-linux-amd64"));
+    let mut peer = Agent::start_as(other, &config_of(other), &Launch::default().program(&program))?;
+    let config = config_of(node);
     system.shell(&format!(
-        "mkdir -p /etc/kube-vip; kube-vip secret /etc/kube-vip/secret
+        "umask 077; mkdir /etc/kube-vip
          cat >/etc/kube-vip/config.yaml <<'END'\n{config}END
          systemctl enable --now kube-vip"
     ))?;
@@ -87,6 +95,7 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
     upgrade(form, system, &client).context("the upgrade")?;
 
     system.shell(form.remove)?;
+    peer.stop()?;
     ensure!(VIPS.iter().all(|vip| owner(client.host(), *vip).is_err()), "a VIP is still answered");
     network.expect_same(&node.snapshot()?)?;
     system.shell("ls /etc/kube-vip/config.yaml /var/lib/kube-vip/kept")?;
