@@ -52,7 +52,8 @@ fn expect_room(object: &[u8], all: &[Figures]) -> Result<()> {
         let seen: BTreeSet<String> = seen.map(|figures| figures.program.clone()).collect();
         ensure!(seen == programs(object)?, "{variant}: only {seen:?} were seen");
     }
-    ensure!(!all.is_empty(), "no program was seen");
+    let is_read = all.iter().any(|figures| figures.walked > 0 && figures.stack > 0);
+    ensure!(is_read, "the verifier's statistics were not understood:\n{report}");
     ensure!(wrong.is_empty(), "{}\n{report}", wrong.join("\n"));
     Ok(())
 }

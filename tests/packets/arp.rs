@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use kube_vip_common::address::MacAddress;
-use kube_vip_common::event::{ARP_CONFLICT, Event, INTERVAL};
+use kube_vip_common::event::{ARP_CONFLICT, Event, INTERVAL, LOG_LINE};
 use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
@@ -142,10 +142,17 @@ fn claims_in_a_row_make_one_event() {
 }
 
 #[test]
-fn logging_changes_no_verdict() {
-    let logging = kube_vip::plan::DataPlane { logging: true, ..held(Frontends::new()) };
-    let mut kernel = Kernel::owning(&logging);
-    kernel.xdp(&announcement(STRANGER).frame()).dropped(&[Reason::AddressConflict]);
+fn a_log_line_is_an_event_with_reason_and_sender() {
+    for logging in [false, true] {
+        let mut kernel =
+            Kernel::owning(&kube_vip::plan::DataPlane { logging, ..held(Frontends::new()) });
+        kernel.xdp(&announcement(STRANGER).frame()).dropped(&[Reason::AddressConflict]);
+        let line = kernel.events().get(1).map(|event| (event.kind, event.mac.octets));
+        assert_eq!(
+            line,
+            logging.then_some((LOG_LINE | Reason::AddressConflict as u32, STRANGER.0))
+        );
+    }
 }
 
 #[test]

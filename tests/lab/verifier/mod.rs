@@ -229,9 +229,15 @@ fn walked(log: &str) -> Option<u32> {
     behind(log, "processed ")?.parse().ok()
 }
 
-/// `stack depth 176+0+24`, a number for each function.
+/// A number for each function: `stack depth 176+0+24`, or in Linux 7.3 lines like `subprog 1 (arp) … stack 48`.
 fn depths(log: &str) -> Option<Vec<u32>> {
-    behind(log, "stack depth ")?.split('+').map(|depth| depth.parse().ok()).collect()
+    match behind(log, "stack depth ")? {
+        "max" => {
+            let functions = log.lines().filter(|line| line.starts_with("subprog "));
+            functions.map(|line| line.rsplit_once(" stack ")?.1.trim().parse().ok()).collect()
+        }
+        sum => sum.split('+').map(|depth| depth.parse().ok()).collect(),
+    }
 }
 
 fn behind<'a>(log: &'a str, words: &str) -> Option<&'a str> {
@@ -257,7 +263,7 @@ fn short(name: &str) -> &str {
 
 /// The last line that is no statistics.
 fn conclusion(log: &str) -> &str {
-    let statistics = ["verification time", "stack depth", "processed "];
+    let statistics = ["verification time", "stack depth", "subprog ", "processed "];
     let said = log.lines().filter(|line| !line.trim().is_empty());
     let mut said = said.filter(|line| !statistics.iter().any(|start| line.starts_with(start)));
     said.next_back().unwrap_or("the verifier said nothing")
