@@ -29,6 +29,7 @@ sed -i '/^IPAddressDeny=/d; /^DeviceAllow=/d; /^ProtectClock=/d' usr/lib/systemd
 # The image's packages were unpacked, never configured.
 cp usr/share/base-passwd/passwd.master etc/passwd
 cp usr/share/base-passwd/group.master etc/group
+touch etc/hosts etc/resolv.conf
 tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
 
 mkdir old

@@ -1,4 +1,4 @@
-//! A system container in a lab host: Debian's essential packages, rpm, and systemd as PID 1.
+//! A system container in a lab host: Debian's essential packages, rpm, containerd, and systemd as PID 1.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -56,11 +56,11 @@ impl Container {
         ])
     }
 
-    /// All paths, except the records of systemd and the package managers.
+    /// All paths, except the records of systemd, containerd and the package managers.
     pub(crate) fn files(&self) -> Result<BTreeSet<String>> {
         let all = self.shell(
             "find /etc /run /usr /var -regextype egrep \
-             -regex '/(run|var/lib)/(systemd|dpkg|rpm)|/(run|var)/log' -prune -o -print",
+             -regex '/(run|var/lib)/(containerd|dpkg|rpm|systemd)|/etc/cni|/(run|var)/log' -prune -o -print",
         )?;
         Ok(all.lines().map(str::to_owned).collect())
     }

@@ -60,6 +60,22 @@ fn rpm() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "needs a release build"]
+fn image() -> Result<()> {
+    run(&Form {
+        install: include_str!("image.sh"),
+        upgrade: "ctr images import --snapshotter native kube-vip-*-image.tar
+            systemctl restart kube-vip",
+        remove: "systemctl disable --now kube-vip
+            kube-vip cleanup --all
+            systemctl stop runtime
+            rmdir /run/kube-vip
+            rm /usr/local/bin/kube-vip /etc/systemd/system/kube-vip.service",
+        purge: PURGE,
+    })
+}
+
 fn run(form: &Form) -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let system = Container::boot(lab.host("n1"))?;
@@ -73,6 +89,7 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
     let (network, files) = (node.snapshot()?, system.files()?);
 
     system.shell(form.install)?;
+    system.shell("kube-vip --help")?;
     let state = system.shell("systemctl show --value -p ActiveState kube-vip")?;
     ensure!(state.trim() == "inactive", "without a configuration the unit is {state}");
     let web = [Balancer::new("web", Transport::Tcp, 80, backends([node, other], BACKEND_PORT))];
@@ -85,7 +102,7 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
     let mut peer = Agent::start_as(other, &config_of(other), &Launch::default().program(&program))?;
     let config = config_of(node);
     system.shell(&format!(
-        "umask 077; mkdir /etc/kube-vip
+        "umask 077; mkdir -p /etc/kube-vip
          cat >/etc/kube-vip/config.yaml <<'END'\n{config}END
          systemctl enable --now kube-vip"
     ))?;

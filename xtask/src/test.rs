@@ -62,7 +62,7 @@ const UPGRADES: &str =
   cargo xtask test services::                one suite of the lab (root)
   cargo xtask test kernels::arm -- --ignored
                                              on ARM, in virtual machines; only if asked for (root)
-  cargo xtask test install:: -- --ignored    program, deb and rpm under systemd; only if asked for (root)
+  cargo xtask test install:: -- --ignored    program, deb, rpm and image; only if asked for (root)
   cargo xtask test cluster::install -- --ignored
                                              image, chart and kustomize bases in a cluster (root)
   cargo xtask test cluster::                 real clusters, made with kubeadm; only if asked for (root)

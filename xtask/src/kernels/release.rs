@@ -34,7 +34,7 @@ const GROUPS: [Group; 4] = [
             name: "systemd-amd64",
             release: RELEASE,
             architecture: "amd64",
-            packages: &["?essential", "rpm", "systemd"],
+            packages: &["?essential", "containerd", "rpm", "systemd"],
         }],
     },
     Group {
