@@ -15,7 +15,7 @@ use lab::{
 };
 use serde_json::Value;
 
-use super::host::{MODULES, MOST_TAKEN, PATIENCE, claims};
+use super::host::{MODULES, MOST_TAKEN, PATIENCE, WHOLE, claims};
 
 /// In MiB.
 const MEMORY: u32 = 1024;
@@ -105,9 +105,9 @@ struct Board {
 impl Board {
     fn start(&self) -> Result<()> {
         self.guest.shell("rm -f /exit; (set +e; kube-vip start -c /config.yaml --keep-on-exit; echo $? >/exit) >>/log 2>&1 &")?;
-        eventually(PATIENCE, "a ready agent", || {
+        eventually(WHOLE, "a ready agent", || {
             // Each question takes the only processor from the agent.
-            self.guest.shell("sleep 2")?;
+            self.guest.shell("sleep 10")?;
             let status = self.json("status")?;
             ensure!(status["ready"] == true && status["vips"][0]["held"] == true, "{status:#}");
             Ok(())

@@ -104,7 +104,7 @@ impl Machine {
         let mut order = String::new();
         if !modules.is_empty() {
             for module in Modules::of(&kernel.modules)?.in_order(modules)? {
-                let path = Path::new(MODULES).join(&module.name);
+                let path = Path::new(MODULES).join(format!("{}.ko", module.name));
                 files.file(&path, &module.content);
                 order += &format!("{}\n", path.display());
             }
