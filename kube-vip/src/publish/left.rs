@@ -13,8 +13,10 @@ use super::socket;
 const VIP: &str = "vip-";
 const LOCK: &str = ".lock";
 const SOCKET: &str = ".sock";
+/// The record of changed kernel parameters: an agent without kernel programs leaves no other file.
+const PARAMETERS: &str = ".forwarding";
 
-/// The instances that have a socket or a lock, running ones among them.
+/// The instances that have a socket, a lock or a record of kernel parameters, running ones among them.
 ///
 /// # Errors
 /// The directory cannot be read.
@@ -23,7 +25,7 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     for path in files(dir)? {
         let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
         let of_vip = name.starts_with(VIP) && name.ends_with(LOCK);
-        let name = match name.strip_suffix(SOCKET).or_else(|| name.strip_suffix(LOCK)) {
+        let name = match [SOCKET, LOCK, PARAMETERS].iter().find_map(|end| name.strip_suffix(*end)) {
             _ if of_vip => holder(&path),
             Some(name) => name.to_owned(),
             None => continue,
