@@ -6,6 +6,8 @@ use object::{Object as _, ObjectSegment as _};
 use super::target::Target;
 use crate::progress::size;
 
+/// Above 16 MiB the armv7 program would also crash at its start: GNU ld 2.40 then drops the Thumb bit of
+/// the IFUNC resolvers in the C library.
 const SIZE_LIMIT: usize = 15 << 20;
 
 pub(super) fn check(program: &[u8], target: Target) -> Result<()> {
