@@ -59,7 +59,8 @@ fn variables_alone_are_enough() {
     let backends: Vec<_> = lb.backends.iter().map(|it| (it.address.to_string(), it.port)).collect();
     assert_eq!(lb.port, 443);
     assert_eq!(backends, [("10.0.0.8".to_owned(), 81), ("fd00::8".to_owned(), 82)]);
-    assert_eq!(config.notices, Vec::<String>::new());
+    let [notice] = &config.notices[..] else { panic!("{:?}", config.notices) };
+    assert!(notice.starts_with("loadBalancers: none is at the virtual IP"), "{notice}");
 }
 
 #[test]

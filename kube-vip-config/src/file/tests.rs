@@ -129,7 +129,8 @@ loadBalancers:
     url: \"\"
 ";
     let config = good(text);
-    assert_eq!(config.notices, Vec::<String>::new());
+    let [notice] = &config.notices[..] else { panic!("{:?}", config.notices) };
+    assert!(notice.starts_with("loadBalancers: none is at the virtual IP"), "{notice}");
     assert!(!config.load_balancers[0].bind_to_vip);
     assert_eq!(config.load_balancers[0].backends[0].port, 6444);
 }
