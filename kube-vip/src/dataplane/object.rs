@@ -309,7 +309,7 @@ pub(super) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
             debug!("the verifier on {name}: {log}");
-            let statistics = ["verification time", "stack depth", "processed "];
+            let statistics = ["verification time", "stack depth", "subprog ", "processed "];
             let conclusion = log
                 .lines()
                 .rfind(|line| !line.is_empty() && !statistics.iter().any(|s| line.starts_with(s)));
