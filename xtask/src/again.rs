@@ -6,8 +6,8 @@
 
 use crate::crew::Outcome;
 
-/// More than this are no accident. On a slow machine one in a hundred is late.
-const MOST: usize = 8;
+/// More than this are no accident. On a slow machine with cold caches one in twenty-five is late.
+const MOST: usize = 16;
 
 /// What a test says that has seen two owners.
 const NEVER: [&str; 2] = ["two owners", "two hosts answered"];

@@ -21,6 +21,9 @@ const AT_LEAST: usize = 2;
 /// And no more than that for each processor: most of them begin at once with what needs it most.
 const EACH_PROCESSOR: usize = 3;
 
+/// Each failure takes one place away, down to this: a machine that has made one test late makes others late too.
+const EACH_SLOW_PROCESSOR: usize = 2;
+
 /// Another one begins while this share of the processors' time is free. What waits for a deadline of some
 /// milliseconds has to be served at once.
 const FREE: f64 = 0.3;
@@ -145,7 +148,8 @@ fn run_group(
     manner: Manner,
     outcomes: &mut Vec<Outcome>,
 ) -> Result<()> {
-    let most = EACH_PROCESSOR * thread::available_parallelism().map_or(1, usize::from);
+    let processors = thread::available_parallelism().map_or(1, usize::from);
+    let mut most = EACH_PROCESSOR * processors;
     let (mut waiting, mut running) = (tests.iter(), Vec::<Running>::new());
     let (mut idle, mut begun) = (Idle::watch(), Instant::now());
     loop {
@@ -168,6 +172,9 @@ fn run_group(
             };
             if !outcome.passed || manner.shows_all {
                 println!("---- {} ----\n{}----", outcome.test, outcome.said);
+            }
+            if !outcome.passed {
+                most = (most - 1).max(EACH_SLOW_PROCESSOR * processors);
             }
             println!("{outcome}");
             outcomes.push(outcome);
