@@ -59,4 +59,7 @@ pub const HAS_AFFINITIES: u32 = 128;
 /// VIPs that the agent puts on interfaces go by themselves [soon](crate::clock::EXPIRY) after it has ended.
 pub const ADDRESSES_EXPIRE: u32 = 256;
 
+/// This host has lost the way to all others, or had a moment ago, while routers may still send it their connections.
+pub const CUT_OFF: u32 = 512;
+
 assert_size!(Settings: 40);

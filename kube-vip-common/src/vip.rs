@@ -6,7 +6,7 @@ use crate::assert_size;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`].
+    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`], [`ROUTED`].
     pub flags: u32,
     /// Index into `LEASES`.
     pub lease: u32,
@@ -27,6 +27,9 @@ pub const OWN: u32 = 8;
 
 /// It is there for its frontends: nobody reaches anything else of this host by it.
 pub const GUARDED: u32 = 16;
+
+/// Routers send its packets to any host: it has no lease here, and no ARP or neighbour discovery is answered for it.
+pub const ROUTED: u32 = 32;
 
 /// Any host may own it: whoever speaks for it is believed.
 pub const ANYONE: u32 = u32::MAX;

@@ -2,7 +2,7 @@
 //! ownership ends on time without any code of the agent's running.
 
 use kube_vip_common::settings::REPLICATES;
-use kube_vip_common::vip::Vip;
+use kube_vip_common::vip::{ROUTED, Vip};
 
 use crate::helpers::boot_time;
 use crate::maps::{LEASES, SETTINGS};
@@ -15,6 +15,12 @@ pub fn owned(vip: &Vip) -> bool {
         Some(lease) if lease.until != 0 => lease.holds_at(boot_time()),
         _ => false,
     }
+}
+
+/// Whether clients' packets for the VIP come to this host.
+#[inline(always)]
+pub fn receives(vip: &Vip) -> bool {
+    vip.flags & ROUTED != 0 || owned(vip)
 }
 
 /// Whether this host has owned the VIP for so short a time that the last owner may have yet to tell it

@@ -89,6 +89,28 @@ impl<K: Kept> Shelf<K> for BTreeMap<K::Name, K> {
     }
 }
 
+/// The shelf for a watch of one object.
+impl<K: Kept<Name = ()>> Shelf<K> for Option<K> {
+    fn add(&mut self, (): (), kept: K) {
+        *self = Some(kept);
+    }
+
+    fn set(&mut self, (): (), kept: Option<K>) -> bool {
+        std::mem::replace(self, kept) != *self
+    }
+
+    fn pack(&mut self) {}
+
+    fn succeed(&mut self, before: Self) -> bool {
+        *self != before
+    }
+}
+
+/// Selects the object with that name; a rule with `resourceNames` allows such a watch.
+pub(crate) fn named(name: &str) -> watcher::Config {
+    watcher::Config::default().fields(&format!("metadata.name={name}"))
+}
+
 /// Follows objects until nobody listens any more. There is nothing until the API server has listed them once; while
 /// it is away the last that was heard stands. `what` names them in the log.
 pub(crate) fn follow<K: Kept, S: Shelf<K>>(

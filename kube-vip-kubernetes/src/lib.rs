@@ -20,6 +20,7 @@ pub mod lease;
 mod metadata;
 pub mod nodes;
 mod objects;
+pub mod own_node;
 pub mod pools;
 pub mod requests;
 pub mod secrets;

@@ -1,7 +1,13 @@
-//! One value out of a Secret.
+//! Values out of Secrets.
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
+use tokio::sync::watch;
+
+use crate::client::Access;
+use crate::kept::{self, Kept};
 
 /// A value could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -45,4 +51,31 @@ pub async fn text(
     let value = secret.data.and_then(|mut data| data.remove(key));
     let text = value.and_then(|value| String::from_utf8(value.0).ok());
     text.ok_or_else(|| SecretError::Key { name: name.to_owned(), key: key.to_owned() })
+}
+
+/// The values of a Secret, by key.
+#[derive(PartialEq, Eq)]
+pub struct Values(pub BTreeMap<String, Vec<u8>>);
+
+/// Follows one Secret as [`own_node::follow`](crate::own_node::follow) does a Node. Needs `list` and `watch` for it.
+pub fn follow(
+    server: Access,
+    namespace: &str,
+    name: &str,
+) -> watch::Receiver<Option<Option<Values>>> {
+    let namespace = namespace.to_owned();
+    let api = move |client| Api::namespaced(client, &namespace);
+    kept::follow::<Values, _>(server, "a Secret", api, kept::named(name))
+}
+
+impl Kept for Values {
+    type Object = Secret;
+    type Name = ();
+
+    fn name(_: &Secret) {}
+
+    fn read(secret: &Secret) -> Option<Self> {
+        let values = secret.data.iter().flatten();
+        Some(Self(values.map(|(key, value)| (key.clone(), value.0.clone())).collect()))
+    }
 }

@@ -38,6 +38,12 @@ pub struct View {
     pub leads: Option<bool>,
     /// The kernel keeps this host silent about a VIP that it does not own.
     pub fenced: bool,
+    /// This host forwards as the others do, so routers may send it connections that began elsewhere.
+    pub converged: bool,
+    /// This host has no way to the others, or had none a moment ago: it resets no connection that routers send it.
+    pub cut_off: bool,
+    /// This host is to attract no routed VIP.
+    pub drained: bool,
     /// Where rules of the packet filter balance instead of kernel programs: what they can do.
     pub forwards: Option<Forwards>,
 }
@@ -61,6 +67,9 @@ impl View {
             standings: Standings::default(),
             leads: None,
             fenced: false,
+            converged: false,
+            cut_off: false,
+            drained: false,
             forwards: None,
         }
     }

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use serde::Serialize;
 
 use crate::address::Addresses;
+use crate::announce::table;
 use crate::dataplane;
 use crate::host::netlink::delete_clsact;
 use crate::plan::HeldAddress;
@@ -38,7 +39,7 @@ pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     Ok(names)
 }
 
-/// Takes away what an instance left: programs, maps and their pins, addresses, sockets.
+/// Takes away what an instance left: programs, maps and their pins, routes, addresses, sockets.
 ///
 /// # Errors
 /// Its agent is running; nothing was touched then. What could not be removed is in the answer.
@@ -56,6 +57,11 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         return Err(Running::new(instance, living.pid).into());
     }
     let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
+    // First, so that nothing is sent here any more.
+    match table::remove_left(run_dir, instance).await {
+        Ok(removed) => cleaned.removed.extend(removed),
+        Err(error) => cleaned.failed.push(error.to_string()),
+    }
     let links = links::snapshot().await.context("cannot read this host's interfaces")?;
     let left = dataplane::remove_left(instance, links.keys());
     cleaned.removed.extend(left.removed);

@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 
+pub use kube_vip_bgp::fuzzing::{bfd, bgp};
 use kube_vip_common::probe::{Message, WORDS};
 pub use kube_vip_kubernetes::fuzzing::pool;
 pub use kube_vip_quorum::fuzzing::{question, state, stream};
@@ -28,6 +29,8 @@ pub type Entry = fn(&[u8]);
 /// Every entry by the name of its fuzz target.
 pub const ENTRIES: &[(&str, Entry)] = &[
     ("answer", answer),
+    ("bfd", bfd),
+    ("bgp", bgp),
     ("cluster", cluster),
     ("config", config),
     ("conntrack", conntrack),

@@ -50,8 +50,11 @@ fn everything_that_is_wrong_is_said_at_once() {
         let output = run(&line, &[&WELL[..], &[("vip_leaseduration", "x")]].concat());
         let said = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{said}");
-        for part in ["error: --port: \"0\"", "error: vip_leaseduration: \"x\"", "error: --bgp: BGP"]
-        {
+        for part in [
+            "error: --port: \"0\"",
+            "error: vip_leaseduration: \"x\"",
+            "error: --bgp: only one way",
+        ] {
             assert!(said.contains(part), "{part}\n{said}");
         }
     }

@@ -12,6 +12,7 @@ mod live;
 mod measure;
 mod plan;
 mod report;
+mod routers;
 mod services;
 mod setup;
 mod swaps;
@@ -52,7 +53,7 @@ struct Arguments {
     /// Only the ways whose name contains this, and nothing else
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// With `services`: the same for another program that takes kube-vip's settings
+    /// With `services` or `routers`: the same for another program that takes kube-vip's settings
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
     /// With `failover`: nodes of a Kubernetes control plane, which elect by a Lease
@@ -64,7 +65,7 @@ struct Arguments {
 }
 
 /// Their names, in the order in which they are measured.
-const SECTIONS: [&str; 11] = [
+const SECTIONS: [&str; 12] = [
     "packets",
     "verifier",
     "live",
@@ -76,10 +77,11 @@ const SECTIONS: [&str; 11] = [
     "services",
     "changes",
     "kubeProxy",
+    "routers",
 ];
 
 /// What takes long, and is left out unless it is named.
-const LONG: [&str; 4] = ["failover", "services", "changes", "kubeProxy"];
+const LONG: [&str; 5] = ["failover", "services", "changes", "kubeProxy", "routers"];
 
 fn main() -> ExitCode {
     if std::process::id() == 1 {
@@ -104,7 +106,7 @@ fn main() -> ExitCode {
         }
     };
     let quick = arguments.quick;
-    let sections: [(&str, &dyn Fn() -> Section); 11] = [
+    let sections: [(&str, &dyn Fn() -> Section); 12] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref())),
         ("verifier", &verifier),
         ("live", &|| live(quick)),
@@ -116,6 +118,7 @@ fn main() -> ExitCode {
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
         ("kubeProxy", &|| beside_kube_proxy(quick)),
+        ("routers", &|| behind_routers(&arguments)),
     ];
     let wanted = arguments.section.as_deref().or(arguments.only.as_ref().map(|_| "packets"));
     let is_wanted = |key: &str| wanted.map_or(!LONG.contains(&key), |only| only == key);
@@ -276,6 +279,14 @@ fn beside_kube_proxy(quick: bool) -> Section {
             plan.each.as_millis()
         ),
         rows: reason(kube_proxy::measure(&plan)),
+    }
+}
+
+fn behind_routers(Arguments { quick, only, peer, .. }: &Arguments) -> Section {
+    Section {
+        key: "routers",
+        title: "Four nodes that announce by BGP, behind FRR".to_owned(),
+        rows: reason(routers::measure(*quick, only.as_deref(), peer.as_deref())),
     }
 }
 

@@ -74,6 +74,12 @@ impl Launch {
         self
     }
 
+    /// With the capabilities that the Go program's manifests grant, which load no kernel programs.
+    pub fn without_programs(self) -> Self {
+        const TWO: &str = "-all,+net_admin,+net_raw";
+        self.through(&["setpriv", "--inh-caps", TWO, "--bounding-set", TWO])
+    }
+
     /// With a variable in its environment.
     pub fn environment(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));

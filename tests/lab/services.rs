@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use crate::Launch;
 use crate::admin::Admin;
 use crate::agent::Agent;
 use crate::apiserver::ApiServer;
@@ -62,21 +63,7 @@ impl Services {
 
     /// The same in a lab that has more.
     pub fn start_in(lab: Lab, more: &[(&str, &str)]) -> Result<Self> {
-        lab.pod_network()?;
-        let server = ApiServer::start(lab.host("x1"))?;
-        lab.nodes().try_for_each(|node| server.register(node, true))?;
-        let _controllers = controllers(&server)?;
-        let admin = Admin::new(&server, server.host())?;
-        eventually(PATIENCE, "the account that Pods run as", || {
-            admin.get("/api/v1/namespaces/default/serviceaccounts/default")
-        })?;
-        let settings = [&SETTINGS[..], more].concat();
-        let kubeconfig = server.kubeconfig();
-        let start = |node| Agent::start_as(node, "", &managing(node, &kubeconfig, &settings));
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-        let client = Client::start(lab.host("c1"))?;
-        let (pods, numbers) = (Vec::new(), 0);
-        let all = Self { pods, numbers, agents, admin, client, _controllers, server, lab };
+        let all = Self::launch(lab, more, |launch| launch)?;
         eventually(PATIENCE, "answers of all data planes", || {
             all.agents.iter().try_for_each(|agent| {
                 let peers = agent.status()?["peers"].take();
@@ -87,6 +74,30 @@ impl Services {
             })
         })?;
         Ok(all)
+    }
+
+    /// Starts it with agents that are launched in another way, and does not wait for them.
+    pub fn launch(
+        lab: Lab,
+        more: &[(&str, &str)],
+        adapt: impl Fn(Launch) -> Launch,
+    ) -> Result<Self> {
+        lab.pod_network()?;
+        let server = ApiServer::start(lab.host("x1"))?;
+        lab.nodes().try_for_each(|node| server.register(node, true))?;
+        let _controllers = controllers(&server)?;
+        let admin = Admin::new(&server, server.host())?;
+        eventually(PATIENCE, "the account that Pods run as", || {
+            admin.get("/api/v1/namespaces/default/serviceaccounts/default")
+        })?;
+        let settings = [&SETTINGS[..], more].concat();
+        let kubeconfig = server.kubeconfig();
+        let start =
+            |node| Agent::start_as(node, "", &adapt(managing(node, &kubeconfig, &settings)));
+        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
+        let client = Client::start(lab.host("c1"))?;
+        let (pods, numbers) = (Vec::new(), 0);
+        Ok(Self { pods, numbers, agents, admin, client, _controllers, server, lab })
     }
 
     /// Runs a test and adds what the agents know to what it fails with.

@@ -123,6 +123,19 @@ fn while_tables_settle_nobody_is_reset() {
 }
 
 #[test]
+fn a_host_that_was_cut_off_resets_nobody() {
+    let mut kernel = Kernel::new(&DataPlane { cut_off: true, ..all_at(HERE) });
+    let packets = FAMILIES.map(|v6| from(segment(v6), PEER, LAST).frame());
+    for packet in &packets {
+        kernel.xdp(packet).dropped(&[Reason::Unsettled]);
+    }
+    kernel.apply(&all_at(HERE));
+    for packet in &packets {
+        assert_eq!(kernel.xdp(packet).counted, [(Reason::NoFlowReset, 1)].into());
+    }
+}
+
+#[test]
 fn hosts_that_are_gone_are_forgotten() {
     let mut kernel = Kernel::new(&all_at(THERE));
     kernel.apply(&all_at(At::Peer));

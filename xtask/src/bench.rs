@@ -35,7 +35,7 @@ pub(crate) struct Args {
 }
 
 /// What needs an API server.
-const WITH_KUBERNETES: [&str; 4] = ["--kubernetes", "changes", "kubeProxy", "services"];
+const WITH_KUBERNETES: [&str; 5] = ["--kubernetes", "changes", "kubeProxy", "routers", "services"];
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let json = args.json.then(|| "--json".to_owned());
@@ -45,6 +45,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
         kubernetes::ensure()?;
     }
     let mut variables = Vec::new();
+    if arguments.iter().any(|argument| argument == "routers") {
+        variables.push(kernels::routers()?);
+    }
     if measures_verifiers(&arguments) {
         match kernels::ensure(args.toolchain) {
             Ok(kernels) => variables.push((kernels::VARIABLE, kernels)),

@@ -99,6 +99,24 @@ struct Tools {
     packages: &'static [&'static str],
 }
 
+/// Installed, these would start as services of the machine.
+const ROUTERS: Tools = Tools {
+    name: "routers",
+    release: "bookworm",
+    architecture: "amd64",
+    packages: &["frr", "bird2", "gobgpd"],
+};
+
+/// The variable that tells the lab where FRR, BIRD and GoBGP are unpacked, and its value.
+pub(crate) fn routers() -> Result<(&'static str, PathBuf)> {
+    Ok(("KUBE_VIP_ROUTERS", Store::with(&[], &[ROUTERS])?.join(ROUTERS.name)))
+}
+
+/// Whether the tests that these arguments of `cargo test` choose may need [`routers`].
+pub(crate) fn need_routers(arguments: &[String]) -> bool {
+    are_needed(arguments, "suites", &["bgp::", "routing_table::"])
+}
+
 /// What has been fetched, for one process at a time.
 struct Store {
     directory: PathBuf,
@@ -158,7 +176,7 @@ impl Store {
         if at.is_dir() {
             return Ok(());
         }
-        let step = Step::start(&format!("fetching {what}"), "for tests in virtual machines");
+        let step = Step::start(&format!("fetching {what}"), "for tests; unpacked, not installed");
         let new = self.directory.join("new");
         let _ = fs::remove_dir_all(&new);
         let fetched = fetch(&new).with_context(|| what.to_owned())?;

@@ -128,6 +128,10 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         clusters::ensure(&args.arguments)?;
         let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
         variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
+        if kernels::need_routers(&args.arguments) {
+            let (name, directory) = kernels::routers()?;
+            variables.push((name, directory.into()));
+        }
         variables.extend(kernels::release::ensure_for(&args.arguments, args.toolchain)?);
     }
     if let Some(packets) = args.packets {

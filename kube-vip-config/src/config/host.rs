@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::{
     Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, PortRange,
-    ReplyDevices, Service, VipInterface, Vips, XdpMode,
+    ReplyDevices, Routing, Service, VipInterface, Vips, XdpMode,
 };
 
 /// Whoever restarts an agent has done so by then.
@@ -41,6 +41,8 @@ pub struct Config {
     pub vips: Vips,
     /// The Kubernetes Services that are to be served, by VIPs of their own.
     pub services: Vec<Arc<Service>>,
+    /// How routers learn of VIPs, where they do.
+    pub routing: Option<Routing>,
     /// Announce by gratuitous ARP and unsolicited neighbour advertisements.
     pub gratuitous_arp: bool,
     /// Leave to others what they answer for when it is first to be owned.
@@ -104,6 +106,7 @@ impl Config {
             link_addresses: BTreeMap::new(),
             vips: Vips::default(),
             services: Vec::new(),
+            routing: None,
             gratuitous_arp: true,
             conflict_detection: true,
             announce_interval: Duration::from_secs(3),

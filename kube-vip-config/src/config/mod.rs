@@ -8,6 +8,7 @@ mod error;
 mod health;
 mod host;
 pub(crate) mod limits;
+mod routing;
 pub(crate) mod rules;
 mod service;
 mod vip;
@@ -26,6 +27,9 @@ pub use kube_vip_common::nat::PortRange;
 pub use kube_vip_common::table::TableSize;
 pub use kube_vip_kubernetes::services::Backend;
 pub use limits::Limits;
+pub use routing::{
+    LabelTerm, Password, Peering, Router, RouterAddress, Routing, RoutingTable, Speaker,
+};
 pub use rules::{is_link_local, is_network, unfit_as_vip};
 pub use service::{ChangedPorts, Service, ServicePorts, Trouble};
-pub use vip::{Announce, Owner, Vip, VipInterface, Vips};
+pub use vip::{Announce, Holding, Owner, Vip, VipInterface, Vips};

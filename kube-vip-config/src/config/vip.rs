@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_base::{CowMap, reuse};
+use kube_vip_base::{CowMap, Symbol, reuse};
+use kube_vip_bgp::Attributes;
 use kube_vip_kubernetes::lease::LeaseName;
 
 use super::Election;
@@ -18,6 +19,12 @@ pub struct Vip {
     pub owner: Owner,
     /// How the network learns of it.
     pub announce: Announce,
+    /// What its BGP routes carry.
+    pub attributes: Attributes,
+    /// Where it is a local address of the hosts that answer for it.
+    pub holding: Holding,
+    /// A host answers for it only while [`Config::local_server`](super::Config::local_server) is up.
+    pub needs_local_server: bool,
     /// A DNS name of the control plane resolves to it.
     pub named: bool,
     /// Only its balanced ports can be reached.
@@ -36,8 +43,13 @@ impl Vip {
     pub fn lease(&self) -> Option<&LeaseName> {
         match &self.owner {
             Owner::Lease { name, .. } => name.as_ref(),
-            Owner::File | Owner::Hosts { .. } => None,
+            Owner::File | Owner::Hosts { .. } | Owner::Everyone => None,
         }
+    }
+
+    /// Whether routers lead its packets to the hosts, instead of ARP and neighbour discovery.
+    pub fn is_routed(&self) -> bool {
+        self.announce != Announce::Link
     }
 }
 
@@ -60,6 +72,8 @@ pub enum Owner {
         /// all of these Services yet may go by one of their Leases.
         tied: BTreeSet<LeaseName>,
     },
+    /// All hosts at once: routers choose among them.
+    Everyone,
 }
 
 impl Owner {
@@ -84,6 +98,22 @@ pub enum Announce {
     /// By ARP and neighbour discovery on its interface.
     #[default]
     Link,
+    /// By BGP.
+    Routers,
+    /// By a route in a kernel table, which a routing daemon reads.
+    Table,
+}
+
+/// Where a VIP is a local address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Holding {
+    /// On its interface.
+    #[default]
+    Interface,
+    /// On a device that no packets arrive at, like `lo`.
+    Device(Symbol),
+    /// Nowhere, so that it leads to no port of the host itself.
+    Nowhere,
 }
 
 /// The word for the interface whose network an address is in.
@@ -151,6 +181,11 @@ impl Vips {
     /// All addresses, in ascending order.
     pub fn addresses(&self) -> impl Iterator<Item = &IpAddr> + Clone {
         self.0.keys()
+    }
+
+    /// The addresses that have one owner at a time, in ascending order.
+    pub fn elected(&self) -> impl Iterator<Item = &IpAddr> {
+        self.iter().filter(|(_, vip)| vip.owner != Owner::Everyone).map(|(address, _)| address)
     }
 
     /// All addresses with their records, in ascending order.

@@ -182,7 +182,8 @@ impl Given {
     }
 }
 
-const LATER_BGP: &str = "BGP comes later; the VIP is announced by ARP and neighbour discovery";
+const NO_BGP: &str =
+    "only `kube-vip manager` speaks BGP; the VIP is announced by ARP and neighbour discovery";
 
 /// The variables of the old program's `start`.
 const VARIABLES: [(&str, Key); 34] = [
@@ -208,10 +209,10 @@ const VARIABLES: [(&str, Key); 34] = [
     ("vip_renewdeadline", Key::Text("renewDeadline")),
     ("vip_retryperiod", Key::Text("retryPeriod")),
     ("bgp_enable", Key::Flag("enableBGP")),
-    ("bgp_routerid", Key::Nothing(LATER_BGP)),
-    ("bgp_as", Key::Nothing(LATER_BGP)),
-    ("bgp_peeraddress", Key::Nothing(LATER_BGP)),
-    ("bgp_peeras", Key::Nothing(LATER_BGP)),
+    ("bgp_routerid", Key::Nothing(NO_BGP)),
+    ("bgp_as", Key::Nothing(NO_BGP)),
+    ("bgp_peeraddress", Key::Nothing(NO_BGP)),
+    ("bgp_peeras", Key::Nothing(NO_BGP)),
     ("vip_packet", Key::Flag("enablePacket")),
     ("vip_packetproject", Key::Text("packetProject")),
     ("PACKET_AUTH_TOKEN", Key::Text("packetAPIKey")),

@@ -227,6 +227,7 @@ prop_compose! {
         }
         let vips = if load_balancers.is_empty() { vips.max(1) } else { vips };
         Config {
+            routing: None,
             instance,
             interface,
             uplinks: uplinks.into_iter().collect(),

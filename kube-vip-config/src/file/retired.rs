@@ -5,7 +5,8 @@ use crate::text::yaml::{Node, Value};
 
 const LATER_LEASE: &str =
     "election by a Kubernetes Lease comes later; hosts agree among themselves";
-const LATER_BGP: &str = "BGP comes later; the VIP is announced by ARP and neighbour discovery";
+const NO_BGP: &str =
+    "only `kube-vip manager` speaks BGP; the VIP is announced by ARP and neighbour discovery";
 const NEVER_PACKET: &str = "Equinix Metal is gone and its API with it; the key can be removed";
 
 /// Key and the line that says why it has no effect.
@@ -17,9 +18,9 @@ const KEYS: [(&str, &str); 13] = [
     ("renewDeadline", LATER_LEASE),
     ("retryPeriod", LATER_LEASE),
     ("enableLoadBalancer", "not needed; what stands under `loadBalancers` is balanced"),
-    ("enableBGP", LATER_BGP),
-    ("bgpConfig", LATER_BGP),
-    ("bgpPeerConfig", LATER_BGP),
+    ("enableBGP", NO_BGP),
+    ("bgpConfig", NO_BGP),
+    ("bgpPeerConfig", NO_BGP),
     ("enablePacket", NEVER_PACKET),
     ("packetAPIKey", NEVER_PACKET),
     ("packetProject", NEVER_PACKET),

@@ -61,6 +61,10 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     if settings.is_on("bgp_enable") {
         list.bgp();
     }
+    if settings.is_on("vip_routingtable") {
+        list.changed(&["vip_routingtableid", "vip_routingtabletype", "vip_routingprotocol"]);
+        list.changed(&["vip_cleanroutingtable", "vip_routingtablereassert"]);
+    }
     list.health_check();
     if settings.is_on("lb_enable") {
         list.always(&["lb_enable", "lb_port", "lb_fwdmethod"]);
@@ -129,6 +133,14 @@ impl List<'_> {
         self.changed(&["bgp_attach_ip_to_interface"]);
         self.always(&["bgp_routerid", "bgp_as", "bgp_peeraddress", "bgp_peerpass", "bgp_peeras"]);
         self.changed(&["bgp_sourceif", "bgp_sourceip", "bgp_peers"]);
+        self.changed(&[
+            "bgp_routerinterface",
+            "bgp_multihop",
+            "bgp_hold_time",
+            "bgp_keepalive_interval",
+        ]);
+        self.changed(&["bgp_secretname", "bgp_graceful_restart_time"]);
+        self.changed(&["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"]);
     }
 
     fn health_check(&mut self) {

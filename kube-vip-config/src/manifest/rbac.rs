@@ -77,20 +77,23 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
         }
     }
     if rbac.features.contains(&Feature::Raft) {
-        documents.extend(secret(settings));
+        let name = Some(settings.text("vip_secretname")).filter(|name| !name.is_empty());
+        documents.extend(secret(settings, "kube-vip-secret", name.unwrap_or("kube-vip"), &["get"]));
+    }
+    if let name = settings.text("bgp_secretname")
+        && !name.is_empty()
+    {
+        documents.extend(secret(settings, "kube-vip-routers", name, &["list", "watch"]));
     }
     documents
 }
 
-/// The right to read one Secret, the one that `vip_secretname` names.
-fn secret(settings: &Settings) -> [Value; 2] {
-    let (place, secret) = match settings.text("vip_secretname") {
-        "" => (namespace(settings), "kube-vip"),
-        text => text.split_once('/').unwrap_or((namespace(settings), text)),
-    };
-    let mut read = rule(&[""], &["secrets"], &["get"]);
+/// A Role to read one Secret, which `text` names as `NAME` or `NAMESPACE/NAME`.
+fn secret(settings: &Settings, role: &str, text: &str, verbs: &[&str]) -> [Value; 2] {
+    let (place, secret) = text.split_once('/').unwrap_or((namespace(settings), text));
+    let mut read = rule(&[""], &["secrets"], verbs);
     read["resourceNames"] = json!([secret]);
-    granted(settings, "kube-vip-secret", place, &[read])
+    granted(settings, role, place, &[read])
 }
 
 /// A Role for one namespace, and what gives it to the Pods.

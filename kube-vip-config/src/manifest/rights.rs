@@ -18,6 +18,8 @@ struct Duties {
     /// Nodes are told apart from others, and tell how they are reached.
     balances: bool,
     labels: bool,
+    /// The node's own object says whether it is drained, and which routers it has.
+    routes: bool,
     /// Services have Leases of their own, in their namespaces.
     elects_each: bool,
 }
@@ -29,6 +31,7 @@ impl Duties {
         Self {
             services: !is_said || is_on("svc_enable"),
             balances: !is_said || is_on("svc_enable") || is_on("lb_enable") || is_raft(settings),
+            routes: is_on("bgp_enable") || is_on("vip_routingtable"),
             labels: !is_said || is_on("enable_node_labeling"),
             elects_each: !is_said
                 || is_on("svc_election")
@@ -48,10 +51,11 @@ pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
             rule(&["discovery.k8s.io"], &["endpointslices"], &["list", "watch"]),
         ]);
     }
-    if !role && (duties.balances || duties.labels) {
-        let verbs = ["list", "patch", "watch"];
-        let verbs = if duties.balances { &verbs[..] } else { &verbs[..2] };
-        rules.push(rule(&[""], &["nodes"], verbs));
+    if !role && (duties.balances || duties.labels || duties.routes) {
+        let patch = (duties.balances || duties.labels).then_some("patch");
+        let watch = (duties.balances || duties.routes).then_some("watch");
+        let verbs: Vec<_> = [Some("list"), patch, watch].into_iter().flatten().collect();
+        rules.push(rule(&[""], &["nodes"], &verbs));
     }
     if !role && duties.services {
         rules.push(rule(&[""], &["namespaces"], &["list", "watch"]));

@@ -9,7 +9,10 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::etcd::Endpoints;
 use kube_vip_kubernetes::services::Name;
 
-use crate::config::{Announce, Forwarding, Peer, SecretSource, VipInterface};
+use super::OtherFamily;
+use crate::config::{
+    Announce, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker, VipInterface,
+};
 
 /// What `kube-vip manager` is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +23,14 @@ pub struct Manager {
     pub instance: String,
     /// How the network learns of virtual IPs.
     pub mode: Mode,
+    /// The routers of [`Mode::Bgp`].
+    pub bgp: Option<Bgp>,
+    /// The table of [`Mode::RoutingTable`].
+    pub table: Option<RoutingTable>,
+    /// Virtual IPs that routers learn of are addresses of the interface too.
+    pub attaches: bool,
+    /// Virtual IPs on `lo` have global scope.
+    pub global_scope: bool,
     /// Where virtual IPs live; the default route's if nobody says.
     pub interface: Option<String>,
     /// What becomes of ownership while it is down.
@@ -67,6 +78,39 @@ pub enum Mode {
     WireGuard,
 }
 
+impl Mode {
+    /// Whether routers lead packets to the nodes.
+    pub fn is_routed(self) -> bool {
+        self.announce() != Announce::Link
+    }
+
+    /// How the network learns of each virtual IP.
+    pub fn announce(self) -> Announce {
+        match self {
+            Self::Arp | Self::WireGuard => Announce::Link,
+            Self::Bgp => Announce::Routers,
+            Self::RoutingTable => Announce::Table,
+        }
+    }
+}
+
+/// This node as a BGP speaker, and where its routers are named.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bgp {
+    /// This node.
+    pub speaker: Speaker,
+    /// The interface whose first IPv4 address is the router ID, unless the speaker has one.
+    pub router_interface: Option<String>,
+    /// The routers that the settings name.
+    pub routers: Vec<Router>,
+    /// The next hops for routers that are named elsewhere.
+    pub other_family: OtherFamily,
+    /// The prefix of the Node's annotations that name further routers.
+    pub annotations: Option<String>,
+    /// The Secret that names further routers, as `NAME` or `NAMESPACE/NAME`.
+    pub secret: Option<String>,
+}
+
 /// The way to the Kubernetes API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kubernetes {
@@ -83,6 +127,8 @@ pub struct Kubernetes {
 pub struct ControlPlane {
     /// How the network learns of its addresses.
     pub announce: Announce,
+    /// One node at a time answers for them, instead of all.
+    pub elected: bool,
     /// Its addresses.
     pub vips: Vec<IpAddr>,
     /// DNS names that lead to further ones.
@@ -176,6 +222,9 @@ pub struct HealthCheck {
 pub struct Services {
     /// How the network learns of their addresses.
     pub announce: Announce,
+    /// The holder of `lease` answers for addresses without a Lease of their own. Otherwise all nodes do, and the holder
+    /// only writes the statuses.
+    pub elected: bool,
     /// Who owns the addresses of all of them; each has its own Lease besides if `elect_each`.
     pub lease: Lease,
     /// How many Leases the addresses are spread over, with that one.

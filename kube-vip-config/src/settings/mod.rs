@@ -18,6 +18,7 @@ mod page;
 mod peers;
 mod read;
 mod resolve;
+mod routers;
 mod setting;
 mod table;
 mod unfinished;
@@ -27,11 +28,12 @@ use std::path::Path;
 pub use arguments::{Flags, help, takes_next};
 pub use file::File;
 pub use manager::{
-    Agreement, Balancer, Class, ControlPlane, DnsMode, HealthCheck, Kubernetes, Lease, Manager,
-    Mode, Raft, Services, Unlinked,
+    Agreement, Balancer, Bgp, Class, ControlPlane, DnsMode, HealthCheck, Kubernetes, Lease,
+    Manager, Mode, Raft, Services, Unlinked,
 };
 pub use page::page;
 pub use resolve::{Origin, Problem, Settings, Value, Words, resolve};
+pub use routers::{OtherFamily, router_address, routers, system};
 pub use setting::{Empty, Group, Kind, Setting, State};
 pub use table::{GROUPS, NameKind, OLD, Old, all};
 

@@ -69,7 +69,7 @@ fn row(setting: &Setting) -> String {
     }
     match setting.state {
         State::Works | State::Of(_) => {}
-        State::Stops(why) => {
+        State::Stops(why) | State::Replaced(why) => {
             let _ = write!(meaning, ". *{why}*");
         }
         State::Warns(why) => {

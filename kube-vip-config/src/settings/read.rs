@@ -1,5 +1,7 @@
 //! The reader of the typed view: it names what does not fit together and goes on.
 
+mod routing;
+
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use super::manager::{
 use super::peers::named_peers;
 use super::resolve::{Origin, Problem, Settings};
 use crate::config::rules::LOWEST_PAGE_PORT;
-use crate::config::{Announce, Forwarding, SecretSource, VipInterface};
+use crate::config::{Forwarding, SecretSource, VipInterface};
 use crate::text::hosts::listen_address;
 use crate::text::{host_name, looks_like_a_name, quote, words};
 
@@ -62,10 +64,10 @@ impl Reader<'_> {
         self.problems.extend(self.settings.unfinished());
         let s = self.settings;
         let mode = self.mode();
-        let control_plane = s.is_on("cp_enable").then(|| self.control_plane());
+        let control_plane = s.is_on("cp_enable").then(|| self.control_plane(mode));
         // Those that agree in another way have no Lease that Services' addresses could hang on.
         let by_lease = control_plane.as_ref().is_none_or(|it| it.agreement == Agreement::Lease);
-        let services = (s.is_on("svc_enable") && by_lease).then(|| self.services());
+        let services = (s.is_on("svc_enable") && by_lease).then(|| self.services(mode));
         if control_plane.is_none() && services.is_none() {
             self.refuse("cp_enable", "there is nothing to do; switch it on (--controlplane)");
         }
@@ -78,6 +80,10 @@ impl Reader<'_> {
             node: node.to_lowercase(),
             instance: self.instance(),
             mode,
+            bgp: (mode == Mode::Bgp).then(|| self.bgp()),
+            table: (mode == Mode::RoutingTable).then(|| self.table()),
+            attaches: mode == Mode::Bgp && s.is_on("bgp_attach_ip_to_interface"),
+            global_scope: s.is_on("vip_interfaceloglobal"),
             interface: self.some("vip_interface"),
             unlinked: self.unlinked(),
             dns_mode: self.dns_mode(),
@@ -148,7 +154,7 @@ impl Reader<'_> {
                 self.refuse("vip_arp", message);
                 Mode::Arp
             }
-            [(one, _), (other, mode), ..] => {
+            [(one, mode), (other, _), ..] => {
                 self.refuse(other, format!("only one way can be on, and {one} is on too"));
                 mode
             }
@@ -195,7 +201,16 @@ impl Reader<'_> {
         if serves_services && !is_said { port + 1 } else { port }
     }
 
-    fn control_plane(&mut self) -> ControlPlane {
+    /// As in the Go program: always with ARP, on request with BGP, never with a table. Who names raft or etcd wants one.
+    fn elects_control_plane(&self) -> bool {
+        let s = self.settings;
+        let is_routed = s.is_on("bgp_enable") || s.is_on("vip_routingtable");
+        !is_routed
+            || s.is_on("bgp_enable") && s.is_on("vip_leaderelection")
+            || s.text("vip_leaderelectiontype") != "kubernetes"
+    }
+
+    fn control_plane(&mut self, mode: Mode) -> ControlPlane {
         let s = self.settings;
         let agreement = self.agreement();
         let balances = match &agreement {
@@ -207,7 +222,8 @@ impl Reader<'_> {
         };
         let (vips, names) = self.vips();
         ControlPlane {
-            announce: Announce::Link,
+            announce: mode.announce(),
+            elected: self.elects_control_plane(),
             vips,
             names,
             port: s.number("port"),
@@ -400,13 +416,17 @@ impl Reader<'_> {
         Some(networks)
     }
 
-    fn services(&mut self) -> Services {
+    fn services(&mut self, mode: Mode) -> Services {
         let s = self.settings;
         let elect_each = s.is_on("svc_election");
+        // As in the Go program.
+        let elected =
+            !mode.is_routed() || mode == Mode::RoutingTable && s.is_on("vip_leaderelection");
         Services {
-            announce: Announce::Link,
+            announce: mode.announce(),
+            elected,
             lease: self.lease("svc_leasename", ""),
-            leases: if elect_each { 1 } else { s.number("svc_leases") },
+            leases: if elect_each || !elected { 1 } else { s.number("svc_leases") },
             elect_each,
             elect_on_demand: s.is_on("per_service_election_on_demand"),
             namespace: self.some("svc_namespace"),

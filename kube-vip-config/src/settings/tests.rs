@@ -441,7 +441,7 @@ fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
             resolve(&flags, &variables, None)
         };
         let name = given(&other).value(setting.name).place();
-        let stops = matches!(setting.state, State::Stops(_));
+        let stops = matches!(setting.state, State::Stops(_) | State::Replaced(_));
         let stopped = given(&other).unfinished().iter().any(|it| it.place == name);
         assert_eq!(stopped, stops, "{setting:?}");
         if stops {
@@ -458,13 +458,14 @@ fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
 
 #[test]
 fn manifests_of_the_old_program_start_with_only_the_image_changed() {
-    for (name, starts) in [
-        ("pod-arp.yaml", true),
-        ("daemonset-arp.yaml", true),
-        ("daemonset-services.yaml", true),
-        ("daemonset-balancer.yaml", true),
-        ("pod-bgp.yaml", false),
-        ("daemonset-annotations.yaml", false),
+    for name in [
+        "pod-arp.yaml",
+        "daemonset-arp.yaml",
+        "daemonset-services.yaml",
+        "daemonset-balancer.yaml",
+        "pod-bgp.yaml",
+        "daemonset-bgp.yaml",
+        "daemonset-annotations.yaml",
     ] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/manifest/golden").join(name);
         let manifest: serde_json::Value =
@@ -476,10 +477,7 @@ fn manifests_of_the_old_program_start_with_only_the_image_changed() {
         let given: Words = given.map(|it| (text(&it["name"]), text(&it["value"]))).collect();
         let settings = resolve(&Words::new(), &given, None);
         let problems = settings.manager().map(|_| ()).map_err(|problems| said(&problems));
-        match starts {
-            true => assert_eq!(problems, Ok(()), "{name}"),
-            false => assert!(problems.unwrap_err()[0].starts_with("bgp_enable: BGP comes later")),
-        }
+        assert_eq!(problems, Ok(()), "{name}");
         assert_eq!(settings.notices, [""; 0], "{name}");
         assert_eq!(settings.without_effect(), [""; 0], "{name}");
     }

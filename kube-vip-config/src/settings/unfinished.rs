@@ -59,6 +59,7 @@ impl Settings {
                 let message = format!("{why}; nothing is started without it");
                 Some(Problem { place: value.place(), message })
             }
+            State::Replaced(why) => Some(Problem { place: value.place(), message: why.to_owned() }),
             _ => None,
         };
         changed.filter_map(problem).collect()

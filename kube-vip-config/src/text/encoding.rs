@@ -11,6 +11,11 @@ pub(crate) struct NotText {
     pub(crate) message: String,
 }
 
+/// The text of a file in UTF-8, or in UTF-16 with its mark.
+pub fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
+    text(bytes).ok()
+}
+
 /// UTF-8, or UTF-16 that begins with its mark, as Windows saves it.
 pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     let units = match bytes {

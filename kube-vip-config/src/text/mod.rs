@@ -8,6 +8,7 @@ mod quote;
 pub mod words;
 pub(crate) mod yaml;
 
+pub use encoding::decode;
 pub use hosts::looks_like_a_name;
 pub use input::{MAX_FILE_BYTES, host_name, read_file};
 pub use nearest::nearest;

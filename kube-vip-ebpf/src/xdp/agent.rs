@@ -39,6 +39,6 @@ pub(super) fn owned<F: Family>(destination: F::Bytes) -> bool {
     let vip = maps::vip(&F::address(destination));
     vip.is_some_and(|vip| match vip.flags & VIRTUAL {
         0 => vip.flags & HELD != 0,
-        _ => ownership::owned(vip),
+        _ => ownership::receives(vip),
     })
 }

@@ -1,4 +1,4 @@
-//! Echo requests to a VIP (RFC 792, RFC 4443 §4.1), answered while it is owned.
+//! Echo requests to a VIP (RFC 792, RFC 4443 §4.1), answered while it is owned or routed.
 
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::mark::ORDINARY_TTL;
@@ -28,7 +28,7 @@ pub(super) fn handle<F: Family>(
         return None;
     }
     let [kind, code, check @ ..] = cursor.take::<[u8; 4]>()?;
-    if !is_unicast(ethernet) || !ownership::owned(vip) {
+    if !is_unicast(ethernet) || !ownership::receives(vip) {
         count::reason(Reason::EchoSwallowed);
         return Some(Action::Drop);
     }

@@ -1,9 +1,10 @@
 //! A flow that is to be translated begins: the VIP's owner seeks a port for it; any other host hands
-//! its packet to the owner.
+//! its packet to the owner. A routed VIP is translated wherever the packet comes in.
 
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
+use kube_vip_common::vip::ROUTED;
 use network_types::eth::EthHdr;
 
 use super::nat::{link, unfit};
@@ -23,9 +24,9 @@ pub(crate) fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen) -> Op
     if is_anothers(ctx, ethernet) {
         return Some(Verdict::Done(Action::Pass));
     }
-    let owner = maps::vip(&F::address(F::destination(ip)))?.owner;
-    if owner != THIS_NODE.into() {
-        return Some(hand_over::<F>(ctx, ethernet, ip, chosen, owner));
+    let vip = maps::vip(&F::address(F::destination(ip)))?;
+    if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
+        return Some(hand_over::<F>(ctx, ethernet, ip, chosen, vip.owner));
     }
     let there = link(F::hop(NODES.get(chosen.slot.node().into())?));
     if there.ifindex == 0 {

@@ -45,13 +45,13 @@ pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verd
 }
 
 /// Whether hosts may have yet to say what they know: of where backends are, or, to a new owner, of
-/// what the last one translated; or whether this one has yet to copy what it knows.
+/// what the last one translated; or whether this one has yet to copy what it knows, or to find them.
 #[inline(always)]
 fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let changes = maps::frontend(F::frontend_key(F::destination(ip), ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
     let vip = maps::vip(&F::address(F::destination(ip)));
-    changes || vip.is_some_and(ownership::may_be_told) || maps::takes_over()
+    changes || vip.is_some_and(ownership::may_be_told) || maps::takes_over() || maps::is_cut_off()
 }
 
 /// Nothing where no host is left.

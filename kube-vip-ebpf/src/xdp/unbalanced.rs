@@ -52,7 +52,7 @@ fn handle<F: Family>(ctx: &XdpContext) -> Verdict {
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
         return Verdict::Done(Action::Drop);
     }
-    if vip.flags & VIRTUAL == 0 {
+    if vip.flags & (VIRTUAL | GUARDED) == 0 {
         return Verdict::Done(Action::Next);
     }
     if payload.payload() == Payload::Protocol(F::ICMP)

@@ -16,8 +16,11 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 const PREFIX: &str = "kube-vip.io/";
 
 /// How the names go on of those that mean something here.
-const ANNOTATIONS: [&str; 10] = [
+const ANNOTATIONS: [&str; 13] = [
     "allow-reconcile-without-endpoints",
+    "bgp-communities",
+    "bgp-local-pref",
+    "bgp-med",
     "flush-conntrack",
     "forcePerServiceElection",
     "ignore",

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Last;
 use super::patch::exchange;
+use super::routes::{self, Routing};
 use super::vips::{self, Vips};
 use crate::config::Announce;
 use crate::view::{Mac, View};
@@ -18,6 +19,8 @@ pub struct Announcements {
     pub link: Arc<BTreeSet<Announcement>>,
     /// Time between two of those, after the first burst.
     pub link_interval: Duration,
+    /// BGP and the routing table, where routers learn of VIPs.
+    pub routing: Option<Routing>,
 }
 
 /// A VIP that is announced on a link.
@@ -33,7 +36,11 @@ pub struct Announcement {
 
 pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
     let link = view.config.vips.addresses().filter_map(|vip| on_link(view, vips, vip));
-    Announcements { link: Arc::new(link.collect()), link_interval: view.config.announce_interval }
+    Announcements {
+        link: Arc::new(link.collect()),
+        link_interval: view.config.announce_interval,
+        routing: routes::plan(view, vips, None),
+    }
 }
 
 /// As [`plan`], where only the `changed` addresses differ from the last plan.
@@ -48,7 +55,8 @@ pub(super) fn replan(
         let before = on_link(last.view, &last.desired.dataplane.vips, vip);
         exchange(&mut link, before, on_link(view, vips, vip));
     }
-    Announcements { link, link_interval: view.config.announce_interval }
+    let routing = routes::plan(view, vips, Some(last));
+    Announcements { link, link_interval: view.config.announce_interval, routing }
 }
 
 fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Option<Announcement> {

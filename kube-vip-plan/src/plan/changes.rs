@@ -8,7 +8,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{Last, speaker};
+use super::{Last, routes, speaker};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::View;
 
@@ -100,6 +100,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.forwards == new.forwards
+        && routes::is_server_up(old) == routes::is_server_up(new)
         // While programs know only IPv4, other addresses of Services are no VIPs.
         && old.config.limits.ipv6 == new.config.limits.ipv6
         && of_config(old) == of_config(new)

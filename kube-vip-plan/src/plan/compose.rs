@@ -6,10 +6,10 @@ use super::changes::Changes;
 use super::ownership::Ownership;
 use super::places::Places;
 use super::{
-    Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership, proxies, seed,
-    uplinks,
+    Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership, proxies, routes,
+    seed, uplinks,
 };
-use crate::config::{ChangedPorts, Config, Election, TransportAddr};
+use crate::config::{ChangedPorts, Config, Election, Routing, TransportAddr};
 use crate::view::View;
 
 /// So many addresses are extended every few seconds, which is nothing to the kernel.
@@ -35,7 +35,9 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     let (frontends, hops) =
         frontends::plan(&Places::new(view, &nodes, &detours, &vips), last, changes.as_ref());
     let unheard = frontends::unheard(config, &frontends, &vips);
-    let addresses_expire = config.election.fails_over() && addresses.len() <= FEW;
+    // Routers that wait for a restart go on sending.
+    let awaited = config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
+    let addresses_expire = config.election.fails_over() && addresses.len() <= FEW && !awaited;
     Desired {
         addresses,
         announcements,
@@ -60,6 +62,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             udp_idle: config.udp_idle,
             abandoned_after: config.abandoned_after,
             addresses_expire,
+            cut_off: view.cut_off,
             mss: mss::plan(config.mss_clamp, &nodes, &detours),
             nodes,
             detours,
@@ -74,6 +77,9 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
 /// Plans these ports of Services again, which others serve now than the view has it. False, and nothing is different,
 /// where more than these ports would be.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
+    if routes::may_change(view, changed) {
+        return false;
+    }
     if frontends::by_rules(view) {
         return true;
     }

@@ -113,6 +113,8 @@ pub struct DataPlane {
     pub abandoned_after: Duration,
     /// The addresses that this host holds go by themselves once no agent is here.
     pub addresses_expire: bool,
+    /// See [`View::cut_off`](crate::view::View::cut_off).
+    pub cut_off: bool,
     /// The most that clients may be told to send in a TCP segment.
     pub mss: Mss,
     /// How long a backend that takes no new flows keeps those it has.
@@ -186,6 +188,8 @@ pub struct Vip {
     pub held: bool,
     /// Nobody is to reach this host by it, but for what has a frontend.
     pub guarded: bool,
+    /// Routers lead its packets here: the programs neither answer for it nor fence it.
+    pub routed: bool,
     /// The grant of the election, where this host owns it.
     pub grant: Option<Grant>,
     /// The owner's id where it is known.
@@ -293,6 +297,8 @@ pub struct Frontend {
     pub seed: u64,
     /// It is on a host's own address, not on a VIP.
     pub host_address: bool,
+    /// Its packets may arrive at any host.
+    pub routed: bool,
     /// Clients that find no backend are not answered.
     pub silent: bool,
     /// So many new connections a client may open in a second; nothing: as many as it likes.

@@ -200,6 +200,7 @@ fn frontend(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
 fn unserved(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let of_version = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
     let sources = |ranges: &Vec<IpNet>| ranges.iter().copied().filter(of_version).collect();
+    let routed = places.vips.get(&address).is_some_and(|vip| vip.routed);
     Frontend {
         name: Arc::clone(&balancer.name),
         size: balancer.table_size,
@@ -207,7 +208,9 @@ fn unserved(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
         affinity_timeout: balancer.affinity_timeout,
         seed: places.seed,
         host_address: !balancer.bind_to_vip,
-        from_node: nat::is_from_node(balancer),
+        routed,
+        // A reply to a routed VIP might come to any host.
+        from_node: routed || nat::is_from_node(balancer),
         silent: balancer.no_backend == NoBackend::Drop,
         rate_limit: balancer.rate_limit,
         sources: balancer.source_ranges.as_ref().map(sources),

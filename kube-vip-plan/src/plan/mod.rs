@@ -20,6 +20,7 @@ mod patch;
 mod peers;
 mod places;
 mod proxies;
+mod routes;
 mod seed;
 mod speaker;
 mod statuses;
@@ -36,6 +37,7 @@ pub use self::nat::forwarded;
 pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::unbalanced;
 pub use self::peers::{standings, targets};
+pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
 pub use self::statuses::Status;
 pub use desired::{

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_base::CowMap;
 use kube_vip_kubernetes::services::Name;
 
-use super::speaker::speaks_for;
+use super::speaker::{speaks_for, speaks_for_all};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;
@@ -21,5 +21,7 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Arc<Service>> {
 pub(super) fn tells(view: &View, vips: &Vips, service: &Service) -> bool {
     let is_here = |vip: &IpAddr| view.config.interface_of(vip).is_some();
     let is_nobodys = || !service.vips.iter().any(is_here) && !service.troubles.is_empty();
-    service.vips.iter().any(|vip| is_owned(vips, vip)) || is_nobodys() && speaks_for(view, service)
+    service.vips.iter().any(|vip| is_owned(vips, vip))
+        || speaks_for_all(view, service)
+        || is_nobodys() && speaks_for(view, service)
 }

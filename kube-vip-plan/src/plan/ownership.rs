@@ -10,7 +10,9 @@ use kube_vip_kubernetes::services::Name;
 use super::changes::Changes;
 use super::patch::{exchange, put};
 use super::vips::Vips;
-use super::{Announcements, HeldAddress, Last, Status, announcements, news, statuses, vips};
+use super::{
+    Announcements, HeldAddress, Last, Status, announcements, news, routes, statuses, vips,
+};
 use crate::config::{Service, ServicePorts};
 use crate::view::View;
 
@@ -58,8 +60,12 @@ pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Own
 
 /// The VIP as an address of this host, where it is to be one.
 fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
-    vips.get(vip).filter(|vip| vip.held || vip.grant.is_some())?;
-    let interface = view.config.interface_of(vip)?;
+    let planned = vips.get(vip)?;
+    let owns = planned.grant.is_some();
+    let interface = match planned.routed {
+        true => routes::device(view, vip, view.config.vips.get(vip)?, owns)?,
+        false => view.config.interface_of(vip).filter(|_| planned.held || owns)?,
+    };
     view.links.get(interface)?;
     Some(HeldAddress { interface: interface.into(), address: *vip })
 }

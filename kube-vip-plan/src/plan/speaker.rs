@@ -3,6 +3,7 @@
 //! The last owner comes first because the host that wrote a status has to clear it.
 
 use super::nodes::first;
+use super::vips::is_everyones;
 use crate::config::{Peer, Service};
 use crate::view::{Probe, View};
 
@@ -17,6 +18,11 @@ pub(super) fn speaks_for(view: &View, service: &Service) -> bool {
         Some(last) if others.clone().any(|peer| peer.id == *last) => false,
         _ => view.leads.unwrap_or_else(|| others.all(|peer| *own < peer.id)),
     }
+}
+
+/// Whether all hosts answer for a Service, and this one speaks for them.
+pub(super) fn speaks_for_all(view: &View, service: &Service) -> bool {
+    service.vips.iter().any(|vip| is_everyones(view, vip)) && speaks_for(view, service)
 }
 
 /// Whether an agent minds another host's data plane, as far as is known.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_kubernetes::services::{Ingress, Name, Wanted};
 
-use super::speaker::speaks_for;
+use super::speaker::{speaks_for, speaks_for_all};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;
@@ -16,7 +16,9 @@ use crate::view::View;
 pub struct Status {
     /// It.
     pub service: Arc<Service>,
-    /// This host's id, where clients find the Service here. Otherwise only what is true stays.
+    /// Clients find it at its addresses. Otherwise only what is true stays.
+    pub served: bool,
+    /// This host's id, where it is the one that answers.
     pub host: Option<Symbol>,
 }
 
@@ -31,7 +33,7 @@ impl Wanted for Status {
 
     fn ingress(&self) -> Vec<Ingress> {
         let Service { vips, ports, true_status, .. } = &*self.service;
-        if self.host.is_none() {
+        if !self.served {
             return true_status.clone().unwrap_or_default();
         }
         let place = |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
@@ -49,5 +51,6 @@ pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Sta
     let is_here = service.vips.iter().any(|vip| is_owned(vips, vip));
     let is_cleared = || service.true_status.is_some() && speaks_for(view, service);
     let host = || is_here.then(|| Symbol::from(&view.config.local_peer.id));
-    (is_here || is_cleared()).then(|| Status { service: Arc::clone(service), host: host() })
+    let served = is_here || speaks_for_all(view, service);
+    (served || is_cleared()).then(|| Status { service: Arc::clone(service), served, host: host() })
 }

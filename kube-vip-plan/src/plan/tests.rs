@@ -73,6 +73,9 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
         secret: None,
         standings: [(address(100), standing)].into(),
         forwards: None,
+        converged: true,
+        cut_off: false,
+        drained: false,
         leads: None,
         fenced: true,
     }
@@ -763,4 +766,20 @@ fn a_vip_without_interface_here_is_delivered_and_not_owned() {
     assert_eq!(desired.dataplane.vips[&vip].grant, None);
     let frontend = &desired.dataplane.frontends[&(vip, 80, config::Protocol::Tcp)];
     assert_eq!(frontend.backends[&(address(1), 80).into()].way, Way::Here);
+}
+
+#[test]
+fn a_routed_host_is_cut_off_without_a_way_to_any_of_several_peers() {
+    for (hosts, lost, is_routed, expected) in [
+        (&[1, 2, 3][..], &[2, 3][..], true, true),
+        (&[1, 2, 3], &[2], true, false),
+        (&[1, 2], &[2], true, false),
+        (&[1, 2, 3], &[2, 3], false, false),
+    ] {
+        let mut view = view(1, hosts, &[(1, 80)], true);
+        Arc::make_mut(&mut view.config).routing = is_routed.then(config::Routing::default);
+        view.hops
+            .extend(lost.iter().map(|host| (address(*host), Hop::Unresolved { interface: 2 })));
+        assert_eq!(has_lost_all_peers(&view), expected, "{lost:?} of {hosts:?}");
+    }
 }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use kube_vip_base::{CowMap, Symbol};
 
-use super::{Grant, Vip};
-use crate::config::{Election, is_link_local};
+use super::{Grant, Vip, routes};
+use crate::config::{Election, Owner, is_link_local};
 use crate::view::{Link, Standing, View};
 
 pub(super) fn plan(view: &View) -> Vips {
@@ -21,7 +21,7 @@ pub(super) fn plan(view: &View) -> Vips {
     let host = |held: bool| {
         // A host's own address is nobody else's.
         let owner = held.then_some(own_id);
-        Vip { host_address: true, held, guarded: false, grant: None, owner }
+        Vip { host_address: true, held, owner, ..Vip::default() }
     };
     let mut hosts = Vec::new();
     if config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip) {
@@ -51,6 +51,14 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
         Some(Standing::Follower { owner }) => (None, *owner),
         None => (None, None),
     };
+    let record = config.vips.get(address);
+    let guarded = record.is_some_and(|vip| vip.guarded);
+    if let Some(record) = record.filter(|vip| vip.is_routed()) {
+        let device = routes::device(view, address, record, grant.is_some());
+        let device = device.and_then(|name| view.links.get(name)).map(|link| link.index);
+        let held = { here }.any(|link| Some(link) == device);
+        return Vip { host_address: false, held, guarded, routed: true, grant, owner };
+    }
     // It stays with its last owner, for that one's own processes and for clients that have yet to hear of another
     // owner. The fence keeps this host silent about it.
     let stays = config.election == (Election::Lease { keeps_address: true })
@@ -59,8 +67,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     let its_link = link(view, address).map(|link| link.index);
     // Only what the kernel really has may be left to it.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
-    let guarded = config.vips.get(address).is_some_and(|vip| vip.guarded);
-    Vip { host_address: false, held, guarded, grant, owner }
+    Vip { host_address: false, held, guarded, routed: false, grant, owner }
 }
 
 pub(super) type Vips = CowMap<IpAddr, Vip>;
@@ -68,6 +75,12 @@ pub(super) type Vips = CowMap<IpAddr, Vip>;
 /// Whether this host owns a VIP.
 pub(super) fn is_owned(vips: &Vips, vip: &IpAddr) -> bool {
     vips.get(vip).is_some_and(|vip| vip.grant.is_some())
+}
+
+/// Whether all hosts answer for a VIP.
+pub(super) fn is_everyones(view: &View, vip: &IpAddr) -> bool {
+    view.config.routing.is_some()
+        && view.config.vips.get(vip).is_some_and(|it| it.owner == Owner::Everyone)
 }
 
 /// The interface that a VIP is on.

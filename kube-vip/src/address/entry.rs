@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, CacheInfo,
+    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
 use crate::host::netlink::local_address;
@@ -43,6 +43,15 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
         AddressAttribute::Protocol(PROTOCOL),
     ];
     message
+}
+
+/// Gives an IPv4 address on `lo` the host's scope, so that an interface without an address does not borrow it as its source.
+pub(super) fn confine(message: &mut AddressMessage) {
+    /// `LOOPBACK_IFINDEX` (include/net/flow.h).
+    const LOOPBACK: u32 = 1;
+    if message.header.index == LOOPBACK && message.header.family == AddressFamily::Inet {
+        message.header.scope = AddressScope::Host;
+    }
 }
 
 /// An address that is there.

@@ -96,6 +96,8 @@ pub struct Addresses {
     tag: u32,
     /// They go by themselves, unless they are built again.
     limited: bool,
+    /// Those on `lo` have global scope.
+    global_scope: bool,
     /// Added by this process, by interface index and address, and whether the kernel kept the
     /// marks: old ones do not, and any change by others strips them.
     added: BTreeMap<(u32, IpAddr), bool>,
@@ -118,6 +120,7 @@ impl Addresses {
         Self {
             tag: tag(instance),
             limited: false,
+            global_scope: false,
             added: BTreeMap::new(),
             foreign: BTreeSet::new(),
             progress: watch::Sender::new(Instant::now()),
@@ -146,6 +149,11 @@ impl Addresses {
     /// translates in the VIP's name for a host without agent, would stay on the host.
     pub fn limit(&mut self, limited: bool) {
         self.limited = limited;
+    }
+
+    /// Whether addresses on `lo` get global scope, as daemons need that announce connected routes.
+    pub fn set_global_scope(&mut self, global: bool) {
+        self.global_scope = global;
     }
 
     /// Whether they have to be extended.
@@ -364,7 +372,10 @@ impl Addresses {
         flags: u16,
     ) -> Result<(), NetlinkError> {
         let valid = if self.limited { LIFETIME } else { u32::MAX };
-        let message = entry::message(index, wanted.address, self.tag, valid);
+        let mut message = entry::message(index, wanted.address, self.tag, valid);
+        if !self.global_scope {
+            entry::confine(&mut message);
+        }
         let action = format!("add {} to {}", wanted.address, wanted.interface);
         requests.change(&action, RouteNetlinkMessage::NewAddress(message), flags).await
     }

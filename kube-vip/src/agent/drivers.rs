@@ -6,15 +6,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::warn;
 
 use self::kernel::KernelDriver;
 use crate::address::Addresses;
 use crate::announce::Announcer;
+use crate::announce::bgp::{BgpAnnouncer, SessionReport};
 use crate::announce::link::LinkAnnouncer;
-use crate::config::{Config, ServicePorts};
+use crate::announce::table::TableAnnouncer;
+use crate::config::{Config, Routing, ServicePorts};
 use crate::dataplane::{self, World};
-use crate::host::PacketSocket;
+use crate::election::PATIENCE;
+use crate::host::{PacketSocket, run_dir};
 use crate::peers::Peers;
 use crate::plan::{Desired, HeldAddress};
 use crate::proxy::Proxies;
@@ -56,17 +61,33 @@ pub(super) struct Outcome {
     postponed: bool,
 }
 
-/// One announcer for each way in which the network learns of VIPs.
+/// One announcer for each way in which the network learns of VIPs. `heartbeat` is when the main loop came round last.
 ///
 /// # Errors
 /// The kernel refuses a socket.
-pub(super) fn announcers(dataplane: &dataplane::Driver) -> anyhow::Result<Vec<Box<dyn Announcer>>> {
+pub(super) fn announcers(
+    config: &Config,
+    dataplane: &dataplane::Driver,
+    heartbeat: watch::Receiver<Instant>,
+) -> anyhow::Result<Vec<Box<dyn Announcer>>> {
+    Ok(vec![match &config.routing {
+        None => Box::new(on_link(dataplane)?),
+        Some(Routing { table: None, .. }) => {
+            Box::new(BgpAnnouncer::new(move || heartbeat.borrow().elapsed() > PATIENCE))
+        }
+        Some(Routing { table: Some(table), .. }) => {
+            Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?)
+        }
+    }])
+}
+
+fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
     // Programs that an earlier agent has left must take the frames of an agent without programs for foreign, and step aside.
     let socket =
         if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
     let socket = socket.context("cannot open a packet socket to announce VIPs")?;
     let fence = dataplane.fence();
-    Ok(vec![Box::new(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))])
+    Ok(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))
 }
 
 impl Drivers {
@@ -104,9 +125,8 @@ impl Drivers {
         }
     }
 
-    /// Takes back everything that the drivers have done to the host.
+    /// Takes back everything that the drivers have done to the host; after [`Self::stop_announcing`].
     pub(super) async fn close(&mut self) {
-        self.stop_announcing().await;
         if let Err(error) = self.dataplane.fence().give_up_all() {
             warn!("{error}");
         }
@@ -119,6 +139,15 @@ impl Drivers {
         for announcer in &mut self.announcers {
             announcer.stop().await;
         }
+    }
+
+    pub(super) fn sessions(&self) -> Vec<SessionReport> {
+        self.announcers.iter().flat_map(|announcer| announcer.sessions()).collect()
+    }
+
+    /// Why no route of this host gets out, if none does.
+    pub(super) fn unheard(&self) -> Option<String> {
+        self.announcers.iter().find(|announcer| !announcer.is_heard())?.trouble()
     }
 
     /// Answers a foreign claim to a VIP.

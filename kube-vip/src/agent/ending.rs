@@ -57,6 +57,9 @@ impl Agent {
 
     /// Ends the agent.
     pub(super) async fn end(mut self, ending: Ending) {
+        for announcer in &mut self.state.lock().await.drivers.announcers {
+            announcer.leave(matches!(ending, Ending::Keep));
+        }
         self.hand_over().await;
         match ending {
             Ending::Clear => info!("ending: the host is left as it was found"),
@@ -67,6 +70,7 @@ impl Agent {
         self.election.stop().await;
         self.whole_programs.settle().await;
         let mut state = self.state.lock().await;
+        state.drivers.stop_announcing().await;
         match ending {
             Ending::Clear => {
                 // The peers stop forwarding here before their packets would be lost.
@@ -78,7 +82,6 @@ impl Agent {
                 self.parameters.close();
             }
             Ending::Keep => {
-                state.drivers.stop_announcing().await;
                 // Objects without a pin, and filters at clsact, would go with their driver.
                 std::mem::forget(Arc::clone(&self.state));
             }

@@ -40,6 +40,8 @@ pub(super) struct Events {
     pub(super) claims: mpsc::Receiver<Claim>,
     /// The programs' clock has stood for so long that they went on without an agent.
     pub(super) late: Arc<Notify>,
+    /// This host has been drained, or is no longer.
+    pub(super) ordered: Arc<Notify>,
 }
 
 /// The tasks beside the main loop; they end before the hand-over.
@@ -94,6 +96,7 @@ impl Agent {
                     continue;
                 }
                 () = events.late.notified() => {}
+                () = events.ordered.notified() => {}
                 () = self.election.changed(self.last_turn) => {}
                 () = self.sessions.strayed() => {}
                 loaded = self.whole_programs.loaded() => {
@@ -136,6 +139,9 @@ impl Agent {
         }
         let state = &mut *self.state.lock().await;
         state.drivers.renew(&state.desired).await;
+        if let Some(cluster) = &mut state.cluster {
+            cluster.reporter.sessions(&state.drivers.sessions());
+        }
     }
 
     /// The time after which there is something to do without any event.
@@ -145,7 +151,8 @@ impl Agent {
         // A report that cannot be sent must not make the loop spin.
         let report = report.map(|time| time.max(RETRY));
         let whole = self.whole_programs.changes_in(state.owns_any());
-        [self.election.summary().changes_in, report, whole].into_iter().flatten().min()
+        let routes = self.convergence.changes_in(state.has_routes());
+        [self.election.summary().changes_in, report, whole, routes].into_iter().flatten().min()
     }
 
     /// Deals with a foreign claim to a VIP.

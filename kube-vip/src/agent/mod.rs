@@ -11,6 +11,7 @@
 
 mod clock;
 mod configuration;
+mod convergence;
 mod drivers;
 mod ending;
 mod kubernetes;

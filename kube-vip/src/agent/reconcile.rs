@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::drivers::{Outcome, Transition};
@@ -12,7 +13,7 @@ use super::vacancy::Vacancy;
 use crate::election::{Eligibility, Priority};
 use crate::peers::Peers;
 use crate::plan::{self, Desired, HeldAddress, Last};
-use crate::view::{Forwards, Standing, Standings, View};
+use crate::view::{Forwards, Probe, Standing, Standings, View};
 
 /// What the election says at one moment.
 struct Elected {
@@ -35,7 +36,9 @@ impl Agent {
         self.sources.mark_seen();
         let elected = self.elect(state);
 
-        let view = self.view(state, elected, forwards);
+        let mut view = self.view(state, elected, forwards);
+        view.converged = self.converge(state, &view, is_partial);
+        view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now());
         self.share_health(state, &view);
         let last = Last { view: &state.view, desired: &state.desired };
         let desired = plan::replan(&view, self.has_planned.then_some(last));
@@ -117,8 +120,28 @@ impl Agent {
             standings,
             leads: summary.leads,
             fenced: state.is_fenced(),
+            converged: false,
+            cut_off: false,
+            drained: state
+                .config
+                .routing
+                .as_ref()
+                .is_some_and(|it| it.drained || state.drain_ordered),
             forwards,
         }
+    }
+
+    /// Whether routed VIPs may be announced. `is_partial`: the complete kernel programs are not loaded yet.
+    fn converge(&mut self, state: &State, view: &View, is_partial: bool) -> bool {
+        let Some(routing) = &view.config.routing else { return false };
+        let is_judged = |address| view.probes.get(address).is_some_and(|it| *it != Probe::Pending);
+        // Without programs no connection is forwarded to a peer.
+        let knows_peers = view.forwards.is_some()
+            || !routing.awaits_hosts
+                && plan::targets(view, &state.desired.dataplane).peers.keys().all(is_judged);
+        let is_complete =
+            self.has_planned && !is_partial && knows_peers && plan::is_server_up(view).is_some();
+        self.convergence.judge(is_complete, state.has_routes(), Instant::now())
     }
 
     /// Tells the other hosts the results of this host's health checks.
@@ -151,7 +174,7 @@ impl Agent {
     }
 
     pub(super) fn set_eligibility(&mut self, state: &State, view: &View) {
-        let (fenced, leaving) = (state.is_fenced(), self.phase == Phase::Leaving);
+        let (fenced, leaving) = (state.is_fenced(), self.phase == Phase::Leaving || view.drained);
         let eligibility = Eligibility { fenced, leaving, links: &view.links };
         self.election.set_eligibility(&self.written, eligibility);
     }

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use kube_vip_quorum::node::Orders;
+use kube_vip_quorum::node::{Order, Orders};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -28,6 +28,11 @@ pub(super) async fn reply(
         Request::Order(order) => order,
     };
     let Some(orders) = orders else {
+        if let Order::Drain { host, drained } = &order
+            && let Some(answer) = drain(&mut *state.lock().await, host, *drained)
+        {
+            return Reply::Now(answer);
+        }
         let why = "the hosts do not elect among themselves here (`election: file`): the files say \
                    who owns the virtual addresses and who takes part";
         return Reply::Now(Answer::Refused(why.to_owned()));
@@ -38,6 +43,27 @@ pub(super) async fn reply(
     };
     info!(?order, "asked for at the socket");
     Reply::Later(Box::pin(async move { Answer::Ordered(orders.give(order).await) }))
+}
+
+/// Takes this host out of the routers' paths, or back in; nothing where no router is told of VIPs.
+fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
+    let routing = state.config.routing.as_ref()?;
+    if host != state.config.local_peer.id {
+        let why = format!(
+            "run this on {host}, or: kubectl annotate node {host} kube-vip.io/drain={drained} --overwrite"
+        );
+        return Some(Answer::Refused(why));
+    }
+    if routing.drained && !drained {
+        let why = format!(
+            "its Node drains it; undo that: kubectl annotate node {host} kube-vip.io/drain-"
+        );
+        return Some(Answer::Refused(why));
+    }
+    info!(drained, "asked for at the socket");
+    state.drain_ordered = drained;
+    state.ordered.notify_one();
+    Some(Answer::Ordered(Ok(())))
 }
 
 /// Answers for an agent that has yet to begin.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::configuration::prune_services;
+use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::kubernetes::Cluster;
 use super::main_loop::{Events, Tasks};
@@ -97,7 +98,7 @@ pub(super) async fn run(
     let vacancy = (!is_inherited).then(|| Vacancy::start(&config, &links));
     let uplinks =
         config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index)));
-    dataplane.silence(uplinks.collect(), config.vips.addresses())?;
+    dataplane.silence(uplinks.collect(), config.vips.elected())?;
     let parameters = parameters(&dir, &config, &dataplane);
     let heartbeat = watch::Sender::new(Instant::now());
     let progress = heartbeat.clone();
@@ -116,8 +117,10 @@ pub(super) async fn run(
     let mut addresses = Addresses::new(&config.instance);
     addresses.set_progress(heartbeat.clone());
     addresses.end_with(signals.told());
-    let (sessions, announcers) =
-        (dataplane.sessions().unwrap_or_default(), drivers::announcers(&dataplane)?);
+    let (sessions, announcers) = (
+        dataplane.sessions().unwrap_or_default(),
+        drivers::announcers(&config, &dataplane, heartbeat.subscribe())?,
+    );
     let drivers = Drivers {
         addresses,
         proxies: Proxies::default(),
@@ -135,6 +138,7 @@ pub(super) async fn run(
         sources,
         election,
         vacancy,
+        convergence: Convergence::default(),
         parameters,
         locks,
         pages: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
@@ -150,7 +154,8 @@ pub(super) async fn run(
         phase: Phase::Serving,
     };
     let (mut tasks, claims) = agent.spawn_tasks(socket, questions, dump).await;
-    let mut events = Events { changes, claims, late: Arc::new(Notify::new()) };
+    let ordered = Arc::clone(&agent.state.lock().await.ordered);
+    let mut events = Events { changes, claims, late: Arc::new(Notify::new()), ordered };
     tokio::spawn(clock::advance(
         clock_writer,
         agent.heartbeat.subscribe(),

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use kube_vip_quorum::node;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
+use super::convergence::Convergence;
 use super::drivers::Drivers;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
@@ -16,7 +17,7 @@ use crate::dataplane::{Parameters, Sessions, Whole};
 use crate::election::{Election, Turn};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
-use crate::plan::Desired;
+use crate::plan::{Desired, Routing};
 use crate::publish::{Pages, VipLocks};
 use crate::view::{Probes, View};
 
@@ -26,6 +27,7 @@ pub(super) struct Agent {
     pub(super) sources: Sources,
     pub(super) election: Box<dyn Election>,
     pub(super) vacancy: Option<Vacancy>,
+    pub(super) convergence: Convergence,
     pub(super) parameters: Parameters,
     pub(super) locks: VipLocks,
     pub(super) pages: Pages,
@@ -85,6 +87,10 @@ pub(super) struct State {
     /// Addresses at which metrics and health cannot be served.
     pub(super) unserved: Vec<String>,
     pub(super) election_notice: Option<String>,
+    /// `kube-vip drain` has taken this host out of the routers' paths.
+    pub(super) drain_ordered: bool,
+    /// Wakes the main loop for that.
+    pub(super) ordered: Arc<Notify>,
     pub(super) ready: bool,
 }
 
@@ -120,13 +126,20 @@ impl State {
             owners: Owners::default(),
             unserved: Vec::new(),
             election_notice: None,
+            drain_ordered: false,
+            ordered: Arc::default(),
             ready: false,
         }
     }
 
     /// Whether this host answers for any VIP.
     pub(super) fn owns_any(&self) -> bool {
-        self.desired.dataplane.vips.values().any(|vip| vip.grant.is_some())
+        self.desired.dataplane.vips.values().any(|vip| vip.grant.is_some() || vip.routed)
+    }
+
+    /// Whether the last plan had routes to announce.
+    pub(super) fn has_routes(&self) -> bool {
+        self.desired.announcements.routing.as_ref().is_some_and(Routing::has_routes)
     }
 
     /// Whether the kernel ends this host's ownership on time, also without the agent.

@@ -1,5 +1,6 @@
 //! The agent's state as people and programs read it.
 
+mod routing;
 mod services;
 
 use std::collections::BTreeMap;
@@ -35,13 +36,13 @@ use crate::view::{Health, Probe};
 pub(super) fn of(state: &State) -> Status {
     let config = &state.config;
     let reasons = state.drivers.dataplane.reasons();
-    let frontends = frontends(state);
+    let (frontends, unheard) = (frontends(state), state.drivers.unheard());
     Status {
         instance: config.instance.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
-        ready: state.ready,
+        ready: state.ready && unheard.is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
             refused: state.refused.clone(),
@@ -56,8 +57,9 @@ pub(super) fn of(state: &State) -> Status {
         replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
         kubernetes: state.cluster.as_ref().map(Cluster::status),
         process: Some(process(process::usage())),
-        vips: vips(state),
-        services: services::services(state, &frontends),
+        routing: routing::routing(state),
+        vips: vips(state, unheard.as_deref()),
+        services: services::services(state, &frontends, unheard.as_deref()),
         frontends,
         proxies: proxies(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
@@ -89,7 +91,13 @@ pub(super) fn verdict(state: &State) -> Verdict {
     let beginning = || (!state.ready).then(|| "the agent has just started".to_owned());
     Verdict {
         broken: missing.or_else(|| state.drivers.dataplane.trouble()),
-        unready: state.failures.first().cloned().or(trouble).or_else(beginning),
+        unready: state
+            .failures
+            .first()
+            .cloned()
+            .or(trouble)
+            .or_else(beginning)
+            .or_else(|| state.drivers.unheard()),
     }
 }
 
@@ -300,7 +308,7 @@ fn role(role: node::Role) -> QuorumRole {
     }
 }
 
-fn vips(state: &State) -> Vec<VipStatus> {
+fn vips(state: &State, unheard: Option<&str>) -> Vec<VipStatus> {
     let fence = state.drivers.dataplane.fence();
     let deadlines = state.is_fenced();
     let desired = state.desired.dataplane.vips.iter().filter(|(_, vip)| !vip.host_address);
@@ -316,6 +324,8 @@ fn vips(state: &State) -> Vec<VipStatus> {
                     epoch: grant.epoch,
                     remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
                 });
+            let route = routing::route(state, address, unheard);
+            let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
             let Changes { transitions, takeovers } = state.owners.changes(address);
             VipStatus {
                 address: *address,
@@ -328,7 +338,8 @@ fn vips(state: &State) -> Vec<VipStatus> {
                     .interface_of(address)
                     .map_or("none", String::as_str)
                     .to_owned(),
-                lease_name: lease_name(address),
+                lease_name: lease_name(address).filter(|_| is_elected),
+                route,
                 lease,
                 transitions,
                 takeovers,

@@ -26,7 +26,11 @@ impl Vacancy {
     /// Begins to ask for all that a configuration has.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
         let (questions, asked) = watch::channel(Questions::default());
-        let (settled, taken) = (BTreeSet::new(), BTreeMap::new());
+        // Asking for one that an earlier agent has left here would take it away meanwhile.
+        let addresses = links.get(&config.interface).into_iter().flat_map(|link| &link.addresses);
+        let settled =
+            addresses.map(ipnet::IpNet::addr).filter(|it| config.vips.contains(it)).collect();
+        let taken = BTreeMap::new();
         let vacancy = Self { questions, answers: duplicates::follow(asked), settled, taken };
         vacancy.ask(config, links);
         vacancy
@@ -37,7 +41,9 @@ impl Vacancy {
         // Those of Services were asked for before they got here.
         let of_services: HashSet<&IpAddr> =
             config.services.iter().flat_map(|it| &it.vips).collect();
-        let vips = config.vips.addresses().filter(|vip| !of_services.contains(vip));
+        let on_link =
+            config.vips.iter().filter(|(_, vip)| !vip.is_routed()).map(|(address, _)| address);
+        let vips = on_link.filter(|vip| !of_services.contains(vip));
         let open = vips.filter(|vip| config.conflict_detection && !self.settled.contains(vip));
         let addresses: BTreeMap<IpAddr, Segment> = open
             .filter_map(|vip| Some((*vip, place(*vip, links.get(config.interface_of(vip)?)?)?)))

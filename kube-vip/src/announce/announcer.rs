@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
 
+use super::bgp::SessionReport;
 use crate::plan::Announcements;
 
 /// One way in which the network learns of VIPs.
@@ -14,8 +15,21 @@ pub trait Announcer: Send + Sync {
     /// What keeps announcements from reaching the network, for the status.
     fn trouble(&self) -> Option<String>;
 
+    /// Whether routes get out at all; a host that nobody hears is not ready.
+    fn is_heard(&self) -> bool {
+        true
+    }
+
+    /// The sessions with routers, where the protocol has any.
+    fn sessions(&self) -> Vec<SessionReport> {
+        Vec::new()
+    }
+
     /// Answers a foreign claim to an announced address, where the protocol has such claims.
     fn defend(&self, _address: IpAddr) {}
+
+    /// The agent is about to end: routers are to move away while the data plane still serves.
+    fn leave(&mut self, _keeps_data_plane: bool) {}
 
     /// Withdraws everything; nothing is sent afterwards.
     fn stop(&mut self) -> BoxFuture<'_, ()>;

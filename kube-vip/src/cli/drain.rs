@@ -15,6 +15,9 @@ use crate::publish::{self, Status};
 /// Move all virtual addresses away from a host, and let it have none until it is undone
 ///
 /// The host goes on voting, and serving the connections of its backends. It outlasts restarts.
+///
+/// With BGP or a routing table it withdraws its routes, until it is undone or the agent restarts; the Node's annotation
+/// kube-vip.io/drain=true does the same for good.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -78,7 +81,11 @@ pub(super) fn emptied(dir: &Path, instance: &str, host: &str) -> anyhow::Result<
     let is_empty = |status: &Status| {
         let assigned = status.quorum.iter().flat_map(|quorum| &quorum.hosts);
         let empty = assigned.filter(|it| it.id == host).all(|it| it.assigned.is_empty());
-        empty && status.vips.iter().all(|vip| vip.owner.as_deref() != Some(host))
+        let routed = status.routing.iter().any(|it| {
+            status.host == host
+                && (!it.drained || it.routers.iter().any(|router| router.announced > 0))
+        });
+        empty && !routed && status.vips.iter().all(|vip| vip.owner.as_deref() != Some(host))
     };
     ensure!(
         eventually(dir, instance, is_empty)?,

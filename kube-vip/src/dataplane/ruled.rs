@@ -10,10 +10,10 @@ use tracing::warn;
 use super::claims::{Balanced, Claims, FenceHook, Judged};
 use super::driver::DriverError;
 use super::ids::Ids;
-use super::leases::Fence;
+use super::leases::{Fence, Term};
 use super::leavers::Leavers;
 use super::sync::SyncError;
-use crate::plan::DataPlane;
+use crate::plan::{DataPlane, Vip};
 
 /// The rules, and what they are about.
 pub(super) struct Ruled {
@@ -89,7 +89,7 @@ impl Ruled {
     pub(super) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         let known: Vec<_> = self.numbers.iter().map(|(vip, index)| (*vip, index)).collect();
         for (vip, index) in known {
-            if desired.vips.get(&vip).is_none_or(|vip| vip.grant.is_none()) {
+            if desired.vips.get(&vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip)) {
                 fence.give_up(&vip, index)?;
             }
             if !desired.has_lease(&vip) {
@@ -100,11 +100,18 @@ impl Ruled {
             claims.balance(Balanced::of(desired));
         }
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
-        let vips = desired.vips.iter().filter(|(_, vip)| !vip.host_address);
+        let vips =
+            desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
         if self.judge(interfaces.collect(), vips.map(|(address, _)| address))? {
             for (vip, grant) in desired.leases() {
                 if let (Some(grant), Some(index)) = (grant, self.numbers.get(vip)) {
                     fence.take_up(vip, index, grant.epoch)?;
+                }
+            }
+            for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
+                if let Some(index) = self.numbers.get(vip) {
+                    fence.offer(vip, FOR_EVER)?;
+                    fence.take_up(vip, index, FOR_EVER.epoch)?;
                 }
             }
         }
@@ -128,4 +135,12 @@ impl Ruled {
             warn!("rules stay behind: {error}");
         }
     }
+}
+
+/// The term of a VIP that all hosts hold: the rules balance only what has one.
+const FOR_EVER: Term = Term { epoch: 0, until: u64::MAX };
+
+/// Whether this host holds a VIP without having been elected for it.
+fn is_shared(vip: &Vip) -> bool {
+    vip.routed && vip.held && vip.grant.is_none()
 }

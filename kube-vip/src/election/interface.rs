@@ -72,7 +72,7 @@ pub struct Summary {
 pub struct Eligibility<'a> {
     /// The kernel ends ownership on time, also when the agent hangs.
     pub fenced: bool,
-    /// The agent is about to end.
+    /// The agent is about to end, or the host is drained.
     pub leaving: bool,
     /// This host's interfaces.
     pub links: &'a BTreeMap<String, Link>,

@@ -50,6 +50,9 @@ pub struct Owner {
     pub host: Option<String>,
     /// It is the host that was asked.
     pub here: bool,
+    /// All hosts answer for it, and routers choose among them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub everyone: bool,
     /// Time until its lease ends; none where it does not.
     pub remaining_ms: Option<u64>,
 }

@@ -43,6 +43,7 @@ impl Explanation {
     fn owner(&self) -> String {
         let vip = self.destination.ip();
         match &self.owner {
+            Some(Owner { everyone: true, .. }) => "any node, by the router's choice".to_owned(),
             Some(Owner { here: true, remaining_ms, .. }) => {
                 let left =
                     remaining_ms.map(|left| format!(" ({:.1} s left)", left as f64 / 1000.0));
@@ -193,6 +194,7 @@ mod tests {
             client: "10.77.0.201:41000".parse().unwrap(),
             destination: "10.77.0.100:80".parse().unwrap(),
             owner: Some(Owner {
+                everyone: false,
                 host: Some("n1".to_owned()),
                 here: true,
                 remaining_ms: Some(2640),
@@ -234,8 +236,12 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
     fn a_packet_for_another_owner_to_translate_is_said_to_go_there() {
         let mut explanation = forwarded();
         explanation.host = "n3".to_owned();
-        explanation.owner =
-            Some(Owner { host: Some("n2".to_owned()), here: false, remaining_ms: None });
+        explanation.owner = Some(Owner {
+            host: Some("n2".to_owned()),
+            here: false,
+            everyone: false,
+            remaining_ms: None,
+        });
         if let Some(Frontend { backend: Some(backend), .. }) = &mut explanation.frontend {
             (backend.host, backend.way) = (None, Some(BackendWay::Nat));
         }

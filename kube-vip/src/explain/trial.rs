@@ -60,7 +60,8 @@ pub fn explain(
 
 fn owner(vip: &VipStatus) -> Owner {
     let remaining_ms = vip.lease.as_ref().and_then(|lease| lease.remaining_ms);
-    Owner { host: vip.owner.clone(), here: vip.owned, remaining_ms }
+    let everyone = vip.route.as_ref().is_some_and(|route| route.everyone);
+    Owner { host: vip.owner.clone(), here: vip.owned, everyone, remaining_ms }
 }
 
 /// What the agent calls everything.

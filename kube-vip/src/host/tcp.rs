@@ -1,7 +1,8 @@
-//! Listening TCP sockets.
+//! TCP sockets: listening, and signatures.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsRawFd as _;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
@@ -33,4 +34,39 @@ fn bind_one(address: SocketAddr, both: bool) -> io::Result<TcpListener> {
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
+}
+
+/// Has all segments to and from an address signed (RFC 2385); before `connect` or `listen`. Its port does not count.
+///
+/// # Errors
+/// The key has more than 80 bytes, or the kernel lacks `CONFIG_TCP_MD5SIG`.
+pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> io::Result<()> {
+    // `struct tcp_md5sig` (include/uapi/linux/tcp.h), which libc lacks: a `sockaddr_storage`, two bytes of flags, the key's
+    // length, an interface, the key.
+    const LENGTH: usize = 130;
+    const KEY: usize = 136;
+    let mut option = [0; KEY + 80];
+    let family = match remote {
+        SocketAddr::V4(v4) => {
+            option[4..8].copy_from_slice(&v4.ip().octets());
+            libc::AF_INET
+        }
+        SocketAddr::V6(v6) => {
+            option[8..24].copy_from_slice(&v6.ip().octets());
+            option[24..28].copy_from_slice(&v6.scope_id().to_ne_bytes());
+            libc::AF_INET6
+        }
+    };
+    option[..2].copy_from_slice(&(family as u16).to_ne_bytes());
+    option[LENGTH..][..2].copy_from_slice(&(key.len() as u16).to_ne_bytes());
+    option.get_mut(KEY..KEY + key.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(key);
+    let (value, length) = (option.as_ptr().cast(), option.len() as libc::socklen_t);
+    // SAFETY: the kernel copies `length` bytes from `option`, which outlives the call.
+    let result = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, length)
+    };
+    let refused = |errno| {
+        io::Error::other(format!("the kernel refuses TCP MD5 (CONFIG_TCP_MD5SIG): {errno}"))
+    };
+    nix::errno::Errno::result(result).map(drop).map_err(refused)
 }

@@ -100,6 +100,7 @@ impl Courier {
                     None
                 }
             });
+            let known = known.filter(|known| can_move(known, &world));
             known.map(|known| translated(&world, &known)).collect()
         };
         Message::Translations(tokio::task::spawn_blocking(read).await.unwrap_or_default())
@@ -199,6 +200,11 @@ fn strays(records: &[Recorded]) -> Message {
     Message::Strays(records.iter().map(stray).collect())
 }
 
+/// Whether another host could go on with a flow: not with one that comes from this host's own address.
+fn can_move(known: &Translation, world: &World) -> bool {
+    known.flow.port().and_then(|port| world.frontends.get(&port)).is_none_or(|it| !it.from_node)
+}
+
 /// Whether a host is told of a flow that was found.
 fn is_told(known: &Translation, sweep: Sweep, world: &World) -> bool {
     let owned = world.owned.contains(&known.flow.vip.ip());
@@ -207,7 +213,10 @@ fn is_told(known: &Translation, sweep: Sweep, world: &World) -> bool {
         Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
     };
     let tcp = known.flow.protocol == TCP;
-    owned && used && !nat::is_idle(known.seen, Records::now(), known.state, tcp)
+    owned
+        && used
+        && can_move(known, world)
+        && !nat::is_idle(known.seen, Records::now(), known.state, tcp)
 }
 
 /// IP protocol number (RFC 9293).

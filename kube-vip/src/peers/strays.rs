@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_base::Symbol;
+use kube_vip_common::node::THIS_NODE;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -55,7 +56,7 @@ fn find(shared: &Shared) -> Result<HashMap<Symbol, Vec<Recorded>>, SysError> {
     let mut finder = Finder::new(&world);
     let mut found = HashMap::<_, Vec<Recorded>>::new();
     shared.records.flows(|record| {
-        if let Some(host) = finder.host(&record.flow) {
+        for host in finder.hosts(&record.flow) {
             found.entry(host).or_default().push(record);
         }
     })?;
@@ -82,16 +83,24 @@ impl<'a> Finder<'a> {
         Self { world, tables: HashMap::new() }
     }
 
-    /// The other host that gets the segments of a connection; nothing where that is this one, or not
-    /// known.
-    fn host(&mut self, flow: &Flow) -> Option<Symbol> {
+    /// The other hosts that get the segments of a connection: one, or all where routers choose among them and the slot
+    /// leads to no agent.
+    fn hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
+        let Some((node, is_routed)) = self.slot(flow) else { return Vec::new() };
+        if is_routed && node != THIS_NODE as u8 && !self.world.names.contains_key(&node) {
+            return self.world.nodes.keys().map(Symbol::from).collect();
+        }
+        self.world.holder(flow.vip, node).into_iter().collect()
+    }
+
+    /// The index into `NODES` that a connection's slot leads to, and whether its frontend is routed.
+    fn slot(&mut self, flow: &Flow) -> Option<(u8, bool)> {
         if flow.protocol == UDP {
             return None;
         }
         let port = flow.port()?;
         let frontend = self.world.frontends.get(&port)?;
         let slots = self.tables.entry(port).or_insert_with(|| frontend.slots());
-        let node = *slots.get(frontend.slot(flow)?)?;
-        self.world.holder(flow.vip, node)
+        Some((*slots.get(frontend.slot(flow)?)?, frontend.frontend.routed))
     }
 }

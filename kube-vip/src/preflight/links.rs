@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::config::{
-    Config, ConfigError, HttpBalancer, Peer, Probe, Problem, Trust, is_link_local,
+    Config, ConfigError, HttpBalancer, Peer, Probe, Problem, Trust, Vip, is_link_local,
 };
 use crate::host::tls::check_ca_file;
 use crate::text::quote;
@@ -25,7 +25,8 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
         problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
     };
     // Those of Services have been looked at one by one.
-    let on_first = config.vips.iter().filter(|(_, vip)| vip.interface.is_none());
+    let on_first =
+        config.vips.iter().filter(|(_, vip)| vip.interface.is_none() && !vip.is_routed());
     match links.get(&config.interface) {
         None => refuse("interface", missing_interface(&config.interface, links)),
         Some(link) => {
@@ -50,6 +51,11 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
     }
     for (vip, _) in on_first {
         if let Some(message) = vip_elsewhere(*vip, &config.interface, links) {
+            refuse("vip", message);
+        }
+    }
+    for (vip, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
+        if let Some(message) = ordinary(*vip, links) {
             refuse("vip", message);
         }
     }
@@ -112,6 +118,9 @@ pub(crate) fn unfit_vip(
     config: &Config,
     links: &BTreeMap<String, Link>,
 ) -> Option<String> {
+    if config.vips.get(&vip).is_some_and(Vip::is_routed) {
+        return ordinary(vip, links);
+    }
     let Some(interface) = config.interface_of(&vip) else {
         return vip_elsewhere(vip, "", links);
     };
@@ -121,10 +130,8 @@ pub(crate) fn unfit_vip(
 
 /// A VIP needs a neighbour of its own family on the interface, and must not be one.
 fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
-    if let Some(own) = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net)) {
-        return Some(format!(
-            "{vip} is an ordinary address of {name} ({own}); a virtual IP is a free address"
-        ));
+    if let Some(message) = ordinary_on(vip, name, link) {
+        return Some(message);
     }
     let of_family = |net: &&IpNet| {
         let address = net.addr();
@@ -146,6 +153,16 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
         "{vip} cannot be held on {name}, which has no {family} address of its own; \
          give it one, or take the VIP out"
     ))
+}
+
+/// A routed VIP needs no neighbour, and may be on any device already.
+fn ordinary(vip: IpAddr, links: &BTreeMap<String, Link>) -> Option<String> {
+    links.iter().find_map(|(name, link)| ordinary_on(vip, name, link))
+}
+
+fn ordinary_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
+    let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
+    Some(format!("{vip} is an ordinary address of {name} ({own}); a virtual IP is a free address"))
 }
 
 fn is_host_net(net: &IpNet) -> bool {

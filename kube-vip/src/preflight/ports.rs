@@ -22,7 +22,8 @@ fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError
         let path = "natPorts".to_owned();
         Err(ConfigError::new("", vec![Problem { origin: None, line: None, path, message }]))
     };
-    let Some(wanted) = config.nat_ports else { return Ok(()) };
+    // Nobody has chosen those of a routed node, and a wider range of the kernel's must not stop its start.
+    let Some(wanted) = config.nat_ports.filter(|_| config.routing.is_none()) else { return Ok(()) };
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let proxied = config.http_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let mut own = balanced.chain(proxied).filter(|(on_vip, ..)| !on_vip);

@@ -24,7 +24,7 @@ pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
     dump.0 += LINE;
     let plane = manager.and_then(|manager| manager.control_plane.as_ref());
     dump.basic(status, plane);
-    dump.modes(manager);
+    dump.modes(status, manager);
     dump.kubernetes(status, manager);
     dump.section("NETWORK INTERFACES");
     for uplink in &status.uplinks {
@@ -74,10 +74,14 @@ impl Dump {
     }
 
     /// How the network learns of VIPs, and what for: without settings it is by ARP, for no cluster.
-    fn modes(&mut self, manager: Option<&Manager>) {
+    fn modes(&mut self, status: &Status, manager: Option<&Manager>) {
         let mode = manager.map_or(Mode::Arp, |manager| manager.mode);
         self.section("BGP CONFIGURATION");
         self.line("BGP Enabled", mode == Mode::Bgp);
+        if let Some(bgp) = manager.and_then(|manager| manager.bgp.as_ref()) {
+            self.line("BGP AS", bgp.speaker.local_as);
+            self.bgp(status);
+        }
         self.section("ARP/NDP CONFIGURATION");
         self.line("ARP Enabled", mode == Mode::Arp);
         if let Some(manager) = manager {
@@ -87,7 +91,20 @@ impl Dump {
         self.line("Routing Table Enabled", mode == Mode::RoutingTable);
         self.section("SERVICES CONFIGURATION");
         let wanted = manager.is_some_and(|manager| manager.services.is_some());
-        self.line("Services Enabled", if wanted { "asked for; they come later" } else { "false" });
+        self.line("Services Enabled", wanted);
+    }
+
+    fn bgp(&mut self, status: &Status) {
+        for router in status.routing.iter().flat_map(|routing| &routing.routers) {
+            let trouble = router.trouble().map(|it| format!(" ({it})")).unwrap_or_default();
+            let said = format!("{}, {} routes{trouble}", router.state.name(), router.announced);
+            self.line(&format!("BGP Peer {}", router.name), said);
+        }
+        self.section("ACTIVE BGP RIB STATE");
+        for (vip, route) in status.vips.iter().filter_map(|vip| Some((vip, vip.route.as_ref()?))) {
+            let prefix = ipnet::IpNet::from(vip.address).to_string();
+            self.line(&prefix, route.reason.as_deref().unwrap_or("announced"));
+        }
     }
 
     fn kubernetes(&mut self, status: &Status, manager: Option<&Manager>) {

@@ -9,8 +9,8 @@ use kube_vip_common::stats::Reason;
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 
 use super::{
-    BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, Status,
-    XdpMode,
+    BackendState, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole, SessionState,
+    Status, XdpMode,
 };
 
 /// Declares [`Metric`] with kind, name and labels of each.
@@ -83,7 +83,13 @@ metrics! {
     LeaseRemaining = Gauge "kube_vip_lease_remaining_seconds" ["vip"],
     /// 1 for each Ethernet address that has claimed a VIP in the last ten minutes; at most 64.
     AddressConflict = Gauge "kube_vip_address_conflict" ["vip", "mac", "interface"],
-    /// Services whose addresses this host owns, by namespace.
+    /// 1 for the state of the session with each BGP router, 0 for the others.
+    BgpSession = Gauge "kube_vip_manager_bgp_session_info" ["state", "peer"],
+    /// Routes that a BGP router has from this host.
+    BgpRoutes = Gauge "kube_vip_bgp_announced_routes" ["peer"],
+    /// Whether the BFD session with a router is up.
+    BfdUp = Gauge "kube_vip_bfd_up" ["peer"],
+    /// Services whose addresses this host owns or announces, by namespace.
     ActiveServices = Gauge "kube_vip_active_services" ["namespace"],
     /// 1 for what keeps a Service from being served as it asks; the words are in `kube-vip status`.
     ServiceTrouble = Gauge "kube_vip_service_trouble" ["namespace", "name", "reason"],
@@ -151,6 +157,7 @@ impl Metric {
                 | Self::IsLeader
                 | Self::Transitions
                 | Self::ActiveServices
+                | Self::BgpSession
                 | Self::CpuSeconds
                 | Self::ResidentBytes
                 | Self::VirtualBytes
@@ -177,6 +184,7 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     page.put::<0, &str>(Metric::Ready, [([], truth(status.ready))])?;
     vips(&page, status)?;
     services(&page, status)?;
+    routers(&page, status)?;
     let balances = |kind| status.data_plane.as_ref().is_some_and(|it| it.kind == kind);
     let counted = !balances(DataPlaneKind::Nftables);
     frontends(&page, &status.frontends, counted)?;
@@ -273,7 +281,7 @@ fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
 /// All VIPs of a Kubernetes Lease have one owner; elsewhere each VIP has a lease of its own.
 fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
     let mut leases: BTreeMap<String, (bool, u64)> = BTreeMap::new();
-    for vip in &status.vips {
+    for vip in status.vips.iter().filter(|vip| vip.route.as_ref().is_none_or(|it| !it.everyone)) {
         let lease = vip.lease_name.as_ref().and_then(|lease| lease.rsplit('/').next());
         let name = lease.map_or_else(|| vip.address.to_string(), str::to_owned);
         let (owned, transitions) = leases.entry(name).or_default();
@@ -290,7 +298,7 @@ fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
 fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
     let mut active: BTreeMap<&str, u32> = BTreeMap::new();
     for service in &status.services {
-        let is_here = service.owner.as_ref() == Some(&status.host);
+        let is_here = service.announced.unwrap_or(service.owner.as_ref() == Some(&status.host));
         *active.entry(&service.namespace).or_default() += u32::from(is_here);
     }
     let active = active.into_iter().map(|(namespace, count)| ([namespace], f64::from(count)));
@@ -302,6 +310,27 @@ fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
         service.troubles.iter().map(labels)
     });
     page.put(Metric::ServiceTrouble, troubles)
+}
+
+fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
+    let routers = status.routing.iter().flat_map(|routing| &routing.routers).map(|it| {
+        (
+            it.address
+                .map_or_else(|| it.name.clone(), |ip| SocketAddr::new(ip, it.port).to_string()),
+            it,
+        )
+    });
+    let states = routers.clone().flat_map(|(peer, it)| {
+        // As the Go program's library spells them.
+        let label = |state: SessionState| format!("SESSION_STATE_{}", state.name().to_uppercase());
+        SessionState::ALL.map(|state| ([label(state), peer.clone()], truth(state == it.state)))
+    });
+    page.put(Metric::BgpSession, states)?;
+    page.put(Metric::BgpRoutes, routers.clone().map(|(peer, it)| ([peer], it.announced as f64)))?;
+    page.put(
+        Metric::BfdUp,
+        routers.filter_map(|(peer, it)| Some(([peer], truth(it.bfd.as_ref()? == "up")))),
+    )
 }
 
 fn frontends(page: &Page, frontends: &[FrontendStatus], counted: bool) -> prometheus::Result<()> {
@@ -401,6 +430,7 @@ fn process(page: &Page, status: &Status) -> prometheus::Result<()> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use super::super::routing::{RouterStatus, RoutingStatus};
     use super::super::status::tests::example;
     use super::*;
 
@@ -458,7 +488,21 @@ mod tests {
 
     #[test]
     fn every_metric_is_told_and_no_other() {
-        let page = page(&example(), true).unwrap();
+        let router = RouterStatus {
+            name: "10.77.0.1".to_owned(),
+            address: "10.77.0.1".parse().ok(),
+            port: 179,
+            asn: Some(65100),
+            state: SessionState::Established,
+            since_seconds: 5,
+            last_error: None,
+            bfd: Some("up".to_owned()),
+            announced: 2,
+            obstacles: Vec::new(),
+        };
+        let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
+        let page = page(&Status { routing, ..example() }, true).unwrap();
+        assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
         assert_eq!(told(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
     }
 

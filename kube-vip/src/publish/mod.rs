@@ -13,6 +13,7 @@ pub mod metrics;
 mod pages;
 mod proxies;
 mod request;
+mod routing;
 mod services;
 mod socket;
 mod status;
@@ -27,6 +28,7 @@ pub use lock::{InstanceLock, LockError, VipLocks};
 pub use pages::{Pages, Question, Verdict};
 pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
+pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 pub use services::{ServiceStatus, TroubleStatus};
 pub use socket::{AgentSocket, AskError, SocketError, fetch, instances, order, silence};
 pub use status::{

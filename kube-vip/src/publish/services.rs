@@ -16,6 +16,9 @@ pub struct ServiceStatus {
     pub addresses: Vec<IpAddr>,
     /// Id of the host that owns them, where that is known.
     pub owner: Option<String>,
+    /// Whether this host announces any of them, where routers learn of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub announced: Option<bool>,
     /// What is open there, like `80/tcp`.
     pub ports: Vec<String>,
     /// Its `externalTrafficPolicy`.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::kubernetes::KubernetesStatus;
 use super::proxies::ProxyStatus;
+use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
 
 /// Everything about one instance.
@@ -48,6 +49,9 @@ pub struct Status {
     /// The way to the Kubernetes API, in a cluster.
     #[serde(default)]
     pub kubernetes: Option<KubernetesStatus>,
+    /// BGP or the routing table, where routers learn of the virtual addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routing: Option<RoutingStatus>,
     /// What the agent uses.
     #[serde(default)]
     pub process: Option<ProcessStatus>,
@@ -351,6 +355,9 @@ pub struct VipStatus {
     /// The Kubernetes Lease that says who owns it, with its namespace, where one does.
     #[serde(default)]
     pub lease_name: Option<String>,
+    /// Its route by way of this host, where routers learn of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<RouteStatus>,
     /// By which right this host owns it.
     pub lease: Option<LeaseStatus>,
     /// How often it has got another owner since the agent started, as far as this host knows.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use super::columns::{Cell, Style, Table, not_ready, ready};
 use super::kubernetes::KubernetesStatus;
 use super::proxies::ProxyStatus;
+use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
 use super::status::{
     BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConflictStatus,
@@ -19,6 +20,7 @@ use crate::text::words::printable;
 pub fn render(status: &Status, style: Style) -> String {
     let mut out = String::new();
     head(&mut out, status, style);
+    status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
     vips(&mut out, status, style);
     peers(&mut out, status, style);
     services(&mut out, status, style);
@@ -223,10 +225,15 @@ fn vips(out: &mut String, status: &Status, style: Style) {
             (false, true) => not_ready("held, not owned"),
             (false, false) => Cell::plain("-"),
         };
+        let is_everyones = vip.route.as_ref().is_some_and(|route| route.everyone);
         table.row([
             Cell::plain(vip.address.to_string()),
-            Cell::plain(vip.owner.as_deref().unwrap_or("unknown")),
-            here,
+            Cell::plain(vip.owner.as_deref().unwrap_or(if is_everyones {
+                "any node"
+            } else {
+                "unknown"
+            })),
+            vip.route.as_ref().map_or(here, RouteStatus::cell),
             Cell::plain(vip.interface.as_str()),
             Cell::plain(lease),
         ]);

@@ -2,5 +2,6 @@
 
 mod events;
 mod reporter;
+mod sessions;
 
 pub use reporter::Reporter;

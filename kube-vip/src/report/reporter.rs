@@ -10,6 +10,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::events::Chronicle;
+use super::sessions::SessionEvents;
+use crate::announce::bgp::SessionReport;
 use crate::observe::conflicts::Claim;
 use crate::plan::{Desired, Status};
 use crate::settings::Manager;
@@ -20,6 +22,7 @@ pub struct Reporter {
     label: Option<Label>,
     statuses: Option<Statuses<Status>>,
     chronicle: Chronicle,
+    sessions: SessionEvents,
 }
 
 impl Reporter {
@@ -37,6 +40,7 @@ impl Reporter {
             label: manager.label_node.then(|| Label::start(server.clone(), node)),
             statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
             chronicle: Chronicle::new(node),
+            sessions: SessionEvents::default(),
         }
     }
 
@@ -51,6 +55,13 @@ impl Reporter {
         }
         let events = &self.events;
         self.chronicle.follow(desired, leaving, Instant::now(), |event| events.tell(event));
+    }
+
+    /// Tells of BGP sessions that have come up or failed.
+    pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
+        for event in self.sessions.follow(reports) {
+            self.events.tell(event);
+        }
     }
 
     /// How long nothing has to happen until there is something to tell.

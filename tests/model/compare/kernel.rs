@@ -344,7 +344,8 @@ impl Kernel {
         *filter = Filter::EMPTY;
         new.served.iter().for_each(|(ip, port)| Bit::of_ip(*ip).with_port(*port).set(&mut filter));
         self.filter.set(filter::BACKENDS, *filter, 0).expect("FILTER");
-        let is_whole = |(ip, vip): &(&IpAddr, &host::Vip)| vip.is_virtual || balances(new, **ip);
+        let is_whole =
+            |(ip, vip): &(&IpAddr, &host::Vip)| vip.is_virtual || vip.routed || balances(new, **ip);
         let whole = new.vips.iter().filter(is_whole).map(|(ip, _)| Bit::of_ip(*ip));
         let own = new.vips.iter().filter(|(_, vip)| vip.own && new.probe_port != 0);
         let probed = own.map(|(ip, _)| Bit::of_ip(*ip).with_port(new.probe_port));

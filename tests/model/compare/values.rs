@@ -15,7 +15,7 @@ use kube_vip_common::lease::Lease;
 use kube_vip_common::node::{Hop, LINK, Node, Range4, Range6, TUNNEL};
 use kube_vip_common::source::{Source, bits};
 use kube_vip_common::table::Slot;
-use kube_vip_common::vip::{GUARDED, HELD, OWN, SERVED, VIRTUAL, Vip};
+use kube_vip_common::vip::{GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, Vip};
 
 use super::kernel::TABLES;
 use crate::reference::host::{self, Endpoint, Port, THIS, Tuple};
@@ -31,6 +31,7 @@ pub(super) fn vip_of(vip: &host::Vip) -> Vip {
         (vip.served, SERVED),
         (vip.own, OWN),
         (vip.guarded, GUARDED),
+        (vip.routed, ROUTED),
     ];
     let flags = flags.into_iter().filter(|(set, _)| *set).map(|(_, flag)| flag).sum();
     Vip { flags, lease: vip.lease, owner: vip.owner }

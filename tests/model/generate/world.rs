@@ -166,7 +166,10 @@ impl World {
         let held = if random.percent(90) { self.owner == Some(host) } else { random.percent(50) };
         for address in &self.vips {
             let guarded = random.percent(20);
-            let vip = Vip { is_virtual: true, held, guarded, lease, owner, ..Vip::default() };
+            let mut vip = Vip { is_virtual: true, held, guarded, lease, owner, ..Vip::default() };
+            if random.percent(10) {
+                (vip.routed, vip.is_virtual, vip.owner) = (true, !held, ANYONE);
+            }
             vips.insert(*address, vip);
         }
         let own = [address(host, true), address(host, false)];

@@ -34,6 +34,8 @@ pub(crate) struct Vip {
     pub(crate) own: bool,
     /// Nothing but frontends is reached by it.
     pub(crate) guarded: bool,
+    /// Routers send its packets to any host.
+    pub(crate) routed: bool,
     pub(crate) lease: u32,
     /// Node of the owner, 0 where it is not known.
     pub(crate) owner: u32,

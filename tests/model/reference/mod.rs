@@ -204,7 +204,7 @@ fn position(host: &Host, from: Mac, ip: &Ip) -> Option<u8> {
 /// Whether clients send their packets for that address to this host.
 fn owned(host: &Host, ip: &Ip) -> bool {
     let vip = host.is.vips.get(&ip.destination).copied();
-    vip.is_some_and(|vip| if vip.is_virtual { host.owns(vip) } else { vip.held })
+    vip.is_some_and(|vip| if vip.is_virtual { vip.routed || host.owns(vip) } else { vip.held })
 }
 
 fn is_from_agent(host: &Host, from: Mac, ip: &Ip) -> bool {

@@ -120,8 +120,9 @@ pub(super) fn open(
     if host.is_anothers(frame.to) {
         return End::Untouched;
     }
-    let owner = host.is.vips.get(&ip.destination).map_or(0, |vip| vip.owner);
-    if owner != THIS {
+    let vip = host.is.vips.get(&ip.destination);
+    let (owner, routed) = vip.map_or((0, false), |vip| (vip.owner, vip.routed));
+    if owner != THIS && !routed {
         return hand_over(host, frame, ip, slot, owner, from_agent);
     }
     let there = link(host, slot, ip.is_v4());

@@ -35,7 +35,7 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
     let end = if is_from_agent(host, frame.from, ip) && (vip.is_virtual || !vip.held || tunnelled) {
         // Not known here yet. Never up: the kernel would route it in circles, or serve whom it should not.
         End::Dropped(Reason::UnknownFromAgent)
-    } else if !vip.is_virtual {
+    } else if !vip.is_virtual && !vip.guarded {
         End::Untouched
     } else if let Some(end) = echo(host, frame, ip, vip) {
         end
@@ -98,7 +98,7 @@ fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<End> {
     if (protocol, kind, code) != (ip.icmp(), request, 0) {
         return None;
     }
-    if !frame.is_unicast() || !host.owns(vip) {
+    if !frame.is_unicast() || !vip.routed && !host.owns(vip) {
         return Some(End::Dropped(Reason::EchoSwallowed));
     }
     let mut answer = ip.clone();

@@ -46,8 +46,7 @@ pub(super) const CONTROL_PLANE: Group = Group {
         switch("vip_interfaceloglobal")
             .flag("loInterfaceGlobalScope")
             .key("loInterfaceGlobalScope")
-            .does("On the interface lo, give addresses global instead of host scope")
-            .state(State::Needless("virtual IPs are not held on lo where ARP announces them")),
+            .does("On the interface lo, give addresses global instead of host scope"),
         switch("vip_skipdad")
             .key("skipDAD")
             .does("Add IPv6 addresses without looking for duplicates")

@@ -9,6 +9,7 @@ use tracing::warn;
 
 use super::{Outcome, Transition};
 use crate::address::Addresses;
+use crate::config::{Holding, Routing};
 use crate::dataplane::{self, Changes};
 use crate::host::netlink;
 use crate::netfilter;
@@ -46,11 +47,18 @@ impl KernelDriver for Addresses {
         if config.election.fails_over() {
             let config = Arc::clone(config);
             self.take_over(Box::new(move |link, address| {
-                config.vips.contains(address)
-                    && config.interface_of(address).is_some_and(|name| name == link)
+                let is_its = || config.interface_of(address).is_some_and(|name| name == link);
+                config.vips.get(address).is_some_and(|vip| match vip.holding {
+                    Holding::Interface => is_its(),
+                    Holding::Device(name) => name == link || is_its(),
+                    Holding::Nowhere => false,
+                })
             }));
         }
-        self.limit(!has_programs || to.dataplane.addresses_expire);
+        let routing = config.routing.as_ref();
+        let is_awaited = routing.is_some_and(Routing::restarts_gracefully);
+        self.limit(!has_programs && !is_awaited || to.dataplane.addresses_expire);
+        self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
         // Thousands of addresses take the kernel seconds, and the programs balance ports without them.
         outcome.postponed =
             has_programs && to.addresses.difference(&from.addresses).nth(MANY).is_some();

@@ -43,7 +43,9 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let server = access(&manager);
     let mut candidacy = candidacy(&manager, &server).await?;
     let plane = manager.control_plane.as_ref();
-    if plane.is_some_and(|plane| plane.health.is_some() && plane.balancer.is_some()) {
+    if plane
+        .is_some_and(|plane| plane.health.is_some() && plane.balancer.is_some() && plane.elected)
+    {
         warn!(
             "control_plane_health_check_address: has no effect beside lb_enable, which leaves API \
              servers out that do not answer"

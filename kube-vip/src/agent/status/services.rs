@@ -4,15 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::routing;
 use crate::agent::state::State;
 use crate::config::{self, LoadBalancer, ServicePorts, Trouble};
 use crate::publish::{FrontendStatus, ServiceStatus, TroubleStatus};
 
 /// `frontends` are those of the same moment.
-pub(super) fn services(state: &State, frontends: &[FrontendStatus]) -> Vec<ServiceStatus> {
+pub(super) fn services(
+    state: &State,
+    frontends: &[FrontendStatus],
+    unheard: Option<&str>,
+) -> Vec<ServiceStatus> {
     let vips = &state.desired.dataplane.vips;
     let owner = |vip: &IpAddr| vips.get(vip)?.owner.map(|owner| owner.to_string());
-    of(&state.config.services, &state.view.ports, owner, frontends)
+    let mut services = of(&state.config.services, &state.view.ports, owner, frontends);
+    for service in &mut services {
+        let routes = service.addresses.iter().filter_map(|vip| routing::route(state, vip, unheard));
+        service.announced = routes.map(|route| route.announced).max();
+    }
+    services
 }
 
 fn of(
@@ -37,6 +47,7 @@ fn of(
             name: service.name.name.to_string(),
             addresses: service.vips.clone(),
             owner: service.vips.iter().find_map(&owner),
+            announced: None,
             policy: service.policy.to_string(),
             pods: pods(places.iter().filter_map(|place| balancers.get(place).copied())),
             packets: places.iter().filter_map(|place| packets.get(place)).sum(),
@@ -126,6 +137,7 @@ mod tests {
         let places = [(vips[0], 80), (vips[1], 443), ("10.0.0.9".parse().unwrap(), 80)];
         let shown = of(&[service], &ports, |_| Some("n2".to_owned()), &places.map(frontend));
         let expected = ServiceStatus {
+            announced: None,
             namespace: "shop".to_owned(),
             name: "web".to_owned(),
             addresses: vips,

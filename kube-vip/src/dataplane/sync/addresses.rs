@@ -8,7 +8,7 @@ use kube_vip_base::{CowMap, Symbol};
 use kube_vip_common::address::Address;
 use kube_vip_common::filter::{self, Bit, Filter};
 use kube_vip_common::frontend::Protocol;
-use kube_vip_common::vip::{ANYONE, GUARDED, HELD, OWN, SERVED, VIRTUAL, Vip};
+use kube_vip_common::vip::{ANYONE, GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, Vip};
 
 use super::super::maps::Maps;
 use super::super::sys;
@@ -167,17 +167,21 @@ impl Mirror {
             .vips
             .iter()
             .map(|(address, vip)| {
-                let mut flags = if vip.host_address { 0 } else { VIRTUAL };
+                // A routed VIP that the kernel has is left to the kernel, as the Go program leaves it.
+                let mut flags =
+                    if vip.host_address || vip.routed && vip.held { 0 } else { VIRTUAL };
+                flags |= if vip.routed { ROUTED } else { 0 };
                 flags |= if vip.held { HELD } else { 0 };
                 flags |= if vip.guarded { GUARDED } else { 0 };
                 let owner = match vip.owner {
                     _ if vip.host_address => 0,
+                    _ if vip.routed => ANYONE,
                     // Until its Ethernet address is known, nobody else's can be told from it.
                     Some(owner) => owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
                     None if desired.unlisted_owners => ANYONE,
                     None => 0,
                 };
-                let lease = self.leases.get(address).unwrap_or(NO_LEASE);
+                let lease = self.leases.get(address).filter(|_| !vip.routed).unwrap_or(NO_LEASE);
                 (*address, Vip { flags, lease, owner })
             })
             .collect();

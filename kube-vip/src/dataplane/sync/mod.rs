@@ -29,11 +29,11 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, LEADS_ALONE, LIMITS_ERRORS, LOG, REPLICATES, Settings,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, CUT_OFF, LEADS_ALONE, LIMITS_ERRORS, LOG, REPLICATES, Settings,
     TRANSLATES,
 };
 use kube_vip_common::table::TableSize;
-use kube_vip_common::vip::{SERVED, VIRTUAL, Vip};
+use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
 use tracing::{info, warn};
 
 use self::addresses::{Origin, closed_ports};
@@ -266,7 +266,7 @@ impl Mirror {
                 _ => {}
             }
         }
-        let fenced = self.vips.iter().filter(|(_, vip)| vip.flags & VIRTUAL != 0);
+        let fenced = self.vips.iter().filter(|(_, vip)| vip.flags & (VIRTUAL | ROUTED) == VIRTUAL);
         self.leftover_leases = fenced.map(|(address, vip)| (*address, vip.lease)).collect();
         self.peers = maps
             .peers
@@ -424,6 +424,7 @@ impl Mirror {
         flags |= self.affinities.flag();
         flags |= if desired.vips.values().any(|vip| vip.held) { LEADS_ALONE } else { 0 };
         flags |= if desired.addresses_expire { ADDRESSES_EXPIRE } else { 0 };
+        flags |= if desired.cut_off { CUT_OFF } else { 0 };
         Settings {
             flags,
             closed_port: closed,

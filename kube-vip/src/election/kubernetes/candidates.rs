@@ -107,7 +107,7 @@ impl Candidates {
     /// Stands for each Lease that VIPs hang on, or are about to.
     fn stand(&mut self, config: &Config) {
         let mut vips: BTreeMap<Key, Vec<IpAddr>> = BTreeMap::new();
-        for vip in config.vips.addresses() {
+        for vip in config.vips.elected() {
             vips.entry(config.vips.lease(vip).cloned()).or_default();
             if let Some(lease) = self.successions.lease_of(vip, config) {
                 vips.entry(lease.cloned()).or_default().push(*vip);
@@ -242,7 +242,7 @@ impl Election for Candidates {
             let standing = lease.and_then(|lease| by_lease.get(&lease).copied());
             standing.unwrap_or(Standing::Follower { owner: None })
         };
-        config.vips.addresses().map(|vip| (*vip, of(vip))).collect()
+        config.vips.elected().map(|vip| (*vip, of(vip))).collect()
     }
 
     fn summary(&self) -> Summary {
@@ -266,7 +266,7 @@ impl Election for Candidates {
         let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.able = able;
         let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
-        for vip in config.vips.addresses() {
+        for vip in config.vips.elected() {
             let link = config.interface_of(vip).map(|name| eligibility.has_carrier(name));
             let known = links.entry(config.vips.lease(vip)).or_default();
             *known = link.max(*known);
@@ -285,7 +285,11 @@ impl Election for Candidates {
         // Candidates do not know whether the others are degraded too: all might wait for each other.
         self.reserve = priority.catching_up;
         self.candidates.values().for_each(|candidate| candidate.set_reserve(self.reserve));
-        let Some((check, main)) = plan::local_server(config).zip(self.candidates.get(&None)) else {
+        // Where all nodes answer, the check decides about each node's route instead.
+        let is_elected =
+            || config.routing.is_none() || !config.vips.iter().any(|(_, it)| it.needs_local_server);
+        let check = plan::local_server(config).filter(|_| is_elected());
+        let Some((check, main)) = check.zip(self.candidates.get(&None)) else {
             return;
         };
         let part = self.server.part(priority.health.get(&check), main.owns(), Instant::now());
@@ -336,6 +340,6 @@ fn holder(candidates: &BTreeMap<Key, Candidate>, lease: &Key) -> Holder {
 
 /// Whether this host has an interface for any VIP that hangs on a Lease, or none hangs there yet.
 fn is_here(config: &Config, lease: Option<&LeaseName>) -> bool {
-    let mut hang = config.vips.addresses().filter(|vip| config.vips.lease(vip) == lease).peekable();
+    let mut hang = config.vips.elected().filter(|vip| config.vips.lease(vip) == lease).peekable();
     hang.peek().is_none() || hang.any(|vip| config.interface_of(vip).is_some())
 }

@@ -89,7 +89,9 @@ impl Successions {
         let changed = was.differences(is).filter(|vip| was.lease(vip) != is.lease(vip));
         let vips: BTreeSet<IpAddr> = changed.chain(self.by_vip.keys()).copied().collect();
         for vip in vips {
-            let [old, new] = [was, is].map(|vips| vips.get(&vip).map(|vip| vip.lease().cloned()));
+            let elected =
+                [was, is].map(|vips| vips.get(&vip).filter(|it| it.owner != Owner::Everyone));
+            let [old, new] = elected.map(|vip| vip.map(|vip| vip.lease().cloned()));
             if old == new {
                 continue;
             }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::node::even_number;
 
+use super::routing;
 use crate::config::{
     Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner, Peer,
     Probe, Protocol, Quorum, Trust, Vip,
@@ -31,6 +32,8 @@ pub(crate) struct Host {
     pub(crate) interface: String,
     /// Its addresses there, virtual ones left out.
     pub(crate) addresses: Vec<IpAddr>,
+    /// `vip_interface`, where that is a device like `lo` which only holds addresses.
+    pub(crate) device: Option<String>,
 }
 
 /// Where the control plane's names lead.
@@ -72,7 +75,10 @@ pub(super) fn config(
     let vip = |address: &IpAddr| {
         let named = plane.is_some_and(|plane| !plane.vips.contains(address));
         let announce = plane.map(|plane| plane.announce).unwrap_or_default();
-        (*address, Vip { announce, named, ..Vip::new(Owner::by(&election)) })
+        let holding = routing::holding_of_control_plane(manager, host.device.as_ref());
+        let needs_local_server = plane.is_some_and(|plane| !plane.elected);
+        let owner = if needs_local_server { Owner::Everyone } else { Owner::by(&election) };
+        (*address, Vip { announce, named, holding, needs_local_server, ..Vip::new(owner) })
     };
     let balancer = balanced.map(|(plane, balancer)| balance(manager, plane, balancer, host, nodes));
     let config = Config {
@@ -121,19 +127,27 @@ fn readyz() -> HttpProbe {
     }
 }
 
-/// How this node's API server is looked at, where the kernel leads the virtual IP's clients to it.
+/// How this node's API server is looked at, where the kernel leads the virtual IP's clients to it or the node's route
+/// depends on it.
 fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
-    let plane = manager.control_plane.as_ref().filter(|plane| plane.balancer.is_none())?;
+    let plane = manager
+        .control_plane
+        .as_ref()
+        .filter(|plane| plane.balancer.is_none() || !plane.elected)?;
     let mut address = SocketAddr::new(*host.addresses.first()?, plane.port);
     let mut http = readyz();
     let (mut period, mut timeout, mut fall) = (PERIOD, PERIOD / 2, FALL);
     if let Some(wanted) = &plane.health {
-        // Other names are not this node's.
+        // Other names are not this node's. A route is about this node, which is then asked by that name.
         let url: Uri = wanted.url.parse().ok()?;
         let tls = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
         let ip = match url.host()?.trim_matches(['[', ']']) {
             "localhost" => Ipv4Addr::LOCALHOST.into(),
+            name if !plane.elected && name.parse::<IpAddr>().is_err() => {
+                http.host = Some(name.to_owned());
+                address.ip()
+            }
             ip => ip.parse().ok()?,
         };
         address = SocketAddr::new(ip, port);
@@ -254,7 +268,7 @@ mod tests {
 
     fn host() -> Host {
         let addresses = ["10.0.0.1", "fd00::1"].map(|it| it.parse().unwrap()).into();
-        Host { interface: "eth0".into(), addresses }
+        Host { interface: "eth0".into(), addresses, device: None }
     }
 
     fn nodes(known: &[(&str, &[&str], bool)]) -> Nodes {

@@ -11,6 +11,7 @@ use super::control_plane::{self, Host};
 use super::known::Snapshot;
 use super::memory::Memory;
 use super::{link_addresses, services};
+use crate::config::Holding;
 use crate::config::{Config, LoadBalancer, ServicePorts, TransportAddr};
 use crate::settings::{Manager, resolve};
 use crate::source::names::Names;
@@ -81,7 +82,7 @@ fn follow(
 fn without_services(nodes: &Nodes) -> Config {
     let manager = &*MANAGER;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
-    let host = Host { interface: "eth0".to_owned(), addresses: OWN.to_vec() };
+    let host = Host { interface: "eth0".to_owned(), addresses: OWN.to_vec(), device: None };
     let config = control_plane::config(manager, vips, &host, nodes);
     let mut config = config.unwrap_or_else(|error| panic!("{error}"));
     services::prepare(&mut config);
@@ -90,9 +91,9 @@ fn without_services(nodes: &Nodes) -> Config {
 
 fn look(cluster: &Cluster, mut config: Config, memory: &mut Memory) -> (Config, ServicePorts) {
     let (Cluster { nodes, services, slices }, names) = (cluster, Names::new());
-    let known = Snapshot { nodes, services: Some((services, slices)), names: &names };
+    let known = Snapshot::new(nodes, Some((services, slices)), &names);
     let rules = MANAGER.services.as_ref().expect("it serves them");
-    let ports = services::add(&mut config, rules, &[], &known, memory);
+    let ports = services::add(&mut config, (rules, Holding::Interface), &[], &known, memory);
     (config, ports)
 }
 

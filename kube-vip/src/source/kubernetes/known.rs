@@ -3,8 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::client::{Access, own_namespace};
 use kube_vip_kubernetes::nodes::{self, Nodes, Which};
+use kube_vip_kubernetes::own_node::{self, OwnNode};
+use kube_vip_kubernetes::secrets::{self, Values};
 use kube_vip_kubernetes::services::{self, Name, Services, Slices};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -25,6 +27,9 @@ pub(super) struct Following {
     nodes: Followed<Nodes>,
     services: Followed<Services>,
     slices: Followed<Slices>,
+    own_node: Followed<Option<OwnNode>>,
+    /// The Secret that names BGP routers.
+    secret: Followed<Option<Values>>,
     /// How many changes of these have been looked at.
     seen: u64,
     names: watch::Receiver<Names>,
@@ -41,6 +46,23 @@ pub(super) struct Snapshot<'a> {
     pub(super) services: Option<(&'a Services, &'a Slices)>,
     /// Where names lead.
     pub(super) names: &'a Names,
+    /// The nodes, or this one, are followed and have yet to be listed.
+    pub(super) awaits_nodes: bool,
+    /// This node's object, where routers learn of VIPs.
+    pub(super) own_node: Option<&'a OwnNode>,
+    /// The Secret that names BGP routers, once it is known whether there is one.
+    pub(super) secret: Option<Option<&'a Values>>,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Of a cluster without routers.
+    pub(super) fn new(
+        nodes: &'a Nodes,
+        services: Option<(&'a Services, &'a Slices)>,
+        names: &'a Names,
+    ) -> Self {
+        Self { nodes, services, names, awaits_nodes: false, own_node: None, secret: None }
+    }
 }
 
 impl Following {
@@ -61,10 +83,20 @@ impl Following {
             (services, slices)
         });
         let (services, slices) = followed.unzip();
+        let secret = manager.bgp.as_ref().and_then(|bgp| bgp.secret.as_ref()).map(|text| {
+            let own = own_namespace().unwrap_or_else(|| "kube-system".to_owned());
+            let (namespace, name) = text.split_once('/').unwrap_or((&own, text));
+            secrets::follow(server.clone(), namespace, name)
+        });
         Self {
             nodes,
             services,
             slices,
+            own_node: manager
+                .mode
+                .is_routed()
+                .then(|| own_node::follow(server.clone(), &manager.node)),
+            secret,
             seen: 0,
             names: names::follow(manager.dns_mode, to_find),
             wanted,
@@ -131,6 +163,8 @@ impl Following {
             () = changed(&mut self.nodes) => {}
             () = changed(&mut self.services) => {}
             () = changed(&mut self.slices) => {}
+            () = changed(&mut self.own_node) => {}
+            () = changed(&mut self.secret) => {}
             Ok(()) = self.names.changed() => self.names.mark_changed(),
         }
     }
@@ -140,7 +174,12 @@ impl Following {
         &mut self,
         look: impl FnOnce(&Slices, &[&Name]) -> T,
     ) -> Option<T> {
-        let others = [has_changed(&self.nodes), has_changed(&self.services)];
+        let others = [
+            has_changed(&self.nodes),
+            has_changed(&self.services),
+            has_changed(&self.own_node),
+            has_changed(&self.secret),
+        ];
         if others.contains(&true) || self.names.has_changed().unwrap_or(true) {
             return None;
         }
@@ -161,10 +200,16 @@ impl Following {
         let services = services.as_ref().and_then(|services| services.as_ref());
         let slices = slices.as_ref().and_then(|slices| slices.as_ref());
         self.seen = slices.map_or(0, Slices::changes);
+        let own_node = self.own_node.as_mut().map(watch::Receiver::borrow_and_update);
+        let secret = self.secret.as_mut().map(watch::Receiver::borrow_and_update);
+        let listed = nodes.as_ref().and_then(|nodes| nodes.as_ref());
         look(&Snapshot {
-            nodes: nodes.as_ref().and_then(|nodes| nodes.as_ref()).unwrap_or(&NONE),
-            services: services.zip(slices),
-            names: &names,
+            awaits_nodes: nodes.is_some() && listed.is_none()
+                // A drained node must not announce for a moment after each start.
+                || own_node.as_ref().is_some_and(|node| node.is_none()),
+            own_node: own_node.as_ref().and_then(|node| node.as_ref()?.as_ref()),
+            secret: secret.as_ref().and_then(|secret| Some(secret.as_ref()?.as_ref())),
+            ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
         })
     }
 }

@@ -16,6 +16,8 @@ mod pace;
 mod ports;
 mod reserved;
 mod room;
+mod routers;
+mod routing;
 mod services;
 mod shares;
 mod source_ranges;

@@ -20,7 +20,9 @@ use super::link_addresses::{self, Told};
 use super::memory::Memory;
 use super::pace::Pace;
 use super::reserved::Reserved;
-use super::{own_links, room, services, uplink};
+use super::routing::{self, SecretRouters};
+use super::uplink::{self, Uplinks};
+use super::{own_links, room, services};
 use crate::config::{
     Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr, VipInterface,
     is_link_local,
@@ -55,14 +57,20 @@ pub async fn follow(
     leases: Option<&Several>,
 ) -> anyhow::Result<(Source, Watches)> {
     let all = links::follow().await.context("cannot read this host's interfaces")?;
-    let interface = uplink::interface(&manager, &all.borrow().clone()).await?;
-    uplink::addressed(&manager, &interface, all.clone()).await;
+    let Uplinks { first: interface, device, default_route } =
+        uplink::find(&manager, &all.borrow().clone()).await?;
+    if !manager.mode.is_routed() {
+        uplink::addressed(&manager, &interface, all.clone()).await;
+    }
     let links = own_links::follow(all);
     if let Some(VipInterface::Named(name)) =
         manager.services.as_mut().and_then(|it| it.interface.as_mut())
         && let Some(first) = preflight::first_name(name, &links.borrow())
     {
         first.clone_into(name);
+    }
+    if let Some(services) = manager.services.as_mut().filter(|_| manager.mode.is_routed()) {
+        services.interface.take_if(|it| uplink::only_holds(it, &links.borrow()));
     }
     let mut following = Following::start(server, &manager);
     let node = Node {
@@ -71,6 +79,9 @@ pub async fn follow(
         leases: leases.map(|leases| keys(&manager, leases)).unwrap_or_default(),
         manager,
         interface,
+        device,
+        default_route,
+        secret_routers: SecretRouters::default(),
         links,
         room: OnceLock::new(),
         memory: Mutex::default(),
@@ -119,6 +130,10 @@ struct Node {
     /// The Leases that Services' addresses are spread over; nothing is the one for all VIPs.
     leases: Vec<Option<LeaseName>>,
     interface: String,
+    /// As in [`Uplinks`].
+    device: Option<String>,
+    default_route: Option<String>,
+    secret_routers: SecretRouters,
     /// Without virtual IPs.
     links: watch::Receiver<Links>,
     /// Sizes of the maps, which stay as they were at the start.
@@ -226,11 +241,14 @@ impl Node {
         named.retain(|vip| !vips.contains(vip));
         vips.extend(&named);
         let addresses = self.addresses(links, nodes, &vips);
-        let host = Host { interface: self.interface.clone(), addresses };
+        let host =
+            Host { interface: self.interface.clone(), addresses, device: self.device.clone() };
         if !nodes.is_empty() && !nodes.contains_key(&self.manager.node) {
             warn!("the API knows no node called {}", self.manager.node);
         }
         let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
+        let device = self.device.as_ref();
+        routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
         let mut ports = ServicePorts::default();
         let told = link_addresses::told(nodes, told);
         if let Some(rules) = &self.manager.services {
@@ -250,6 +268,7 @@ impl Node {
                 };
                 let judged = self.claims.judge(services, slices, &grounds);
                 let known = &Snapshot { services: Some((judged.of(services), slices)), ..*known };
+                let rules = (rules, routing::holding_of_services(&self.manager, device));
                 ports = services::add(&mut config, rules, &self.leases, known, &mut self.memory());
                 judged.tell(&mut config);
                 self.claims.note(&config);
@@ -259,7 +278,10 @@ impl Node {
         }
         config.limits.ipv6 = config.vips.addresses().any(IpAddr::is_ipv6);
         let uplinks = self.home(links, &config).into_iter().chain(self.of_services(links));
-        config.uplinks.extend(uplinks.collect::<BTreeSet<_>>());
+        let routed = uplink::towards_routers(&config, links).chain(self.default_route.clone());
+        let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));
+        let uplinks: BTreeSet<_> = uplinks.chain(routed).collect();
+        config.uplinks.extend(uplinks);
         // Known before there is a Service on such a link: its owner is to be no stranger there.
         config.link_addresses = link_addresses::of_others(&config, links, &told);
         Ok((config, ports))
@@ -296,7 +318,11 @@ impl Node {
         let known = nodes.get(&self.manager.node).map(|node| node.addresses.clone());
         let known = known.unwrap_or_default().into_iter().filter(|ip| here.contains(ip));
         let fit = |ip: &IpAddr| !vips.contains(ip) && !is_link_local(*ip);
-        let candidates: Vec<IpAddr> = known.chain(uplink).filter(fit).collect();
+        let mut candidates: Vec<IpAddr> = known.chain(uplink).filter(fit).collect();
+        if candidates.is_empty() && self.manager.mode.is_routed() {
+            // Behind unnumbered links a node has its address on lo.
+            candidates.extend(here.iter().filter(|ip| fit(ip) && !ip.is_loopback()));
+        }
         let first = |v4| candidates.iter().find(move |ip| ip.is_ipv4() == v4).copied();
         [first(true), first(false)].into_iter().flatten().collect()
     }

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::reuse;
+use kube_vip_bgp::Attributes;
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::lease::{self, LeaseName};
@@ -23,10 +24,10 @@ use super::known::Snapshot;
 use super::memory::{Memory, Remembered};
 use super::ports::{TABLE_SIZE, balancer, table_size};
 use super::room::{self, Backends, MORE, SLOTS};
-use super::{addresses, annotations, shares, source_ranges, wishes};
+use super::{addresses, annotations, routing, shares, source_ranges, wishes};
 use crate::config::{
-    self, Config, Forwarding, LoadBalancer, LocalClients, Owner, Protocol, ServicePorts,
-    TransportAddr, Trouble, Vip, VipInterface,
+    self, Announce, Config, Forwarding, Holding, LoadBalancer, LocalClients, Owner, Protocol,
+    ServicePorts, TransportAddr, Trouble, Vip, VipInterface,
 };
 use crate::settings::{Class, Services};
 use crate::source::names::Names;
@@ -50,7 +51,7 @@ pub(super) fn prepare(config: &mut Config) {
 /// same.
 pub(super) fn add(
     config: &mut Config,
-    rules: &Services,
+    (rules, holding): (&Services, Holding),
     leases: &[Option<LeaseName>],
     known: &Snapshot<'_>,
     memory: &mut Memory,
@@ -70,6 +71,7 @@ pub(super) fn add(
     loop {
         let mut adding = Adding {
             rules,
+            holding,
             leases,
             had: had.as_ref(),
             taken: HashMap::new(),
@@ -138,6 +140,7 @@ fn is_ours(service: &Service, class: &Class) -> bool {
 
 struct Adding<'a, 'c> {
     rules: &'c Services,
+    holding: Holding,
     leases: &'c [Option<LeaseName>],
     /// Who gets ports that several want, where that does not follow from the order.
     had: Option<&'c HashMap<TransportAddr, &'a Name>>,
@@ -290,6 +293,7 @@ impl<'a> Adding<'a, '_> {
     ) -> Result<Vec<Arc<LoadBalancer>>, Trouble> {
         told.troubles.extend(wishes::excess(service).into_iter().chain(annotations::odd(service)));
         told.troubles.extend(left_out(name, slices));
+        told.troubles.extend(self.attributes(service).1);
         let (vips, lost) = addresses::of(service, self.names)?;
         let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
         if let Some((vip, node)) = vips.iter().find_map(of_node) {
@@ -363,21 +367,37 @@ impl<'a> Adding<'a, '_> {
         Ok(balancers)
     }
 
+    /// What a Service's BGP routes carry, and what is wrong with that. A shared address goes by its oldest Service.
+    fn attributes(&self, service: &Service) -> (Attributes, Vec<Trouble>) {
+        match self.rules.announce {
+            Announce::Routers => routing::attributes(service),
+            Announce::Link | Announce::Table => Default::default(),
+        }
+    }
+
     /// Notes where a Service's addresses are, and who may own them.
     fn hold(&mut self, name: &Name, service: &Service, vips: &[IpAddr]) {
         let own = own_lease(self.rules, name, service);
         let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
+        let (attributes, _) = self.attributes(service);
         for address in vips {
             let mut vip = self.vips.get(address).map_or_else(
                 || {
                     if own.is_some() {
                         self.since.insert(*address, service.created.clone());
                     }
-                    let lease = own.clone().or_else(|| common_lease(self.leases, address));
+                    let owner = match own.is_some() || self.rules.elected {
+                        true => {
+                            Owner::lease(own.clone().or_else(|| common_lease(self.leases, address)))
+                        }
+                        false => Owner::Everyone,
+                    };
                     Vip {
                         interface: interface(self.rules, service),
                         announce: self.rules.announce,
-                        ..Vip::new(Owner::lease(lease))
+                        attributes: attributes.clone(),
+                        holding: self.holding,
+                        ..Vip::new(owner)
                     }
                 },
                 |known| Vip::clone(known),

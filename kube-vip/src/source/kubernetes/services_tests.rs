@@ -68,6 +68,7 @@ fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Me
     let nodes = [("n1", node("10.0.0.1")), ("n2", node("10.0.0.2"))];
     let nodes: Nodes = nodes.map(|(name, node)| (name.to_owned(), node)).into();
     let host = control_plane::Host {
+        device: None,
         interface: "eth0".to_owned(),
         addresses: vec!["10.0.0.1".parse().unwrap()],
     };
@@ -75,8 +76,14 @@ fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Me
     let mut config = control_plane::config(manager, vips, &host, &nodes).unwrap();
     prepare(&mut config);
     let names = Names::new();
-    let known = Snapshot { nodes: &nodes, services: Some((services, slices)), names: &names };
-    let ports = add(&mut config, manager.services.as_ref().unwrap(), &[], &known, memory);
+    let known = Snapshot::new(&nodes, Some((services, slices)), &names);
+    let ports = add(
+        &mut config,
+        (manager.services.as_ref().unwrap(), Holding::Interface),
+        &[],
+        &known,
+        memory,
+    );
     (config, ports)
 }
 

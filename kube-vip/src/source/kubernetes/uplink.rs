@@ -1,4 +1,4 @@
-//! The first uplink of a node.
+//! The uplinks of a node.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,17 +9,91 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::config::is_link_local;
+use crate::config::{Config, Router, RouterAddress, VipInterface, is_link_local, is_network};
 use crate::preflight;
 use crate::settings::Manager;
 use crate::source::default_route;
 use crate::source::links::Links;
+use crate::view::{Link, Mac};
 
 /// While a host starts, its interfaces get their addresses within this time.
 const BOOT: Duration = Duration::from_secs(30);
 
+/// What the settings and the routes say at the start.
+pub(super) struct Uplinks {
+    pub(super) first: String,
+    /// `vip_interface`, where routers lead packets here and that is a device like `lo`.
+    pub(super) device: Option<String>,
+    /// Where routers lead packets here: the interface that replies may leave by.
+    pub(super) default_route: Option<String>,
+}
+
+pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
+    if !manager.mode.is_routed() {
+        return Ok(Uplinks {
+            first: interface(manager, links).await?,
+            device: None,
+            default_route: None,
+        });
+    }
+    let named = match manager.interface {
+        Some(_) => Some(interface(manager, links).await?),
+        None => None,
+    };
+    let index = default_route::interface().await?;
+    let fit = || links.iter().filter(|(_, link)| carries(link));
+    let by = |is_meant: &dyn Fn(&String, &Link) -> bool| {
+        fit().find(|(name, link)| is_meant(name, link)).map(|(name, _)| name.clone())
+    };
+    let (bgp, default_route) = (manager.bgp.as_ref(), by(&|_, link| Some(link.index) == index));
+    let source = bgp.and_then(|bgp| bgp.speaker.source_interface.as_ref());
+    let routers = bgp.map(|bgp| &bgp.routers[..]).unwrap_or_default();
+    let first = by(&|name, _| named.as_ref() == Some(name))
+        .or_else(|| by(&|name, _| source == Some(name)))
+        .or_else(|| default_route.clone())
+        .or_else(|| by(&|name, link| routers.iter().any(|router| leads_to(name, link, router))))
+        .or_else(|| by(&|_, link| link.addresses.iter().any(is_network)))
+        .context("vip_interface: no Ethernet interface of this host leads to a router; name the one that does")?;
+    Ok(Uplinks { device: named.filter(|name| *name != first), first, default_route })
+}
+
+/// The interfaces that routers are on, at which their packets arrive.
+pub(super) fn towards_routers<'a>(
+    config: &'a Config,
+    links: &'a Links,
+) -> impl Iterator<Item = String> + 'a {
+    let peerings = || config.routing.iter().flat_map(|routing| &routing.peerings);
+    let leads = move |name: &String, link: &Link| {
+        peerings().any(|it| {
+            it.speaker.source_interface.as_ref() == Some(name) || leads_to(name, link, &it.router)
+        })
+    };
+    links
+        .iter()
+        .filter(move |(name, link)| carries(link) && leads(name, link))
+        .map(|(name, _)| name.clone())
+}
+
+/// Whether a setting names a device that holds addresses and carries no packets.
+pub(super) fn only_holds(interface: &VipInterface, links: &Links) -> bool {
+    matches!(interface, VipInterface::Named(name) if links.get(name).is_some_and(|link| !carries(link)))
+}
+
+fn carries(link: &Link) -> bool {
+    link.mac != Mac::default() && link.kind != "dummy"
+}
+
+fn leads_to(name: &str, link: &Link, router: &Router) -> bool {
+    match &router.address {
+        RouterAddress::Numbered(address) => {
+            link.addresses.iter().any(|net| is_network(net) && net.contains(address))
+        }
+        RouterAddress::Unnumbered(interface) => interface == name,
+    }
+}
+
 /// The interface that the settings name, else the default route's.
-pub(super) async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
+async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     if let Some(name) = &manager.interface {
         let name = preflight::first_name(name, links).unwrap_or(name);
         ensure!(

@@ -1,0 +1,137 @@
+//! The path attributes that users choose.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// What a route carries besides origin, AS path and next hop.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Attributes {
+    /// In ascending order, each once.
+    pub communities: Vec<Community>,
+    /// `LOCAL_PREF`; only routers of the same AS get it (RFC 4271 §5.1.5).
+    pub local_pref: Option<u32>,
+    /// `MULTI_EXIT_DISC`.
+    pub med: Option<u32>,
+}
+
+impl Attributes {
+    /// The communities of both; single values from `self` where it has them.
+    #[must_use]
+    pub fn over(&self, other: &Self) -> Self {
+        Self {
+            communities: sorted([&self.communities[..], &other.communities].concat()),
+            local_pref: self.local_pref.or(other.local_pref),
+            med: self.med.or(other.med),
+        }
+    }
+}
+
+/// A tag on a route, for routers' policies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Community {
+    /// RFC 1997.
+    Standard(u16, u16),
+    /// RFC 8092.
+    Large(u32, u32, u32),
+}
+
+/// IANA's "BGP Well-known Communities", in the spelling of routers' configurations.
+const WELL_KNOWN: [(&str, Community); 7] = [
+    ("graceful-shutdown", Community::GRACEFUL_SHUTDOWN),
+    ("blackhole", Community::Standard(0xffff, 666)),
+    ("no-export", Community::Standard(0xffff, 0xff01)),
+    ("no-advertise", Community::Standard(0xffff, 0xff02)),
+    ("no-export-subconfed", Community::Standard(0xffff, 0xff03)),
+    ("local-as", Community::Standard(0xffff, 0xff03)),
+    ("no-peer", Community::Standard(0xffff, 0xff04)),
+];
+
+impl Community {
+    /// Asks routers to prefer any other path (RFC 8326).
+    pub const GRACEFUL_SHUTDOWN: Self = Self::Standard(0xffff, 0);
+
+    /// The most in one list. Two such lists leave room for routes in a message of 4096 bytes.
+    pub const MOST: usize = 64;
+
+    /// Reads a list with commas or blanks between its members.
+    ///
+    /// # Errors
+    /// What is wrong with the first bad member, or with their number.
+    pub fn list(text: &str) -> Result<Vec<Self>, String> {
+        let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|it| !it.is_empty());
+        let all = sorted(words.map(str::parse).collect::<Result<_, _>>()?);
+        match all.len() {
+            ..=Self::MOST => Ok(all),
+            count => Err(format!("{count} communities; {} are the most", Self::MOST)),
+        }
+    }
+}
+
+fn sorted(mut communities: Vec<Community>) -> Vec<Community> {
+    communities.sort_unstable();
+    communities.dedup();
+    communities
+}
+
+impl FromStr for Community {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let name = text.to_ascii_lowercase().replace('_', "-");
+        if let Some((_, known)) = WELL_KNOWN.iter().find(|(known, _)| *known == name) {
+            return Ok(*known);
+        }
+        // MetalLB writes large ones with this prefix.
+        let parts = name.strip_prefix("large:").unwrap_or(&name).split(':');
+        let numbers: Option<Vec<u32>> = parts.map(|part| part.parse().ok()).collect();
+        let standard =
+            |high: u32, low: u32| Some(Self::Standard(high.try_into().ok()?, low.try_into().ok()?));
+        let community = match numbers.as_deref() {
+            Some(&[high, low]) => standard(high, low),
+            Some(&[global, first, second]) => Some(Self::Large(global, first, second)),
+            _ => None,
+        };
+        community.ok_or_else(|| {
+            let shown: String = text.chars().take(40).collect();
+            format!(
+                "{shown:?} is not a community; write one like 65000:100 (up to 65535 each), \
+                 65000:1:100 or no-export"
+            )
+        })
+    }
+}
+
+impl fmt::Display for Community {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (WELL_KNOWN.iter().find(|(_, known)| known == self), self) {
+            (Some((name, _)), _) => f.write_str(name),
+            (None, Self::Standard(high, low)) => write!(f, "{high}:{low}"),
+            (None, Self::Large(global, first, second)) => write!(f, "{global}:{first}:{second}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn communities_are_read_in_every_usual_spelling() {
+        let read = Community::list(" NO_EXPORT, large:4200000000:1:2 65000:7,,65535:65281\n1:2:3");
+        let shown: Vec<String> = read.unwrap().iter().map(ToString::to_string).collect();
+        assert_eq!(shown, ["65000:7", "no-export", "1:2:3", "4200000000:1:2"]);
+    }
+
+    #[test]
+    fn a_bad_community_is_named() {
+        for bad in ["65536:1", "1", "1:2:3:4", "1:x", "no-exprot", "-1:2"] {
+            let error = Community::list(&format!("1:1 {bad}")).unwrap_err();
+            assert!(error.starts_with(&format!("{bad:?} is not a community")), "{error}");
+        }
+        let many: Vec<String> = (0..65).map(|it| format!("1:{it}")).collect();
+        assert_eq!(
+            Community::list(&many.join(",")).unwrap_err(),
+            "65 communities; 64 are the most"
+        );
+    }
+}

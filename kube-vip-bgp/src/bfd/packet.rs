@@ -1,0 +1,83 @@
+//! The control packet (RFC 5880 §4.1).
+
+use std::time::Duration;
+
+const VERSION: u8 = 1;
+const LENGTH: usize = 24;
+
+const POLL: u8 = 0x20;
+const FINAL: u8 = 0x10;
+const AUTHENTICATED: u8 = 0x04;
+const MULTIPOINT: u8 = 0x01;
+
+/// The state of one end of a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum State {
+    /// Switched off on purpose, which says nothing about the path.
+    AdminDown,
+    /// The other end is not heard.
+    #[default]
+    Down,
+    /// The other end is heard, and does not know that yet.
+    Init,
+    /// Both ends hear each other.
+    Up,
+}
+
+/// A control packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Packet {
+    pub(super) diagnostic: u8,
+    pub(super) state: State,
+    pub(super) poll: bool,
+    pub(super) is_final: bool,
+    pub(super) multiplier: u8,
+    pub(super) mine: u32,
+    pub(super) yours: u32,
+    pub(super) desired_tx: Duration,
+    pub(super) required_rx: Duration,
+}
+
+impl Packet {
+    /// The payload of its UDP datagram.
+    pub fn encode(&self) -> Vec<u8> {
+        let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        let flags = (u8::from(self.poll) * POLL) | (u8::from(self.is_final) * FINAL);
+        let head = [
+            VERSION << 5 | self.diagnostic,
+            (self.state as u8) << 6 | flags,
+            self.multiplier,
+            LENGTH as u8,
+        ];
+        let words = [self.mine, self.yours, micros(self.desired_tx), micros(self.required_rx), 0];
+        head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
+    }
+
+    /// Nothing for a datagram that RFC 5880 §6.8.6 has discarded whatever the session.
+    pub fn decode(datagram: &[u8]) -> Option<Self> {
+        let &[[first, flags, multiplier, length], mine, yours, tx, rx, _, ..] =
+            datagram.as_chunks::<4>().0
+        else {
+            return None;
+        };
+        let micros = |word| Duration::from_micros(u32::from_be_bytes(word).into());
+        let packet = Self {
+            diagnostic: first & 0x1f,
+            state: [State::AdminDown, State::Down, State::Init, State::Up][usize::from(flags >> 6)],
+            poll: flags & POLL != 0,
+            is_final: flags & FINAL != 0,
+            multiplier,
+            mine: u32::from_be_bytes(mine),
+            yours: u32::from_be_bytes(yours),
+            desired_tx: micros(tx),
+            required_rx: micros(rx),
+        };
+        let is_valid = first >> 5 == VERSION
+            && (LENGTH..=datagram.len()).contains(&length.into())
+            && flags & (AUTHENTICATED | MULTIPOINT) == 0
+            && multiplier != 0
+            && packet.mine != 0
+            && (packet.yours != 0 || matches!(packet.state, State::Down | State::AdminDown));
+        is_valid.then_some(packet)
+    }
+}

@@ -1,0 +1,273 @@
+//! One end of a session (RFC 5880 §6).
+
+use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
+
+use super::{Packet, State};
+
+/// The least interval while the session is not up (§6.8.3).
+const SLOW: Duration = Duration::from_secs(1);
+
+/// Diagnostic codes (§4.1).
+const NONE: u8 = 0;
+const DETECTION_TIME_EXPIRED: u8 = 1;
+const NEIGHBOUR_DOWN: u8 = 3;
+const ADMINISTRATIVELY_DOWN: u8 = 7;
+
+/// What one end asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timers {
+    /// The shortest interval at which it wants to receive.
+    pub receive: Duration,
+    /// The shortest interval at which it wants to send.
+    pub transmit: Duration,
+    /// The number of its packets that may be missed.
+    pub multiplier: u8,
+}
+
+impl Default for Timers {
+    fn default() -> Self {
+        let interval = Duration::from_millis(300);
+        Self { receive: interval, transmit: interval, multiplier: 3 }
+    }
+}
+
+/// The state machine. [`Self::tick`] is to be called after each other call, and by [`Self::deadline`].
+#[derive(Debug)]
+pub struct Session {
+    timers: Timers,
+    discriminator: u32,
+    state: State,
+    diagnostic: u8,
+    /// The last packet of the other end and its arrival, until the detection time is over.
+    heard: Option<(Packet, Instant)>,
+    /// Nothing where a packet is due at once.
+    last_sent: Option<Instant>,
+    /// A changed interval has yet to be confirmed (§6.5).
+    polling: bool,
+    owes_final: bool,
+    /// The state of the generator for jitter.
+    noise: u32,
+    failures: u64,
+}
+
+impl Session {
+    /// `discriminator` should be random (§6.8.1); it seeds the jitter too.
+    pub fn new(timers: Timers, discriminator: NonZeroU32) -> Self {
+        Self {
+            timers,
+            discriminator: discriminator.get(),
+            state: State::Down,
+            diagnostic: NONE,
+            heard: None,
+            last_sent: None,
+            polling: false,
+            owes_final: false,
+            noise: discriminator.get(),
+            failures: 0,
+        }
+    }
+
+    /// The state of this end.
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// How often a path that was up has failed. A session that one end switches off is no failure (RFC 5882 §3.2).
+    pub fn failures(&self) -> u64 {
+        self.failures
+    }
+
+    /// Takes a packet from the other end's address.
+    pub fn receive(&mut self, packet: Packet, now: Instant) {
+        if ![0, self.discriminator].contains(&packet.yours) || self.state == State::AdminDown {
+            return;
+        }
+        self.heard = Some((packet, now));
+        self.polling &= !packet.is_final;
+        self.owes_final |= packet.poll;
+        match (self.state, packet.state) {
+            (State::Init | State::Up, State::AdminDown) => self.enter(State::Down, NEIGHBOUR_DOWN),
+            (State::Down, State::Down) => self.enter(State::Init, self.diagnostic),
+            (State::Down, State::Init) | (State::Init, State::Init | State::Up) => {
+                self.enter(State::Up, NONE);
+            }
+            (State::Up, State::Down) => self.fail(NEIGHBOUR_DOWN),
+            _ => {}
+        }
+    }
+
+    /// Switches the session off, so that the other end does not take the silence for a failure.
+    pub fn shut_down(&mut self) {
+        self.enter(State::AdminDown, ADMINISTRATIVELY_DOWN);
+    }
+
+    /// Runs the timers; returns the packet to send, if one is due.
+    pub fn tick(&mut self, now: Instant) -> Option<Packet> {
+        if self.detection_deadline().is_some_and(|at| at <= now) {
+            self.heard = None;
+            if matches!(self.state, State::Init | State::Up) {
+                self.fail(DETECTION_TIME_EXPIRED);
+            }
+        }
+        let is_final = std::mem::take(&mut self.owes_final);
+        if !is_final {
+            self.transmit_deadline(now).filter(|at| *at <= now)?;
+            self.last_sent = Some(now);
+            self.noise = self.noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        }
+        Some(Packet {
+            diagnostic: self.diagnostic,
+            state: self.state,
+            poll: self.polling && !is_final,
+            is_final,
+            multiplier: self.timers.multiplier,
+            mine: self.discriminator,
+            yours: self.heard.map_or(0, |(packet, _)| packet.mine),
+            desired_tx: self.desired_tx(),
+            required_rx: self.timers.receive,
+        })
+    }
+
+    /// When [`Self::tick`] has something to do without any other call.
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        self.transmit_deadline(now).into_iter().chain(self.detection_deadline()).min()
+    }
+
+    fn fail(&mut self, diagnostic: u8) {
+        self.failures += u64::from(self.state == State::Up);
+        self.enter(State::Down, diagnostic);
+    }
+
+    fn enter(&mut self, state: State, diagnostic: u8) {
+        let before = self.desired_tx();
+        (self.state, self.diagnostic, self.last_sent) = (state, diagnostic, None);
+        self.polling = state == State::Up && self.desired_tx() != before;
+    }
+
+    fn desired_tx(&self) -> Duration {
+        if self.state == State::Up { self.timers.transmit } else { self.timers.transmit.max(SLOW) }
+    }
+
+    /// §6.8.7: the slower of both wishes, less 10 to 25%; never where the other end wants no packets.
+    fn transmit_deadline(&self, now: Instant) -> Option<Instant> {
+        let Some(last) = self.last_sent else { return Some(now) };
+        let interval = match self.heard {
+            Some((packet, _)) if packet.required_rx.is_zero() => return None,
+            Some((packet, _)) => packet.required_rx.max(self.desired_tx()),
+            None => self.desired_tx(),
+        };
+        Some(last + interval * (75 + (self.noise >> 28)) / 100)
+    }
+
+    /// §6.8.4.
+    fn detection_deadline(&self) -> Option<Instant> {
+        let (packet, at) = self.heard?;
+        Some(at + self.timers.receive.max(packet.desired_tx) * packet.multiplier.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two ends in virtual time.
+    struct Pair {
+        ends: [Session; 2],
+        now: Instant,
+        /// Whether the packets of each end arrive.
+        arrives: [bool; 2],
+        sent: Vec<(usize, Instant, Packet)>,
+    }
+
+    impl Pair {
+        fn up(second: Timers) -> Self {
+            let end = |timers, number| Session::new(timers, NonZeroU32::new(number).unwrap());
+            let ends = [end(Timers::default(), 7), end(second, 9)];
+            let mut pair = Self { ends, now: Instant::now(), arrives: [true; 2], sent: Vec::new() };
+            pair.run(50);
+            assert_eq!(pair.states(), [State::Up; 2]);
+            pair
+        }
+
+        fn run(&mut self, milliseconds: u64) {
+            for _ in 0..milliseconds {
+                self.now += Duration::from_millis(1);
+                for from in 0..2 {
+                    let Some(packet) = self.ends[from].tick(self.now) else { continue };
+                    assert_eq!(Packet::decode(&packet.encode()), Some(packet));
+                    self.sent.push((from, self.now, packet));
+                    if self.arrives[from] {
+                        self.ends[1 - from].receive(packet, self.now);
+                    }
+                }
+            }
+        }
+
+        fn states(&self) -> [State; 2] {
+            self.ends.each_ref().map(Session::state)
+        }
+
+        fn failures(&self) -> [u64; 2] {
+            self.ends.each_ref().map(Session::failures)
+        }
+    }
+
+    #[test]
+    fn the_faster_interval_is_polled_for_and_the_slower_wish_counts() {
+        let receive = Duration::from_millis(400);
+        let mut pair = Pair::up(Timers { receive, ..Timers::default() });
+        let of = |from| pair.sent.iter().filter(move |it| it.0 == from).map(|it| it.2);
+        assert!(of(0).all(|it| it.state == State::Up || it.desired_tx == SLOW));
+        assert!(of(0).any(|it| it.poll) && of(1).any(|it| it.is_final));
+        assert!(pair.sent.iter().all(|(.., it)| !(it.poll && it.is_final)));
+        pair.sent.clear();
+        pair.run(60_000);
+        assert!(pair.sent.iter().all(|(.., it)| !it.poll && !it.is_final));
+        let times: Vec<_> = pair.sent.iter().filter(|it| it.0 == 0).map(|it| it.1).collect();
+        let gaps = times.windows(2).map(|two| (two[1] - two[0]).as_millis());
+        assert_eq!((gaps.clone().min(), gaps.max()), (Some(300), Some(360)));
+        assert_eq!(pair.failures(), [0; 2]);
+    }
+
+    #[test]
+    fn a_path_that_fails_in_one_direction_is_down_at_both_ends_and_comes_back() {
+        let mut pair = Pair::up(Timers::default());
+        pair.run(5000);
+        pair.arrives[1] = false;
+        pair.run(600);
+        assert_eq!(pair.states(), [State::Up; 2]);
+        pair.run(302);
+        assert_eq!(pair.failures(), [1; 2]);
+        pair.run(10_000);
+        pair.arrives[1] = true;
+        pair.run(1100);
+        assert_eq!((pair.states(), pair.failures()), ([State::Up; 2], [1; 2]));
+    }
+
+    #[test]
+    fn a_planned_end_is_no_failure() {
+        let mut pair = Pair::up(Timers::default());
+        pair.ends[0].shut_down();
+        pair.run(2);
+        pair.arrives[0] = false;
+        pair.run(10_000);
+        assert_eq!((pair.states(), pair.failures()), ([State::AdminDown, State::Down], [0; 2]));
+    }
+
+    #[test]
+    fn packets_of_another_session_and_malformed_ones_change_nothing() {
+        let mut pair = Pair::up(Timers::default());
+        let good = pair.sent.iter().rfind(|it| it.0 == 1).unwrap().2;
+        pair.ends[0].receive(Packet { state: State::Down, yours: 8, ..good }, pair.now);
+        assert_eq!(pair.states(), [State::Up; 2]);
+        // Version, authentication, multipoint, multiplier, length twice, each discriminator.
+        for (at, value) in
+            [(0, 0x40), (1, 0xc4), (1, 0xc1), (2, 0), (3, 23), (3, 25), (7, 0), (11, 0)]
+        {
+            let mut bytes = good.encode();
+            bytes[at] = value;
+            assert_eq!(Packet::decode(&bytes), None, "byte {at}");
+        }
+    }
+}

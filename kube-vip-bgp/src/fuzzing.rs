@@ -1,0 +1,57 @@
+//! What routers send, as functions of bytes. None may panic.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::{Attributes, NextHops, Offer, Session, Settings, bfd, message};
+
+/// Settings that accept any router.
+pub(crate) fn settings() -> Settings {
+    Settings {
+        local_as: 4_200_000_001,
+        router_id: Ipv4Addr::new(10, 0, 0, 1),
+        remote_as: None,
+        hold_time: Duration::from_secs(30),
+        keepalive: Duration::from_secs(10),
+        over_ipv6: true,
+        restart: None,
+        attributes: Attributes::default(),
+        hold_down: Duration::ZERO,
+    }
+}
+
+/// A router's side of a BGP connection. Whatever is sent in answer has to be whole messages.
+pub fn bgp(bytes: &[u8]) {
+    let mut now = Instant::now();
+    let next_hops = NextHops { v6: Some(Ipv6Addr::LOCALHOST), ..NextHops::default() };
+    let mut session = Session::new(settings(), next_hops, now);
+    let addresses: [IpAddr; 2] = [Ipv4Addr::BROADCAST.into(), Ipv6Addr::LOCALHOST.into()];
+    let routes = Arc::new(addresses.map(|address| (address, Attributes::default())).into());
+    session.offer(Offer { routes, shutting_down: false });
+    for piece in bytes.chunks(23) {
+        now += Duration::from_millis(100);
+        session.receive(piece, now);
+        session.tick(now);
+        while !session.output().is_empty() {
+            let decoded = message::decode(session.output());
+            let (_, length) = decoded.ok().flatten().expect("a whole message");
+            session.sent(length, now);
+        }
+        assert!(session.announced() + session.obstacles().len() <= addresses.len());
+    }
+}
+
+/// BFD datagrams, of 24 bytes each.
+pub fn bfd(bytes: &[u8]) {
+    let mut now = Instant::now();
+    let mut session = bfd::Session::new(bfd::Timers::default(), NonZeroU32::MIN);
+    for packet in bytes.chunks(24).filter_map(bfd::Packet::decode) {
+        session.receive(packet, now);
+        now = session.deadline(now).unwrap_or(now);
+        if let Some(sent) = session.tick(now) {
+            assert_eq!(bfd::Packet::decode(&sent.encode()), Some(sent));
+        }
+    }
+}

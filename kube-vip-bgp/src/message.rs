@@ -1,0 +1,235 @@
+//! Framing, and all messages but UPDATE (RFC 4271 §4).
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use crate::{Notification, Restart};
+
+const MARKER: [u8; 16] = [0xff; 16];
+pub(crate) const HEADER: usize = 19;
+pub(crate) const LONGEST: usize = 4096;
+
+const OPEN: u8 = 1;
+pub(crate) const UPDATE: u8 = 2;
+const NOTIFICATION: u8 = 3;
+const KEEPALIVE: u8 = 4;
+/// RFC 2918.
+const ROUTE_REFRESH: u8 = 5;
+
+const VERSION: u8 = 4;
+pub(crate) const UNICAST: u8 = 1;
+
+/// Stands for an AS number that has no two-byte form (RFC 6793 §9).
+const AS_TRANS: u16 = 23456;
+
+/// The optional parameter that holds capabilities (RFC 5492), and their codes in IANA's registry.
+const CAPABILITIES: u8 = 2;
+const MULTIPROTOCOL: u8 = 1;
+const REFRESHES: u8 = 2;
+const EXTENDED_NEXT_HOP: u8 = 5;
+const GRACEFUL_RESTART: u8 = 64;
+const FOUR_OCTET_AS: u8 = 65;
+
+/// The first parameter type where lengths have two bytes (RFC 9072 §2).
+const EXTENDED_LENGTHS: u8 = 255;
+
+/// An address family, as IANA numbers them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Family {
+    V4 = 1,
+    V6 = 2,
+}
+
+impl Family {
+    pub(crate) const BOTH: [Self; 2] = [Self::V4, Self::V6];
+
+    pub(crate) fn of(address: &IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// Out of AFI, a reserved byte and SAFI; nothing for all but unicast.
+    fn read(bytes: &[u8]) -> Option<Self> {
+        Self::BOTH.into_iter().find(|it| matches!(bytes, [0, afi, _, UNICAST] if *afi == *it as u8))
+    }
+}
+
+/// What a speaker says of itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Open {
+    pub(crate) asn: u32,
+    /// Seconds.
+    pub(crate) hold_time: u16,
+    pub(crate) router_id: Ipv4Addr,
+    pub(crate) families: Vec<Family>,
+    pub(crate) four_octet_as: bool,
+    /// It takes IPv4 routes with an IPv6 next hop (RFC 8950).
+    pub(crate) extended_next_hop: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Message {
+    Open(Open),
+    /// Its content is of no use to a speaker that learns nothing.
+    Update,
+    Notification(Notification),
+    Keepalive,
+    /// Nothing for a family that is not spoken here.
+    RouteRefresh(Option<Family>),
+}
+
+/// A message that ends the session: the answer, and its data field.
+pub(crate) type Malformed = (Notification, Vec<u8>);
+
+/// The first message in `bytes` and its length; nothing while it is incomplete.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed> {
+    let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER>() else {
+        return Ok(None);
+    };
+    if *marker != MARKER {
+        return Err((Notification::NOT_SYNCHRONIZED, Vec::new()));
+    }
+    let length = usize::from(u16::from_be_bytes([high, low]));
+    let allowed = match kind {
+        OPEN => HEADER + 10..=LONGEST,
+        UPDATE | ROUTE_REFRESH => HEADER + 4..=LONGEST,
+        NOTIFICATION => HEADER + 2..=LONGEST,
+        KEEPALIVE => HEADER..=HEADER,
+        _ => return Err((Notification::BAD_TYPE, vec![kind])),
+    };
+    if !allowed.contains(&length) {
+        return Err((Notification::BAD_LENGTH, vec![high, low]));
+    }
+    let Some(body) = bytes.get(HEADER..length) else { return Ok(None) };
+    let message = match kind {
+        OPEN => Message::Open(Open::decode(body)?),
+        UPDATE => Message::Update,
+        NOTIFICATION => Message::Notification(Notification(body[0], body[1])),
+        KEEPALIVE => Message::Keepalive,
+        _ => Message::RouteRefresh(Family::read(&body[..4])),
+    };
+    Ok(Some((message, length)))
+}
+
+/// Appends a message that consists of these parts.
+pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
+    let length = HEADER + parts.iter().map(|part| part.len()).sum::<usize>();
+    debug_assert!(length <= LONGEST);
+    out.extend(MARKER);
+    out.extend((length as u16).to_be_bytes());
+    out.push(kind);
+    parts.iter().for_each(|part| out.extend_from_slice(part));
+}
+
+pub(crate) fn keepalive(out: &mut Vec<u8>) {
+    frame(out, KEEPALIVE, &[]);
+}
+
+pub(crate) fn notification(out: &mut Vec<u8>, Notification(code, sub): Notification, data: &[u8]) {
+    frame(out, NOTIFICATION, &[&[code, sub], data]);
+}
+
+pub(crate) fn two_octet_as(asn: u32) -> [u8; 2] {
+    u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes()
+}
+
+impl Open {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>, restart: Option<Restart>) {
+        /// Flags of RFC 4724 §3.
+        const RESTARTED: u16 = 0x8000;
+        const FORWARDING_PRESERVED: u8 = 0x80;
+        let mut capabilities = Vec::new();
+        let mut add = |code, value: &[u8]| {
+            capabilities.extend([code, value.len() as u8]);
+            capabilities.extend_from_slice(value);
+        };
+        self.families.iter().for_each(|family| add(MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]));
+        add(REFRESHES, &[]);
+        if self.four_octet_as {
+            add(FOUR_OCTET_AS, &self.asn.to_be_bytes());
+        }
+        if self.extended_next_hop {
+            add(EXTENDED_NEXT_HOP, &IPV4_BY_IPV6);
+        }
+        if let Some(Restart { time, restarted }) = restart {
+            let head = time.as_secs().min(0xfff) as u16 | if restarted { RESTARTED } else { 0 };
+            let each = |family: &Family| [0, *family as u8, UNICAST, FORWARDING_PRESERVED];
+            let value = head.to_be_bytes().into_iter().chain(self.families.iter().flat_map(each));
+            add(GRACEFUL_RESTART, &value.collect::<Vec<_>>());
+        }
+        let length = capabilities.len() as u8;
+        let parts: [&[u8]; 6] = [
+            &[VERSION],
+            &two_octet_as(self.asn),
+            &self.hold_time.to_be_bytes(),
+            &self.router_id.octets(),
+            &[length + 2, CAPABILITIES, length],
+            &capabilities,
+        ];
+        frame(out, OPEN, &parts);
+    }
+
+    fn decode(body: &[u8]) -> Result<Self, Malformed> {
+        let malformed = || (Notification::BAD_OPEN, Vec::new());
+        let (&[version, as0, as1, hold0, hold1, id @ .., length], rest) =
+            body.split_first_chunk::<10>().ok_or_else(malformed)?;
+        if version != VERSION {
+            return Err((Notification::BAD_VERSION, vec![0, VERSION]));
+        }
+        let mut open = Self {
+            asn: u16::from_be_bytes([as0, as1]).into(),
+            hold_time: u16::from_be_bytes([hold0, hold1]),
+            router_id: id.into(),
+            families: Vec::new(),
+            four_octet_as: false,
+            extended_next_hop: false,
+        };
+        let (length, parameters, width) = match rest {
+            [EXTENDED_LENGTHS, high, low, parameters @ ..] if length != 0 => {
+                (u16::from_be_bytes([*high, *low]), parameters, 2)
+            }
+            _ => (length.into(), rest, 1),
+        };
+        if usize::from(length) != parameters.len() {
+            return Err(malformed());
+        }
+        let mut is_multiprotocol = false;
+        for (kind, capabilities) in items(parameters, width).ok_or_else(malformed)? {
+            if kind != CAPABILITIES {
+                return Err((Notification::BAD_PARAMETER, Vec::new()));
+            }
+            for (code, value) in items(capabilities, 1).ok_or_else(malformed)? {
+                is_multiprotocol |= code == MULTIPROTOCOL;
+                match code {
+                    MULTIPROTOCOL => open.families.extend(Family::read(value)),
+                    FOUR_OCTET_AS => {
+                        open.asn = u32::from_be_bytes(value.try_into().map_err(|_| malformed())?);
+                        open.four_octet_as = true;
+                    }
+                    EXTENDED_NEXT_HOP => {
+                        open.extended_next_hop |= value.chunks(6).any(|it| it == IPV4_BY_IPV6);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        if !is_multiprotocol {
+            open.families.push(Family::V4);
+        }
+        Ok(open)
+    }
+}
+
+/// AFI and SAFI of the routes, AFI of their next hops (RFC 8950 §4).
+const IPV4_BY_IPV6: [u8; 6] = [0, Family::V4 as u8, 0, UNICAST, 0, Family::V6 as u8];
+
+/// Type and value of each item, whose length has `width` bytes; nothing where the last one is cut short.
+fn items(mut bytes: &[u8], width: usize) -> Option<Vec<(u8, &[u8])>> {
+    let mut all = Vec::new();
+    while let Some((kind, rest)) = bytes.split_first() {
+        let (length, rest) = rest.split_at_checked(width)?;
+        let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        let (value, rest) = rest.split_at_checked(length)?;
+        all.push((*kind, value));
+        bytes = rest;
+    }
+    Some(all)
+}

@@ -1,0 +1,424 @@
+//! One session with a router, from an open TCP connection to its end (RFC 4271 §8).
+//!
+//! Memory is bounded whatever the router does: its routes are dropped unread, and messages are made only while nothing
+//! waits to be sent, so a slow router gets the latest state and not its history.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::message::{self, Family, Message, Open};
+use crate::update::{self, NextHop, NextHops, Path};
+use crate::{Attributes, Community, Notification};
+
+/// The least time that a router has for its OPEN.
+const OPEN_WAIT: Duration = Duration::from_secs(10);
+
+/// A router that reads nothing for this long is given up (RFC 9687), since it would keep stale routes.
+const SEND_HOLD: Duration = Duration::from_secs(120);
+
+/// Host routes, by address.
+pub type Routes = BTreeMap<IpAddr, Attributes>;
+
+/// What is fixed for a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// This host's autonomous system.
+    pub local_as: u32,
+    /// This host's BGP identifier.
+    pub router_id: Ipv4Addr,
+    /// The router's autonomous system; any is accepted without it.
+    pub remote_as: Option<u32>,
+    /// The hold time that is proposed; whole seconds count.
+    pub hold_time: Duration,
+    /// Time between keepalives; at most a third of the agreed hold time, which zero stands for.
+    pub keepalive: Duration,
+    /// The connection is over IPv6, so IPv4 routes may have an IPv6 next hop.
+    pub over_ipv6: bool,
+    /// Asks the router to keep the routes when the connection ends without a NOTIFICATION.
+    pub restart: Option<Restart>,
+    /// What all routes to this router carry.
+    pub attributes: Attributes,
+    /// Time from establishment to the first route.
+    pub hold_down: Duration,
+}
+
+/// Graceful restart (RFC 4724).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Restart {
+    /// How long the router is to keep the routes; whole seconds, up to 4095.
+    pub time: Duration,
+    /// This is the first session of this process.
+    pub restarted: bool,
+}
+
+/// What is to be announced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Offer {
+    /// The routes.
+    pub routes: Arc<Routes>,
+    /// They are about to be withdrawn, and routers should prefer other paths (RFC 8326).
+    pub shutting_down: bool,
+}
+
+/// The states of RFC 4271 §8.2.2. A [`Session`] begins in `OpenSent`; the earlier ones are its caller's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum State {
+    /// Between two attempts.
+    #[default]
+    Idle,
+    /// Dialling.
+    Connect,
+    /// Waiting for the router to dial.
+    Active,
+    /// Waiting for the router's OPEN.
+    OpenSent,
+    /// Waiting for its first KEEPALIVE.
+    OpenConfirm,
+    /// Routes are exchanged.
+    Established,
+}
+
+/// Why a session has ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum End {
+    /// The router sent a NOTIFICATION.
+    #[error("the router ended the session: {0}")]
+    Received(Notification),
+    /// This host sent one.
+    #[error("this host ended the session: {0}")]
+    Sent(Notification),
+    /// The router has another AS than the settings say.
+    #[error("the router is in AS {found}, not {expected}; correct its entry")]
+    OtherAs {
+        /// By its OPEN.
+        found: u32,
+        /// By the settings.
+        expected: u32,
+    },
+    /// Nothing has arrived within the hold time.
+    #[error("the router has been silent for {} s (hold timer)", .0.as_secs())]
+    Silent(Duration),
+}
+
+/// What the router has been told.
+#[derive(Debug, Default)]
+struct Told {
+    offer: Offer,
+    next_hops: NextHops,
+    /// Families that it has asked for again.
+    refresh: Vec<Family>,
+}
+
+/// The state machine. After each call, [`Self::output`] is to be written and [`Self::tick`] called by [`Self::deadline`].
+#[derive(Debug)]
+pub struct Session {
+    settings: Settings,
+    state: State,
+    end: Option<End>,
+    /// The router's OPEN.
+    remote: Option<Open>,
+    /// Zero switches both timers off.
+    hold_time: Duration,
+    last_heard: Instant,
+    last_keepalive: Instant,
+    /// When the output was last empty, or became shorter.
+    last_progress: Instant,
+    /// No route is sent before.
+    held_until: Option<Instant>,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    /// Nothing while it is undecided: a router that has kept routes over a restart must not be told that there are none.
+    offer: Option<Offer>,
+    next_hops: NextHops,
+    told: Option<Told>,
+}
+
+impl Session {
+    /// Begins a session over a connection that has just been made.
+    pub fn new(settings: Settings, next_hops: NextHops, now: Instant) -> Self {
+        let mut output = Vec::new();
+        let open = Open {
+            asn: settings.local_as,
+            hold_time: settings.hold_time.as_secs().try_into().unwrap_or(u16::MAX),
+            router_id: settings.router_id,
+            families: Family::BOTH.into(),
+            four_octet_as: true,
+            extended_next_hop: settings.over_ipv6,
+        };
+        open.encode(&mut output, settings.restart);
+        Self {
+            hold_time: settings.hold_time.max(OPEN_WAIT),
+            settings,
+            state: State::OpenSent,
+            end: None,
+            remote: None,
+            last_heard: now,
+            last_keepalive: now,
+            last_progress: now,
+            held_until: None,
+            input: Vec::new(),
+            output,
+            offer: None,
+            next_hops,
+            told: None,
+        }
+    }
+
+    /// `Idle` once it has ended.
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// Why it has ended. The output may still hold a NOTIFICATION.
+    pub fn end(&self) -> Option<&End> {
+        self.end.as_ref()
+    }
+
+    /// The router's autonomous system, once it has said so.
+    pub fn remote_as(&self) -> Option<u32> {
+        self.remote.as_ref().map(|open| open.asn)
+    }
+
+    /// Announces exactly this from the next [`Self::tick`] on.
+    pub fn offer(&mut self, offer: Offer) {
+        self.offer = Some(offer);
+    }
+
+    /// Uses these next hops from the next [`Self::tick`] on.
+    pub fn set_next_hops(&mut self, next_hops: NextHops) {
+        self.next_hops = next_hops;
+    }
+
+    /// Takes bytes from the router, in pieces of any size.
+    pub fn receive(&mut self, bytes: &[u8], now: Instant) {
+        let mut input = std::mem::take(&mut self.input);
+        input.extend_from_slice(bytes);
+        let mut rest = &input[..];
+        while self.end.is_none() {
+            match message::decode(rest) {
+                Ok(None) => {
+                    self.input = rest.to_vec();
+                    break;
+                }
+                Ok(Some((message, length))) => {
+                    rest = &rest[length..];
+                    self.last_heard = now;
+                    self.hear(message, now);
+                }
+                Err((notification, data)) => {
+                    self.fail(End::Sent(notification), notification, &data);
+                }
+            }
+        }
+    }
+
+    /// Runs the timers, and makes the messages that are due.
+    pub fn tick(&mut self, now: Instant) {
+        if self.end.is_some() {
+            return;
+        }
+        if self.hold_deadline().is_some_and(|at| at <= now) {
+            return self.fail(End::Silent(self.hold_time), Notification::HOLD_TIMER_EXPIRED, &[]);
+        }
+        if !self.output.is_empty() {
+            if self.last_progress + SEND_HOLD <= now {
+                self.close(Notification::SEND_HOLD_TIMER_EXPIRED);
+            }
+            return;
+        }
+        self.last_progress = now;
+        if self.keepalive_deadline().is_some_and(|at| at <= now) {
+            self.last_keepalive = now;
+            message::keepalive(&mut self.output);
+        }
+        self.held_until = self.held_until.filter(|until| now < *until);
+        if self.state == State::Established && self.held_until.is_none() {
+            self.update();
+        }
+    }
+
+    /// When [`Self::tick`] has something to do without any other call.
+    pub fn deadline(&self) -> Option<Instant> {
+        let sending = match self.output.is_empty() {
+            true => [self.keepalive_deadline(), self.held_until],
+            false => [Some(self.last_progress + SEND_HOLD), None],
+        };
+        sending.into_iter().chain([self.hold_deadline()]).flatten().min()
+    }
+
+    /// The bytes that wait to be sent.
+    pub fn output(&self) -> &[u8] {
+        &self.output
+    }
+
+    /// Says that the first `count` bytes of the output have been sent.
+    pub fn sent(&mut self, count: usize, now: Instant) {
+        self.output = self.output.split_off(count.min(self.output.len()));
+        self.last_progress = now;
+    }
+
+    /// Ends the session, with which the router drops its routes.
+    pub fn close(&mut self, notification: Notification) {
+        if self.end.is_none() {
+            self.fail(End::Sent(notification), notification, &[]);
+        }
+    }
+
+    /// The number of routes that the router has from this session.
+    pub fn announced(&self) -> usize {
+        let Some(told) = self.told.as_ref().filter(|_| self.end.is_none()) else { return 0 };
+        let sent = Family::BOTH.map(|family| self.next_hop(&told.next_hops, family).is_some());
+        told.offer.routes.keys().filter(|address| sent[usize::from(address.is_ipv6())]).count()
+    }
+
+    /// Why offered routes of an established session are not announced, for each family that this concerns.
+    pub fn obstacles(&self) -> Vec<String> {
+        let (Some(remote), Some(offer)) = (&self.remote, &self.offer) else { return Vec::new() };
+        let obstacle = |(family, name, setting)| {
+            offer.routes.keys().find(|address| Family::of(address) == family)?;
+            if !remote.families.contains(&family) {
+                return Some(format!(
+                    "the router has not activated {name} unicast for this session"
+                ));
+            }
+            self.next_hop(&self.next_hops, family).is_none().then(|| {
+                format!(
+                    "this host has no {name} address to be the next hop; add one, or set {setting}"
+                )
+            })
+        };
+        let families = [(Family::V4, "IPv4", "mpbgp_ipv4"), (Family::V6, "IPv6", "mpbgp_ipv6")];
+        families.into_iter().filter_map(obstacle).collect()
+    }
+
+    fn hear(&mut self, message: Message, now: Instant) {
+        match (self.state, message) {
+            (_, Message::Notification(notification)) => {
+                (self.state, self.end) = (State::Idle, Some(End::Received(notification)));
+                self.output.clear();
+            }
+            (State::OpenSent, Message::Open(open)) => self.open(open, now),
+            (State::OpenConfirm, Message::Keepalive) => {
+                self.state = State::Established;
+                self.held_until = Some(now + self.settings.hold_down);
+            }
+            (State::Established, Message::Keepalive | Message::Update) => {}
+            (State::Established, Message::RouteRefresh(family)) => {
+                if let Some((told, family)) = self.told.as_mut().zip(family)
+                    && !told.refresh.contains(&family)
+                {
+                    told.refresh.push(family);
+                }
+            }
+            (State::OpenSent, _) => self.close(Notification::unexpected(1)),
+            (State::OpenConfirm, _) => self.close(Notification::unexpected(2)),
+            (_, _) => self.close(Notification::unexpected(3)),
+        }
+    }
+
+    fn open(&mut self, open: Open, now: Instant) {
+        let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
+        if let Some(expected) = remote_as.filter(|expected| *expected != open.asn) {
+            let end = End::OtherAs { found: open.asn, expected };
+            return self.fail(end, Notification::BAD_AS, &[]);
+        }
+        // RFC 7607 §2.
+        if open.asn == 0 {
+            return self.close(Notification::BAD_AS);
+        }
+        // RFC 6286 §2.2.
+        if open.router_id.is_unspecified() || (open.asn, open.router_id) == (local_as, router_id) {
+            return self.close(Notification::BAD_IDENTIFIER);
+        }
+        if matches!(open.hold_time, 1 | 2) {
+            return self.close(Notification::BAD_HOLD_TIME);
+        }
+        self.hold_time = hold_time.min(Duration::from_secs(open.hold_time.into()));
+        (self.state, self.remote, self.last_keepalive) = (State::OpenConfirm, Some(open), now);
+        message::keepalive(&mut self.output);
+    }
+
+    fn fail(&mut self, end: End, notification: Notification, data: &[u8]) {
+        message::notification(&mut self.output, notification, data);
+        (self.state, self.end) = (State::Idle, Some(end));
+    }
+
+    fn hold_deadline(&self) -> Option<Instant> {
+        (!self.hold_time.is_zero()).then(|| self.last_heard + self.hold_time)
+    }
+
+    fn keepalive_deadline(&self) -> Option<Instant> {
+        let (wished, most) = (self.settings.keepalive, self.hold_time / 3);
+        let interval = if wished.is_zero() { most } else { wished.min(most) };
+        (self.remote.is_some() && !interval.is_zero()).then(|| self.last_keepalive + interval)
+    }
+
+    /// Nothing where routes of that family cannot be sent.
+    fn next_hop(&self, next_hops: &NextHops, family: Family) -> Option<NextHop> {
+        let remote = self.remote.as_ref().filter(|open| open.families.contains(&family))?;
+        next_hops.of(family, remote.extended_next_hop && self.settings.over_ipv6)
+    }
+
+    /// Sends the difference between what the router has been told and the offer.
+    fn update(&mut self) {
+        let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
+        let is_same = |told: &Told| {
+            told.offer == *offer && told.next_hops == self.next_hops && told.refresh.is_empty()
+        };
+        if self.told.as_ref().is_some_and(is_same) {
+            return;
+        }
+        let (is_first, told) = (self.told.is_none(), self.told.take().unwrap_or_default());
+        let mut out = Vec::new();
+        for family in Family::BOTH.into_iter().filter(|it| remote.families.contains(it)) {
+            let [old_hop, new_hop] =
+                [&told.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
+            let (old, new) = (&told.offer.routes, &offer.routes);
+            let is_meant = |address: &&IpAddr| Family::of(address) == family;
+            if let Some(next_hop) = new_hop {
+                let all = old_hop != new_hop
+                    || told.offer.shutting_down != offer.shutting_down
+                    || told.refresh.contains(&family);
+                let mut groups: BTreeMap<&Attributes, Vec<IpAddr>> = BTreeMap::new();
+                for (address, attributes) in new.iter().filter(|(it, _)| is_meant(it)) {
+                    if all || old.get(address) != Some(attributes) {
+                        groups.entry(attributes).or_default().push(*address);
+                    }
+                }
+                let (local_as, four_octet_as) = (self.settings.local_as, remote.four_octet_as);
+                let internal = remote.asn == local_as;
+                let path = Path { family, next_hop, local_as, internal, four_octet_as };
+                for (attributes, addresses) in groups {
+                    path.announce(&mut out, &self.attributes(attributes, offer), &addresses);
+                }
+            }
+            if old_hop.is_some() {
+                let is_gone = |address: &&IpAddr| new_hop.is_none() || !new.contains_key(address);
+                let gone: Vec<IpAddr> =
+                    old.keys().filter(is_meant).filter(is_gone).copied().collect();
+                update::withdraw(&mut out, family, &gone);
+            }
+            if is_first {
+                update::end_of_rib(&mut out, family);
+            }
+        }
+        self.told =
+            Some(Told { offer: offer.clone(), next_hops: self.next_hops, refresh: Vec::new() });
+        self.output.append(&mut out);
+    }
+
+    /// A route's own attributes with the router's.
+    fn attributes(&self, own: &Attributes, offer: &Offer) -> Attributes {
+        let usual = own.over(&self.settings.attributes);
+        if !offer.shutting_down {
+            return usual;
+        }
+        let communities = vec![Community::GRACEFUL_SHUTDOWN];
+        Attributes { communities, local_pref: Some(0), med: None }.over(&usual)
+    }
+}
+
+#[cfg(test)]
+mod tests;

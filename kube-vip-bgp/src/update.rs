@@ -1,0 +1,176 @@
+//! UPDATE messages for host routes (RFC 4271 §4.3, RFC 4760).
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::message::{Family, HEADER, LONGEST, UNICAST, UPDATE, frame, two_octet_as};
+use crate::{Attributes, Community};
+
+/// Attribute flags.
+const OPTIONAL: u8 = 0x80;
+const TRANSITIVE: u8 = 0x40;
+const EXTENDED_LENGTH: u8 = 0x10;
+
+/// Flags and type code of each attribute.
+type Kind = (u8, u8);
+const ORIGIN: Kind = (TRANSITIVE, 1);
+const AS_PATH: Kind = (TRANSITIVE, 2);
+const NEXT_HOP: Kind = (TRANSITIVE, 3);
+const MULTI_EXIT_DISC: Kind = (OPTIONAL, 4);
+const LOCAL_PREF: Kind = (TRANSITIVE, 5);
+const COMMUNITIES: Kind = (OPTIONAL | TRANSITIVE, 8);
+const MP_REACH_NLRI: Kind = (OPTIONAL, 14);
+const MP_UNREACH_NLRI: Kind = (OPTIONAL, 15);
+const AS4_PATH: Kind = (OPTIONAL | TRANSITIVE, 17);
+const LARGE_COMMUNITY: Kind = (OPTIONAL | TRANSITIVE, 32);
+
+const IGP: u8 = 0;
+const AS_SEQUENCE: u8 = 2;
+
+/// Routers' own default, which the Go program sends too.
+const USUAL_LOCAL_PREF: u32 = 100;
+
+/// Bytes of an UPDATE besides routes and [`Path::attributes`]: two lengths, and `MP_REACH_NLRI` with two addresses.
+const OVERHEAD: usize = HEADER + 4 + 4 + 5 + 32;
+
+/// This host's addresses that a router can send packets to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NextHops {
+    /// For IPv4 routes; without it they take the IPv6 one, where the router accepts that (RFC 8950).
+    pub v4: Option<Ipv4Addr>,
+    /// A global or unique local address.
+    pub v6: Option<Ipv6Addr>,
+    /// This end of a session between link-local addresses.
+    pub link_local: Option<Ipv6Addr>,
+}
+
+/// The next hop of one family's routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextHop {
+    V4(Ipv4Addr),
+    /// With the link-local one (RFC 2545 §3).
+    V6(Ipv6Addr, Option<Ipv6Addr>),
+}
+
+impl NextHops {
+    pub(crate) fn of(&self, family: Family, extended: bool) -> Option<NextHop> {
+        // Without a global address the link-local one stands twice, as FRR sends it.
+        let v6 = self.v6.or(self.link_local).map(|first| NextHop::V6(first, self.link_local));
+        match family {
+            Family::V4 => self.v4.map(NextHop::V4).or(v6.filter(|_| extended)),
+            Family::V6 => v6,
+        }
+    }
+}
+
+/// How routes of one family are announced to one router.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Path {
+    pub(crate) family: Family,
+    pub(crate) next_hop: NextHop,
+    pub(crate) local_as: u32,
+    pub(crate) internal: bool,
+    pub(crate) four_octet_as: bool,
+}
+
+impl Path {
+    /// Appends as few messages as hold these addresses, which are all of the path's family.
+    pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, addresses: &[IpAddr]) {
+        let attributes = self.attributes(chosen);
+        for routes in prefixes(addresses, LONGEST - OVERHEAD - attributes.len()) {
+            let NextHop::V6(first, second) = self.next_hop else {
+                update(out, &[], &attributes, &routes);
+                continue;
+            };
+            let hops: Vec<u8> = [first].iter().chain(&second).flat_map(Ipv6Addr::octets).collect();
+            let head = [0, self.family as u8, UNICAST, hops.len() as u8];
+            // It comes first (RFC 7606 §5.1).
+            let mut all = Vec::new();
+            attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &[0], &routes].concat());
+            all.extend_from_slice(&attributes);
+            update(out, &[], &all, &[]);
+        }
+    }
+
+    /// Origin IGP and no MED unless chosen, as the Go program has it: routers use paths together only if they are equal.
+    fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
+        let mut out = Vec::new();
+        let sequence = |asn: &[u8]| [&[AS_SEQUENCE, 1], asn].concat();
+        let long = sequence(&self.local_as.to_be_bytes());
+        let short = sequence(&two_octet_as(self.local_as));
+        attribute(&mut out, ORIGIN, &[IGP]);
+        match (self.internal, self.four_octet_as) {
+            (true, _) => attribute(&mut out, AS_PATH, &[]),
+            (false, true) => attribute(&mut out, AS_PATH, &long),
+            (false, false) => attribute(&mut out, AS_PATH, &short),
+        }
+        if let NextHop::V4(address) = self.next_hop {
+            attribute(&mut out, NEXT_HOP, &address.octets());
+        }
+        if let Some(med) = chosen.med {
+            attribute(&mut out, MULTI_EXIT_DISC, &med.to_be_bytes());
+        }
+        if self.internal {
+            let preference = chosen.local_pref.unwrap_or(USUAL_LOCAL_PREF);
+            attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
+        }
+        let (mut standard, mut large) = (Vec::new(), Vec::new());
+        for community in &chosen.communities {
+            match *community {
+                Community::Standard(a, b) => standard.extend([a, b].map(u16::to_be_bytes).concat()),
+                Community::Large(a, b, c) => large.extend([a, b, c].map(u32::to_be_bytes).concat()),
+            }
+        }
+        if !standard.is_empty() {
+            attribute(&mut out, COMMUNITIES, &standard);
+        }
+        if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
+            attribute(&mut out, AS4_PATH, &long);
+        }
+        if !large.is_empty() {
+            attribute(&mut out, LARGE_COMMUNITY, &large);
+        }
+        out
+    }
+}
+
+/// Appends the messages that take back these addresses of one family.
+pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, addresses: &[IpAddr]) {
+    prefixes(addresses, LONGEST - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
+}
+
+/// Appends the mark that all routes of a family have been sent: an empty withdrawal (RFC 4724 §2).
+pub(crate) fn end_of_rib(out: &mut Vec<u8>, family: Family) {
+    unreachable(out, family, &[]);
+}
+
+fn unreachable(out: &mut Vec<u8>, family: Family, routes: &[u8]) {
+    if family == Family::V4 {
+        return update(out, routes, &[], &[]);
+    }
+    let mut attributes = Vec::new();
+    attribute(&mut attributes, MP_UNREACH_NLRI, &[&[0, family as u8, UNICAST], routes].concat());
+    update(out, &[], &attributes, &[]);
+}
+
+fn update(out: &mut Vec<u8>, withdrawn: &[u8], attributes: &[u8], routes: &[u8]) {
+    let length = |part: &[u8]| (part.len() as u16).to_be_bytes();
+    frame(out, UPDATE, &[&length(withdrawn), withdrawn, &length(attributes), attributes, routes]);
+}
+
+fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
+    match (value.len() as u16).to_be_bytes() {
+        [0, low] => out.extend([flags, code, low]),
+        [high, low] => out.extend([flags | EXTENDED_LENGTH, code, high, low]),
+    }
+    out.extend_from_slice(value);
+}
+
+/// Addresses of one family as /32 or /128, in pieces of at most `room` bytes.
+fn prefixes(addresses: &[IpAddr], room: usize) -> impl Iterator<Item = Vec<u8>> {
+    let prefix = |address: &IpAddr| match address {
+        IpAddr::V4(v4) => [&[32], &v4.octets()[..]].concat(),
+        IpAddr::V6(v6) => [&[128], &v6.octets()[..]].concat(),
+    };
+    let each = addresses.first().map_or(1, |first| prefix(first).len());
+    addresses.chunks(room / each).map(move |some| some.iter().flat_map(prefix).collect())
+}

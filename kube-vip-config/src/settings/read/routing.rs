@@ -1,0 +1,123 @@
+//! The settings of `--bgp` and `--table`.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use super::Reader;
+use crate::config::{Password, Router, RouterAddress, RoutingTable, Speaker};
+use crate::settings::manager::Bgp;
+use crate::settings::routers::{OtherFamily, parse, router_address, routers, system};
+
+/// What the Go program's library takes for a hold time of 0.
+const UNSET_HOLD_TIME: Duration = Duration::from_secs(90);
+
+/// `RT_TABLE_MAIN` and `RTN_UNICAST` (include/uapi/linux/rtnetlink.h), which 0 stands for.
+const MAIN_TABLE: u32 = 254;
+const UNICAST: u8 = 1;
+
+/// Unicast, local, blackhole, unreachable, prohibit.
+const ROUTE_TYPES: [u8; 5] = [UNICAST, 2, 6, 7, 8];
+
+impl Reader<'_> {
+    pub(super) fn bgp(&mut self) -> Bgp {
+        let mut other_family = OtherFamily::default();
+        for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
+            self.optional(name, |text| other_family.set(name, text));
+        }
+        let listed = routers(self.settings.text("bgp_peers"), other_family);
+        let is_listed = listed.as_ref().map_or(true, |all| !all.is_empty());
+        let mut routers = listed.unwrap_or_else(|problems| {
+            problems.into_iter().for_each(|problem| self.refuse("bgp_peers", problem));
+            Vec::new()
+        });
+        // Manifests of the Go program may have a router in both places.
+        let single = self.single_router().filter(|new| !routers.iter().any(|it| it.is_at(new)));
+        routers.extend(single.map(|router| other_family.apply(router)));
+        let (annotations, secret) = (self.some("annotation"), self.some("bgp_secretname"));
+        let is_named = is_listed || self.some("bgp_peeraddress").is_some();
+        if !is_named && annotations.is_none() && secret.is_none() {
+            let message =
+                "missing; name a router, like 10.0.0.1:65000, or set bgp_secretname or annotation";
+            self.refuse("bgp_peers", message);
+        }
+        let router_interface = self.some("bgp_routerinterface");
+        Bgp {
+            speaker: self.speaker(),
+            router_interface,
+            routers,
+            other_family,
+            annotations,
+            secret,
+        }
+    }
+
+    fn single_router(&mut self) -> Option<Router> {
+        let address = RouterAddress::Numbered(self.optional("bgp_peeraddress", router_address)?);
+        Some(Router {
+            password: self
+                .optional("bgp_peerpass", |text| Password::new(text.as_bytes()))
+                .flatten(),
+            ttl: self.settings.is_on("bgp_multihop").then_some(Router::MULTIHOP_TTL),
+            ..Router::new(address, self.optional("bgp_peeras", system))
+        })
+    }
+
+    fn speaker(&mut self) -> Speaker {
+        let hold_time = self.seconds("bgp_hold_time");
+        if matches!(hold_time.as_secs(), 1 | 2 | 65536..) {
+            self.refuse("bgp_hold_time", "must be from 3 to 65535 seconds (RFC 4271)");
+        }
+        let source_address =
+            self.optional("bgp_sourceip", |it| parse::<IpAddr>(it, "an IP address"));
+        let source_interface = self.some("bgp_sourceif");
+        if source_address.is_some() && source_interface.is_some() {
+            self.refuse("bgp_sourceif", "bgp_sourceip is set too; take one of them out");
+        }
+        let restart_time =
+            Some(self.seconds("bgp_graceful_restart_time")).filter(|it| !it.is_zero());
+        let elections = ["svc_election", "per_service_election_on_demand"];
+        let elects = elections.iter().any(|name| self.settings.is_on(name))
+            || self.settings.is_on("cp_enable") && self.elects_control_plane();
+        if restart_time.is_some() && elects {
+            let message = "would keep a former owner's routes; use it without an election";
+            self.refuse("bgp_graceful_restart_time", message);
+        }
+        let router_id = self.optional("bgp_routerid", |text| parse(text, "an IPv4 address"));
+        Speaker {
+            local_as: self.optional("bgp_as", system).unwrap_or_default(),
+            router_id: router_id.unwrap_or(Ipv4Addr::UNSPECIFIED),
+            hold_time: if hold_time.is_zero() { UNSET_HOLD_TIME } else { hold_time },
+            keepalive: self.seconds("bgp_keepalive_interval"),
+            restart_time,
+            source_address,
+            source_interface,
+        }
+    }
+
+    pub(super) fn table(&mut self) -> RoutingTable {
+        let s = self.settings;
+        let kind = s.number::<u8>("vip_routingtabletype").max(UNICAST);
+        if !ROUTE_TYPES.contains(&kind) {
+            let message =
+                "must be 1 (unicast), 2 (local), 6 (blackhole), 7 (unreachable) or 8 (prohibit)";
+            self.refuse("vip_routingtabletype", message);
+        }
+        RoutingTable {
+            id: Some(s.number("vip_routingtableid")).filter(|id| *id != 0).unwrap_or(MAIN_TABLE),
+            protocol: s.number("vip_routingprotocol"),
+            kind,
+            device: None,
+            cleans: s.is_on("vip_cleanroutingtable"),
+            reassert: Some(self.seconds("vip_routingtablereassert")).filter(|it| !it.is_zero()),
+        }
+    }
+
+    /// What a setting says, where it is set and right.
+    fn optional<T>(
+        &mut self,
+        name: &str,
+        read: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Option<T> {
+        read(&self.some(name)?).map_err(|message| self.refuse(name, message)).ok()
+    }
+}

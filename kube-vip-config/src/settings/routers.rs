@@ -1,0 +1,372 @@
+//! `bgp_peers`: routers as `ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`.
+//!
+//! No message shows the third field, nor a later one that could be the rest of a password with a colon in it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use kube_vip_bgp::Community;
+use kube_vip_bgp::bfd::Timers;
+
+use crate::config::{LabelTerm, Password, Router, RouterAddress, is_link_local};
+use crate::text::{nearest, quote, words};
+
+const FORM: &str = "ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD";
+
+const OPTIONS: [&str; 9] = [
+    "communities",
+    "local_pref",
+    "med",
+    "mpbgp_ipv4",
+    "mpbgp_ipv6",
+    "mpbgp_nexthop",
+    "nodes",
+    "passive",
+    "ttl",
+];
+
+/// How the next hop of the family that a session does not run over is chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OtherFamily {
+    /// It is one of the addresses below; otherwise an address of the session's interface.
+    pub(super) fixed: bool,
+    pub(super) v4: Option<Ipv4Addr>,
+    pub(super) v6: Option<Ipv6Addr>,
+}
+
+impl OtherFamily {
+    /// Takes one of the three `mpbgp_` settings.
+    pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
+        match (key, text.to_ascii_lowercase().as_str()) {
+            (_, "") => {}
+            ("mpbgp_ipv4", _) => self.v4 = Some(parse(text, "an IPv4 address")?),
+            ("mpbgp_ipv6", _) => {
+                self.v6 = Some(parse(text.trim_matches(['[', ']']), "an IPv6 address")?);
+            }
+            (_, "fixed") => self.fixed = true,
+            (_, "auto_sourceip" | "auto_sourceif") => self.fixed = false,
+            _ => {
+                return Err(format!(
+                    "{} is not fixed, auto_sourceip or auto_sourceif",
+                    quote(text)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a router these next hops.
+    pub fn apply(self, router: Router) -> Router {
+        if self.fixed {
+            Router { next_hop4: self.v4, next_hop6: self.v6, ..router }
+        } else {
+            router
+        }
+    }
+}
+
+/// The routers of a list with commas or line ends between them; `usual` holds where an entry says nothing else.
+///
+/// # Errors
+/// A line for each entry that is wrong, which names the field.
+pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
+    let lines =
+        text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().starts_with('#'));
+    let (mut found, mut problems) = (Vec::<Router>::new(), Vec::new());
+    for (index, entry) in lines.flat_map(words::list).enumerate() {
+        let is_twice = |new: &Router| found.iter().any(|it| it.is_at(new) && it.nodes == new.nodes);
+        match router(entry, usual) {
+            Ok(new) if is_twice(&new) => {
+                problems.push(format!(
+                    "router {}: {} is there twice; write it once",
+                    index + 1,
+                    new.address
+                ));
+            }
+            Ok(new) => found.push(new),
+            Err(why) => problems.push(format!("router {}: {why}", index + 1)),
+        }
+    }
+    if problems.is_empty() { Ok(found) } else { Err(problems) }
+}
+
+fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
+    let (address, rest) = split_address(entry)?;
+    // Go's v0.9 and v1.0 have the options behind a slash, and no port before them.
+    let (rest, slashed) =
+        rest.find("/mpbgp_").map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
+    let mut fields = rest.splitn(5, ':');
+    let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
+    let remote_as = match (asn.trim(), &address) {
+        ("" | "0", RouterAddress::Unnumbered(_)) => None,
+        ("", RouterAddress::Numbered(_)) => return Err(format!("the AS is missing; write {FORM}")),
+        (asn, _) => Some(system(asn).map_err(|why| format!("AS: {why}"))?),
+    };
+    let mut router = Router::new(address, remote_as);
+    router.password = Password::new(password.as_bytes())?;
+    if !multihop.trim().is_empty() {
+        let why = "MULTIHOP is not true or false; a password cannot contain a colon";
+        router.ttl = words::boolean(multihop.trim()).ok_or(why)?.then_some(Router::MULTIHOP_TTL);
+    }
+    if !port.trim().is_empty() {
+        router.port = within(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
+    }
+    // Options may contain colons too, in communities and IPv6 addresses.
+    let is_bfd = |(options, last): &(&str, &str)| {
+        !last.contains('=')
+            && (last.contains(';')
+                || options.is_empty()
+                || last.is_empty() && !options.ends_with(':'))
+    };
+    let (options, timers) = rest.rsplit_once(':').filter(is_bfd).unwrap_or((rest, ""));
+    for option in options.split(';').chain(slashed.split(';')).filter(|it| !it.trim().is_empty()) {
+        set_option(&mut router, &mut other, option)?;
+    }
+    router.bfd = bfd(timers).map_err(|why| format!("BFD: {why}"))?;
+    if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
+        return Err("passive: an unnumbered router is found by this host, which dials".to_owned());
+    }
+    Ok(other.apply(router))
+}
+
+/// The first field, and what follows its colon.
+fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
+    if let Some(rest) = entry.strip_prefix('[') {
+        let (address, rest) = rest.split_once(']').ok_or("the address has no closing ]")?;
+        return Ok((
+            RouterAddress::Numbered(router_address(address)?),
+            rest.strip_prefix(':').unwrap_or(rest),
+        ));
+    }
+    let (first, rest) = entry.split_once(':').unwrap_or((entry, ""));
+    if first.trim().eq_ignore_ascii_case("unnumbered") {
+        let (interface, rest) = rest.split_once(':').unwrap_or((rest, ""));
+        return match interface.trim() {
+            "" => Err("the interface is missing; write unnumbered:eth1".to_owned()),
+            name => Ok((RouterAddress::Unnumbered(name.to_owned()), rest)),
+        };
+    }
+    if first.len() <= 4 && first.chars().all(|c| c.is_ascii_hexdigit()) && rest.contains(':') {
+        return Err("an IPv6 address needs brackets, like [fd00::1]:65000".to_owned());
+    }
+    Ok((RouterAddress::Numbered(router_address(first)?), rest))
+}
+
+/// The address of a numbered router.
+///
+/// # Errors
+/// It is none.
+pub fn router_address(text: &str) -> Result<IpAddr, String> {
+    let address =
+        parse::<IpAddr>(text.trim().trim_matches(['[', ']']), "an IP address")?.to_canonical();
+    if address.is_unspecified() || address.is_multicast() {
+        return Err(format!("{address} is not the address of one router"));
+    }
+    if address.is_ipv6() && is_link_local(address) {
+        return Err(format!("{address} is link-local; write unnumbered:INTERFACE in bgp_peers"));
+    }
+    Ok(address)
+}
+
+/// The number of an autonomous system.
+///
+/// # Errors
+/// It is none.
+pub fn system(text: &str) -> Result<u32, String> {
+    within(text, 1, u32::MAX)
+}
+
+fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Result<(), String> {
+    let (written, text) = option.split_once('=').unwrap_or((option, ""));
+    let (key, text) = (written.trim().to_ascii_lowercase(), text.trim());
+    let mut set = || {
+        match key.as_str() {
+            "communities" => router.attributes.communities = Community::list(text)?,
+            "local_pref" => router.attributes.local_pref = Some(within(text, 0, u32::MAX)?),
+            "med" => router.attributes.med = Some(within(text, 0, u32::MAX)?),
+            "nodes" => {
+                router.nodes = text.split_whitespace().map(term).collect::<Result<_, _>>()?;
+            }
+            "passive" => router.passive = switch(text)?,
+            "ttl" => router.ttl = Some(within(text, 1, 255)? as u8),
+            _ => other.set(&key, text)?,
+        }
+        Ok(())
+    };
+    if OPTIONS.contains(&key.as_str()) {
+        return set().map_err(|why: String| format!("{key}: {why}"));
+    }
+    let hint = nearest(&key, &OPTIONS).map_or_else(
+        || format!("known: {}", OPTIONS.join(", ")),
+        |meant| format!("did you mean {meant}?"),
+    );
+    Err(format!("there is no option {}; {hint}", quote(written.trim())))
+}
+
+fn term(text: &str) -> Result<LabelTerm, String> {
+    let (key, value, negated) = match text.split_once('=') {
+        Some((key, value)) => {
+            (key.trim_end_matches('!'), Some(value.trim_start_matches('=')), key.ends_with('!'))
+        }
+        None => (text.trim_start_matches('!'), None, text.starts_with('!')),
+    };
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(fits) {
+        return Err(format!("{} is not key, !key, key=value or key!=value", quote(text)));
+    }
+    Ok(LabelTerm { key: key.to_owned(), value: value.map(str::to_owned), negated })
+}
+
+/// `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER`, with milliseconds.
+fn bfd(text: &str) -> Result<Option<Timers>, String> {
+    let fields: Vec<&str> = text.split(';').map(str::trim).collect();
+    let (enable, receive, transmit, multiplier) = match fields[..] {
+        [enable] => (enable, "", "", ""),
+        [enable, receive, transmit, multiplier] => (enable, receive, transmit, multiplier),
+        _ => return Err(format!("{} is not four fields, like true;300;300;3", quote(text))),
+    };
+    if enable.is_empty() || !switch(enable)? {
+        return Ok(None);
+    }
+    let mut timers = Timers::default();
+    for (text, time, name) in
+        [(receive, &mut timers.receive, "receive"), (transmit, &mut timers.transmit, "transmit")]
+    {
+        if !text.is_empty() {
+            let number =
+                within(text, 10, 60_000).map_err(|why| format!("{name} interval: {why}"))?;
+            *time = Duration::from_millis(number.into());
+        }
+    }
+    if !multiplier.is_empty() {
+        timers.multiplier =
+            within(multiplier, 1, 255).map_err(|why| format!("multiplier: {why}"))? as u8;
+    }
+    Ok(Some(timers))
+}
+
+fn switch(text: &str) -> Result<bool, String> {
+    words::boolean(text).ok_or_else(|| format!("{} is not true or false", quote(text)))
+}
+
+fn within(text: &str, least: u32, most: u32) -> Result<u32, String> {
+    let number = text.trim().parse().ok().filter(|number| (least..=most).contains(number));
+    number.ok_or_else(|| format!("{} is not a number from {least} to {most}", quote(text)))
+}
+
+pub(super) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, String> {
+    text.trim().parse().map_err(|_| format!("{} is not {what}", quote(text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn one(text: &str) -> Router {
+        routers(text, OtherFamily::default()).unwrap().remove(0)
+    }
+
+    fn at(address: &str) -> Router {
+        Router::new(RouterAddress::Numbered(address.parse().unwrap()), Some(65000))
+    }
+
+    #[test]
+    fn every_form_of_the_go_program_is_read() {
+        let (v4, v6) = (at("10.0.0.1"), at("fd00::1"));
+        let password = Password::new(b"a/b=c;d").unwrap();
+        let fixed = Router { next_hop6: "fd00::".parse().ok(), ..v4.clone() };
+        let timers =
+            Timers { transmit: Duration::from_millis(50), multiplier: 5, ..Timers::default() };
+        let unnumbered = |asn| Router::new(RouterAddress::Unnumbered("eth1".into()), asn);
+        for (text, expected) in [
+            ("10.0.0.1:65000", v4.clone()),
+            ("10.0.0.1:65000::false", v4.clone()),
+            ("10.0.0.1:65000:::::", v4.clone()),
+            ("[fd00::1]:65000::false:179:mpbgp_nexthop=auto_sourceif;mpbgp_ipv4=", v6.clone()),
+            ("[fd00::1]:65000::false/mpbgp_nexthop=auto_sourceip", v6),
+            (
+                "10.0.0.1:65000:a/b=c;d:true:1179",
+                Router { password, ttl: Some(50), port: 1179, ..v4.clone() },
+            ),
+            ("10.0.0.1:65000::false/mpbgp_nexthop=fixed;mpbgp_ipv6=fd00::", fixed.clone()),
+            ("10.0.0.1:65000::::mpbgp_nexthop=fixed;mpbgp_ipv6=fd00::", fixed.clone()),
+            (
+                "10.0.0.1:65000::::mpbgp_nexthop=fixed;mpbgp_ipv6=fd00:::true;;50;5",
+                Router { bfd: Some(timers), ..fixed },
+            ),
+            ("10.0.0.1:65000:::::true;;;", Router { bfd: Some(Timers::default()), ..v4.clone() }),
+            ("10.0.0.1:65000:::::false;300;300;3", v4),
+            ("unnumbered:eth1", unnumbered(None)),
+            ("unnumbered:eth1:65000::false", unnumbered(Some(65000))),
+        ] {
+            assert_eq!(one(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn options_choose_attributes_and_nodes() {
+        let router = one(
+            "10.0.0.1:65000::::MED = 5; local_pref=200;passive=true;ttl=255;nodes=rack=a zone!=b edge !old;\
+             communities=65000:1 no-export 1:2:3",
+        );
+        assert_eq!((router.attributes.med, router.attributes.local_pref), (Some(5), Some(200)));
+        assert_eq!(
+            router.attributes.communities,
+            Community::list("1:2:3,65000:1,no-export").unwrap()
+        );
+        assert_eq!((router.passive, router.ttl), (true, Some(255)));
+        let met = |labels: &[(&str, &str)]| -> Vec<bool> {
+            let labels = labels.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
+            router.nodes.iter().map(|term| term.is_met(&labels)).collect()
+        };
+        assert_eq!(met(&[("rack", "a"), ("edge", "")]), [true; 4]);
+        assert_eq!(met(&[("rack", "b"), ("zone", "b"), ("old", "")]), [false; 4]);
+    }
+
+    #[test]
+    fn a_list_as_saved_in_a_file_is_the_same_list() {
+        let saved = "\u{feff}# rack a\r\n 10.0.0.1:65000 \r\n\r\n[fd00::1]:65000,\r\n";
+        assert_eq!(routers(saved, OtherFamily::default()), Ok(vec![at("10.0.0.1"), at("fd00::1")]));
+    }
+
+    #[test]
+    fn each_wrong_field_is_named_and_no_password_shown() {
+        let long = format!("10.0.0.1:1:{}", "hush".repeat(21));
+        for (text, expected) in [
+            ("10.0.0.1", "the AS is missing"),
+            ("router:1:hush", "\"router\" is not an IP address"),
+            ("fd00::1:1:hush", "an IPv6 address needs brackets"),
+            ("[fd00::1:1:hush", "the address has no closing ]"),
+            ("[fe80::1]:1", "fe80::1 is link-local"),
+            ("0.0.0.0:1", "0.0.0.0 is not the address of one router"),
+            ("unnumbered", "the interface is missing"),
+            ("10.0.0.1:0:hush", "AS: \"0\" is not a number from 1 to 4294967295"),
+            (&long, "the password has 84 bytes"),
+            ("10.0.0.1:1:hush:hush", "MULTIHOP is not true or false"),
+            ("10.0.0.1:1:hush::65536", "PORT: \"65536\" is not a number"),
+            (
+                "10.0.0.1:1:hush:::comunities=1:1",
+                "there is no option \"comunities\"; did you mean communities?",
+            ),
+            (
+                "10.0.0.1:1:hush:::communities=1:65536",
+                "communities: \"1:65536\" is not a community",
+            ),
+            ("10.0.0.1:1:hush:::mpbgp_nexthop=self", "mpbgp_nexthop: \"self\" is not fixed"),
+            ("10.0.0.1:1:hush:::mpbgp_ipv4=::1", "mpbgp_ipv4: \"::1\" is not an IPv4 address"),
+            ("10.0.0.1:1:hush:::nodes=(a)", "nodes: \"(a)\" is not key"),
+            ("10.0.0.1:1:hush::::true;300", "BFD: \"true;300\" is not four fields"),
+            ("10.0.0.1:1:hush::::true;1;;", "BFD: receive interval: \"1\" is not a number from 10"),
+            ("10.0.0.1:1:hush::::true;;;0", "BFD: multiplier: \"0\""),
+            ("unnumbered:eth1:::::passive=true", "passive: an unnumbered router"),
+            ("10.0.0.9:2", "10.0.0.9 is there twice"),
+        ] {
+            let problems =
+                routers(&format!("10.0.0.9:1,{text}"), OtherFamily::default()).unwrap_err();
+            let [problem] = &problems[..] else { panic!("{problems:?}") };
+            assert!(problem.starts_with(&format!("router 2: {expected}")), "{text}: {problem}");
+            assert!(!problem.contains("hush"), "{problem}");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Which VIPs this host asks routers to send it, and where it holds them.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_base::reuse;
+use kube_vip_bgp::Routes;
+
+use super::vips::Vips;
+use super::{Last, checks, nat};
+use crate::config::{
+    self, Announce, ChangedPorts, Holding, LoadBalancer, Owner, Peering, Protocol, RoutingTable,
+};
+use crate::view::{Hop, View};
+
+/// What routers are told.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routing {
+    /// The BGP sessions.
+    pub peerings: Vec<Peering>,
+    /// The routes for them.
+    pub bgp: Arc<Routes>,
+    /// The kernel's table.
+    pub table: Option<RoutingTable>,
+    /// The routes in there: each VIP with the index of its interface, in ascending order.
+    pub table_routes: Arc<Vec<(IpAddr, u32)>>,
+    /// While false, nothing is announced or withdrawn: see [`View::converged`].
+    pub converged: bool,
+    /// The routes are to be withdrawn, though this host could serve them.
+    pub drained: bool,
+}
+
+impl Routing {
+    /// Whether this host could serve any VIP.
+    pub fn has_routes(&self) -> bool {
+        !self.bgp.is_empty() || !self.table_routes.is_empty()
+    }
+}
+
+/// Why this host does not announce a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Withheld {
+    /// The VIP has one owner at a time.
+    NotOwner,
+    /// There is no interface for it here.
+    NoInterface,
+    /// [`Config::local_server`](config::Config::local_server) has not passed its check.
+    ServerDown,
+    /// Its Services have no endpoint of its family.
+    NoEndpoint,
+    /// Its Services have `externalTrafficPolicy: Local`, and their endpoints are elsewhere.
+    NoLocalEndpoint,
+    /// The address comes before the route.
+    NotHeld,
+    /// See [`Routing::drained`].
+    Drained,
+    /// See [`View::converged`].
+    Converging,
+}
+
+impl Withheld {
+    /// The reason, for people.
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::NotOwner => "only its owner announces it",
+            Self::NoInterface => "this node lacks its interface",
+            Self::ServerDown => "this node's API server does not pass its check",
+            Self::NoEndpoint => "it has no endpoint of this IP version",
+            Self::NoLocalEndpoint => "no endpoint on this node (externalTrafficPolicy: Local)",
+            Self::NotHeld => "the address is not on this node yet",
+            Self::Drained => "this node is drained",
+            Self::Converging => "this node is still learning its peers",
+        }
+    }
+}
+
+pub(super) fn plan(view: &View, vips: &Vips, last: Option<&Last<'_>>) -> Option<Routing> {
+    let routing = view.config.routing.as_ref()?;
+    let served = view.config.vips.iter();
+    let served = served.filter(|(address, vip)| obstacle(view, vips, address, vip).is_none());
+    let (mut bgp, mut table) = (Vec::new(), Vec::new());
+    for (address, vip) in served {
+        match vip.announce {
+            Announce::Routers => bgp.push((*address, vip.attributes.clone())),
+            Announce::Table => table.extend(route_link(view, address).map(|it| (*address, it))),
+            Announce::Link => {}
+        }
+    }
+    let last = last.and_then(|last| last.desired.announcements.routing.as_ref());
+    Some(Routing {
+        peerings: routing.peerings.clone(),
+        bgp: reuse(last.map(|it| &it.bgp), bgp.into_iter().collect()),
+        table: routing.table.clone(),
+        table_routes: reuse(last.map(|it| &it.table_routes), table),
+        converged: view.converged,
+        drained: view.drained,
+    })
+}
+
+/// Why a routed VIP is not announced by a plan with these `vips`; nothing where it is.
+pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
+    let vip = view.config.vips.get(address)?;
+    let drained = view.drained.then_some(Withheld::Drained);
+    let converging = (!view.converged).then_some(Withheld::Converging);
+    drained.or_else(|| obstacle(view, vips, address, vip)).or(converging)
+}
+
+fn obstacle(view: &View, vips: &Vips, address: &IpAddr, vip: &config::Vip) -> Option<Withheld> {
+    let planned = vips.get(address);
+    let owns = planned.is_some_and(|it| it.grant.is_some());
+    if !owns && vip.owner != Owner::Everyone {
+        return Some(Withheld::NotOwner);
+    }
+    if view.config.interface_of(address).is_none() {
+        return Some(Withheld::NoInterface);
+    }
+    if vip.needs_local_server && is_server_up(view) != Some(true) {
+        return Some(Withheld::ServerDown);
+    }
+    if vip.holding != Holding::Nowhere && !planned.is_some_and(|it| it.held) {
+        return Some(Withheld::NotHeld);
+    }
+    // Services may share an address: one that can be served here is enough.
+    let ports = view.ports.starting_at(&(*address, 0, Protocol::Tcp));
+    let ports = ports.take_while(|(port, _)| port.0 == *address);
+    let mut lacks = ports.map(|(_, balancer)| lack(view, balancer, address));
+    let first = lacks.next()??;
+    lacks.all(|it| it.is_some()).then_some(first)
+}
+
+/// What a port lacks here. A terminating Pod counts while it serves, so a rolling update always leaves a path.
+fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
+    let own = Some(view.config.local_peer.id.as_str());
+    let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == vip.is_ipv4());
+    if nat::shows_clients(balancer) {
+        return (!backends.any(|it| it.node.as_deref() == own))
+            .then_some(Withheld::NoLocalEndpoint);
+    }
+    // A Service without any endpoint is here because it asks to be.
+    (!balancer.backends.is_empty() && backends.next().is_none()).then_some(Withheld::NoEndpoint)
+}
+
+/// Whether these ports, served by other Pods than in the view, may be announced differently.
+pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
+    view.config.routing.is_some()
+        && changed.iter().any(|(port, new)| {
+            view.ports.get(port).map(|old| lack(view, old, &port.0))
+                != Some(lack(view, new, &port.0))
+        })
+}
+
+/// The device on which a routed VIP is to be a local address. Without it, this host's own clients follow the routers to a
+/// host whose server is up.
+pub(super) fn device<'a>(
+    view: &'a View,
+    address: &IpAddr,
+    vip: &'a config::Vip,
+    owns: bool,
+) -> Option<&'a str> {
+    let is_down = vip.needs_local_server && is_server_up(view) == Some(false);
+    match &vip.holding {
+        _ if is_down || !owns && vip.owner != Owner::Everyone => None,
+        Holding::Interface => view.config.interface_of(address).map(String::as_str),
+        Holding::Device(name) => Some(name.as_str()),
+        Holding::Nowhere => None,
+    }
+}
+
+/// The verdict on this host's own server; nothing until there is one.
+pub fn is_server_up(view: &View) -> Option<bool> {
+    let Some(check) = checks::local_server(&view.config) else { return Some(true) };
+    view.health.get(&check).filter(|health| health.sure).map(|health| health.up)
+}
+
+fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
+    let device = view.config.routing.as_ref()?.table.as_ref()?.device.as_ref();
+    Some(view.links.get(device.or_else(|| view.config.interface_of(address))?)?.index)
+}
+
+/// Whether a host with routed VIPs has a way to none of its peers. Of a single one it is as likely that the peer has died,
+/// whose clients are to be told.
+pub fn has_lost_all_peers(view: &View) -> bool {
+    let is_lost = |hop: &Hop| {
+        matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)
+    };
+    let peers = &view.config.remote_peers;
+    let mut hops = peers.iter().flat_map(|peer| &peer.addresses).filter_map(|it| view.hops.get(it));
+    view.config.routing.is_some() && peers.len() > 1 && hops.all(is_lost)
+}

@@ -1,0 +1,61 @@
+//! What routers have been told, and why not more.
+
+use std::net::IpAddr;
+
+use kube_vip_bgp::{State as Bgp, bfd};
+
+use crate::agent::state::State;
+use crate::announce::bgp::SessionReport;
+use crate::config::Owner;
+use crate::plan;
+use crate::publish::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
+
+pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
+    let routing = state.desired.announcements.routing.as_ref()?;
+    Some(RoutingStatus {
+        table: routing.table.as_ref().map(|table| table.id),
+        drained: routing.drained,
+        routers: state.drivers.sessions().into_iter().map(router).collect(),
+    })
+}
+
+/// Nothing for a VIP that is announced on its link. `unheard` is why no route gets out, if none does.
+pub(super) fn route(state: &State, address: &IpAddr, unheard: Option<&str>) -> Option<RouteStatus> {
+    let vip = state.view.config.vips.get(address).filter(|vip| vip.is_routed())?;
+    let withheld = plan::withheld(&state.view, &state.desired.dataplane.vips, address);
+    let reason = withheld.map(plan::Withheld::words).or(unheard);
+    Some(RouteStatus {
+        everyone: vip.owner == Owner::Everyone,
+        announced: reason.is_none(),
+        reason: reason.map(str::to_owned),
+        communities: vip.attributes.communities.iter().map(ToString::to_string).collect(),
+    })
+}
+
+fn router(report: SessionReport) -> RouterStatus {
+    let bfd = |state| match state {
+        bfd::State::AdminDown => "admin-down",
+        bfd::State::Down => "down",
+        bfd::State::Init => "init",
+        bfd::State::Up => "up",
+    };
+    RouterStatus {
+        name: report.router,
+        address: report.address.0,
+        port: report.address.1,
+        asn: report.remote_as,
+        state: match report.state {
+            Bgp::Idle => SessionState::Idle,
+            Bgp::Connect => SessionState::Connect,
+            Bgp::Active => SessionState::Active,
+            Bgp::OpenSent => SessionState::OpenSent,
+            Bgp::OpenConfirm => SessionState::OpenConfirm,
+            Bgp::Established => SessionState::Established,
+        },
+        since_seconds: report.since.elapsed().as_secs(),
+        last_error: report.error,
+        bfd: report.bfd.map(|state| bfd(state).to_owned()),
+        announced: report.announced,
+        obstacles: report.obstacles,
+    }
+}

@@ -1,0 +1,225 @@
+//! Single-hop BFD (RFC 5881), on a thread of its own: a busy agent must not look like a dead link.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use kube_vip_bgp::bfd::{PORT, Packet, SOURCE_PORTS, Session, State, TTL, Timers};
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{broadcast, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::socket::{NETWORK_CONTROL, set_ttl};
+
+/// Packets of all routers that may wait for their sessions.
+const QUEUE: usize = 64;
+
+/// After an error of the receiving socket.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// The thread, started with the first session.
+#[derive(Default)]
+pub(super) struct Bfd(Mutex<Option<Thread>>);
+
+struct Thread {
+    runtime: Handle,
+    /// By local address: routers that are reached from one address share its port.
+    receivers: HashMap<SocketAddr, Weak<Receiver>>,
+    /// The thread ends when this is dropped.
+    _alive: oneshot::Sender<()>,
+}
+
+/// What a session says of its path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Health {
+    pub(super) state: State,
+    /// As [`Session::failures`].
+    pub(super) failures: u64,
+}
+
+/// A running session, which says `AdminDown` when this is dropped.
+pub(super) struct Monitor {
+    ends: [IpAddr; 2],
+    health: watch::Receiver<Health>,
+    task: JoinHandle<()>,
+}
+
+impl Bfd {
+    /// Starts a session between the ends of a TCP connection; their ports do not count.
+    ///
+    /// # Errors
+    /// The port is another program's, or the kernel refuses a socket or a thread.
+    pub(super) fn monitor(
+        &self,
+        mut local: SocketAddr,
+        mut remote: SocketAddr,
+        timers: Timers,
+    ) -> io::Result<Monitor> {
+        local.set_port(PORT);
+        remote.set_port(PORT);
+        let mut thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = match &mut *thread {
+            Some(thread) => thread,
+            none => none.insert(Thread::start()?),
+        };
+        let _context = thread.runtime.enter();
+        let receiver = match thread.receivers.get(&local).and_then(Weak::upgrade) {
+            Some(receiver) => receiver,
+            None => Arc::new(Receiver::open(local)?),
+        };
+        thread.receivers.retain(|_, it| it.strong_count() > 0);
+        thread.receivers.insert(local, Arc::downgrade(&receiver));
+        let random = RandomState::new().hash_one(remote) as u32;
+        let session = Session::new(timers, NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN));
+        let (sender, (told, health)) = (sender(local)?, watch::channel(Health::default()));
+        let task = thread.runtime.spawn(run(session, sender, receiver, remote, told));
+        Ok(Monitor { ends: [local.ip(), remote.ip()], health, task })
+    }
+}
+
+impl Thread {
+    fn start() -> io::Result<Self> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let (handle, (alive, ended)) = (runtime.handle().clone(), oneshot::channel());
+        std::thread::Builder::new()
+            .name("bfd".to_owned())
+            .spawn(move || runtime.block_on(ended))?;
+        Ok(Self { runtime: handle, receivers: HashMap::new(), _alive: alive })
+    }
+}
+
+impl Monitor {
+    pub(super) fn is_between(&self, local: SocketAddr, remote: SocketAddr) -> bool {
+        self.ends == [local.ip(), remote.ip()]
+    }
+
+    pub(super) fn health(&self) -> Health {
+        *self.health.borrow()
+    }
+
+    /// Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        if self.health.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Waits until `AdminDown` has been sent.
+    pub(super) async fn stop(self) {
+        drop(self.health);
+        let _ = self.task.await;
+    }
+}
+
+async fn run(
+    mut session: Session,
+    sender: std::net::UdpSocket,
+    receiver: Arc<Receiver>,
+    remote: SocketAddr,
+    health: watch::Sender<Health>,
+) {
+    let mut packets = receiver.packets.subscribe();
+    loop {
+        let now = Instant::now().into_std();
+        while let Some(packet) = session.tick(now) {
+            // A packet that cannot be sent is a lost one, which is what the router is to detect.
+            let _ = sender.send_to(&packet.encode(), remote);
+        }
+        if session.state() == State::AdminDown {
+            return;
+        }
+        let new = Health { state: session.state(), failures: session.failures() };
+        health.send_if_modified(|old| std::mem::replace(old, new) != new);
+        let deadline = session.deadline(now).map(|at| sleep_until(at.into()));
+        tokio::select! {
+            biased;
+            () = health.closed() => session.shut_down(),
+            received = packets.recv() => if let Ok((from, packet)) = received && from == remote.ip() {
+                session.receive(packet, Instant::now().into_std());
+            },
+            Some(()) = OptionFuture::from(deadline) => {}
+        }
+    }
+}
+
+/// Reads the control port of one local address.
+struct Receiver {
+    packets: broadcast::Sender<(IpAddr, Packet)>,
+    task: JoinHandle<()>,
+}
+
+impl Receiver {
+    fn open(local: SocketAddr) -> io::Result<Self> {
+        let socket = datagrams(local)?;
+        socket.attach_filter(&from_this_link(local.is_ipv4()))?;
+        let named =
+            |error: io::Error| io::Error::new(error.kind(), format!("UDP {local}: {error}"));
+        socket.bind(&local.into()).map_err(named)?;
+        let (socket, packets) =
+            (UdpSocket::from_std(socket.into())?, broadcast::Sender::new(QUEUE));
+        let heard = packets.clone();
+        let task = tokio::spawn(async move {
+            let mut buffer = [0; 256];
+            loop {
+                match socket.recv_from(&mut buffer).await {
+                    Ok((length, from)) => drop(
+                        Packet::decode(&buffer[..length]).map(|it| heard.send((from.ip(), it))),
+                    ),
+                    Err(_) => sleep(RETRY).await,
+                }
+            }
+        });
+        Ok(Self { packets, task })
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A socket filter for packets that no router has forwarded (RFC 5881 §5).
+fn from_this_link(v4: bool) -> [SockFilter; 4] {
+    use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, SKF_NET_OFF};
+    let ttl = SKF_NET_OFF + if v4 { 8 } else { 7 };
+    [
+        SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, ttl.cast_unsigned()),
+        SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, 1, TTL.into()),
+        SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, u32::MAX),
+        SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, 0),
+    ]
+}
+
+/// A session's own socket, at the first free one of the source ports.
+fn sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = datagrams(local)?;
+    set_ttl(&SockRef::from(&socket), local.ip(), TTL)?;
+    if local.is_ipv4() {
+        socket.set_tos_v4(NETWORK_CONTROL)?;
+    } else {
+        socket.set_tclass_v6(NETWORK_CONTROL)?;
+    }
+    for port in SOURCE_PORTS {
+        local.set_port(port);
+        match socket.bind(&local.into()) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound.map(|()| socket.into()),
+        }
+    }
+    Err(io::ErrorKind::AddrInUse.into())
+}
+
+fn datagrams(local: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(local), Type::DGRAM, None)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}

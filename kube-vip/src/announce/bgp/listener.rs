@@ -1,0 +1,85 @@
+//! Accepts the connections of routers that dial this host.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::socket;
+use crate::config::Peering;
+
+/// Before a port is tried again: an earlier listener may be about to close it.
+const FIRST_RETRY: Duration = Duration::from_millis(100);
+const RETRY: Duration = Duration::from_secs(2);
+
+/// A router's connection, or why there can be none.
+pub(super) type Arrival = Result<TcpStream, String>;
+
+/// A router that dials.
+pub(super) struct Passive {
+    pub(super) address: IpAddr,
+    pub(super) peering: Peering,
+    pub(super) arrivals: mpsc::Sender<Arrival>,
+}
+
+/// One listener for each port and family.
+#[derive(Default)]
+pub(super) struct Listeners(JoinSet<()>);
+
+impl Listeners {
+    /// Listens for exactly these routers. Open connections stay.
+    pub(super) fn serve(&mut self, routers: Vec<Passive>) {
+        let mut ports: BTreeMap<(u16, bool), Vec<Passive>> = BTreeMap::new();
+        for it in routers {
+            ports.entry((it.peering.router.port, it.address.is_ipv4())).or_default().push(it);
+        }
+        self.0 = ports.into_values().map(run).collect();
+    }
+}
+
+async fn run(routers: Vec<Passive>) {
+    let peerings: Vec<_> = routers.iter().map(|it| (it.address, &it.peering)).collect();
+    let mut is_first = true;
+    loop {
+        let error = match socket::listen(&peerings) {
+            Ok(listener) => accept(&listener, &routers).await,
+            Err(error) => error,
+        };
+        if std::mem::take(&mut is_first) {
+            sleep(FIRST_RETRY).await;
+            continue;
+        }
+        let hint = match error.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "; grant NET_BIND_SERVICE, or take a port from 1024 on"
+            }
+            _ => "",
+        };
+        for router in &routers {
+            let _ = router.arrivals.try_send(Err(format!("cannot listen: {error}{hint}")));
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Hands each connection to its router's task, and closes those of strangers.
+async fn accept(listener: &TcpListener, routers: &[Passive]) -> io::Error {
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+            Err(error) => return error,
+        };
+        if let Some(router) = routers.iter().find(|it| it.address == from.ip())
+            && socket::tune(&SockRef::from(&stream), &router.peering, from.ip()).is_ok()
+        {
+            let _ = router.arrivals.try_send(Ok(stream));
+        }
+    }
+}

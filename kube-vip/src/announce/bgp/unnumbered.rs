@@ -1,0 +1,69 @@
+//! Finds the router at the other end of a point-to-point link, and lets it find this host.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use nix::net::if_::if_nametoindex;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
+
+/// ICMPv6 types (RFC 4443 §4, RFC 4861 §4).
+const ECHO_REQUEST: u8 = 128;
+const ECHO_REPLY: u8 = 129;
+const ROUTER_SOLICITATION: u8 = 133;
+const ROUTER_ADVERTISEMENT: u8 = 134;
+
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The router's link-local address, with that port.
+///
+/// # Errors
+/// The interface is not there or has no IPv6, or nobody answers.
+pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, String> {
+    match timeout(PATIENCE, ask(interface)).await {
+        Ok(Ok((address, index))) => Ok(SocketAddrV6::new(address, port, 0, index).into()),
+        Ok(Err(error)) => {
+            Err(format!("cannot look for a router on {interface}: {error}; is it up, with IPv6?"))
+        }
+        Err(_) => Err(format!(
+            "no router on {interface} advertises itself or answers a ping to {ALL_ROUTERS}"
+        )),
+    }
+}
+
+async fn ask(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
+    let index = if_nametoindex(interface)?;
+    // The kernel fills the checksum in (RFC 3542 §3.1).
+    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
+    socket.bind_device(Some(interface.as_bytes()))?;
+    socket.set_multicast_hops_v6(255)?;
+    socket.set_multicast_loop_v6(false)?;
+    socket.set_nonblocking(true)?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    // FRR takes no session from a host that has not advertised itself; a lifetime of 0 makes it nobody's default router.
+    // Routers that send no advertisements still answer a ping.
+    let messages = [
+        (ROUTER_ADVERTISEMENT, 16, ALL_NODES),
+        (ROUTER_SOLICITATION, 8, ALL_ROUTERS),
+        (ECHO_REQUEST, 8, ALL_ROUTERS),
+    ];
+    for (kind, length, group) in messages {
+        let mut message = vec![0; length];
+        message[0] = kind;
+        socket.send_to(&message, SocketAddrV6::new(group, 0, 0, index)).await?;
+    }
+    loop {
+        let mut kind = [0];
+        if let (1, SocketAddr::V6(from)) = socket.recv_from(&mut kind).await?
+            && matches!(kind, [ROUTER_ADVERTISEMENT | ECHO_REPLY])
+            && from.ip().is_unicast_link_local()
+        {
+            return Ok((*from.ip(), index));
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! A cluster behind a router that learns its paths by BGP, and what happens to connections while nodes come and go.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use nix::sys::signal::Signal;
+
+use crate::{
+    Burst, Connection, Dice, Lab, Launch, Process, Router, Services, Topology, Who, eventually,
+    kube_proxy,
+};
+
+/// Addresses that are in none of the lab's networks.
+pub const ROUTED_VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)),
+    IpAddr::V6(Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, 1)),
+];
+
+/// The settings of `kube-vip manifest daemonset --bgp`, beside the lab's usual ones. The router is [`frr_for_nodes`].
+pub const BY_BGP: [(&str, &str); 6] = [
+    ("vip_arp", "false"),
+    ("vip_leaderelection", "false"),
+    ("vip_interface", "lo"),
+    ("bgp_enable", "true"),
+    ("bgp_as", "65001"),
+    ("bgp_peers", "10.77.1.1:65100:s3cret:false:::true;;;"),
+];
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// FRR on `core`, which takes sessions from the first network. `more` is in its `router bgp`.
+pub fn frr_for_nodes(lab: &Lab, more: &str) -> Result<Router> {
+    let config = format!(
+        "router bgp 65100
+          bgp router-id 10.77.1.1
+          no bgp ebgp-requires-policy
+          bgp bestpath as-path multipath-relax
+          neighbor nodes peer-group
+          neighbor nodes remote-as external
+          neighbor nodes password s3cret
+          neighbor nodes bfd
+          bgp listen range 10.77.1.0/24 peer-group nodes
+          bgp listen range fd77:0:0:1::/64 peer-group nodes
+          {more}
+          address-family ipv6 unicast
+           neighbor nodes activate
+         "
+    );
+    Router::frr(lab.host("core"), "", &config)
+}
+
+/// Nodes and their API server on one side of the router, and the client c1 on the other.
+#[derive(Debug)]
+pub struct Routed {
+    /// FRR.
+    pub router: Router,
+    proxies: Vec<Process>,
+    /// The rest.
+    pub cluster: Services,
+}
+
+/// What happens to a node, and is undone a moment later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Disturbance {
+    /// It leaves the cluster with its data plane, and joins as a new one.
+    Replaced,
+    /// `kube-vip drain`.
+    Drained,
+    /// SIGTERM to its agent.
+    Stopped,
+    /// Its cable is pulled.
+    CutOff,
+    /// SIGKILL to its agent.
+    Killed,
+}
+
+/// What has become of long connections.
+#[derive(Debug, Default)]
+pub struct Survival {
+    /// Requests that were answered meanwhile.
+    pub requests: usize,
+    /// For each connection that broke: during what, and how.
+    pub broken: Vec<String>,
+    /// How often each thing has happened.
+    pub disturbances: BTreeMap<Disturbance, usize>,
+}
+
+impl Routed {
+    /// So many nodes whose agents serve Services by BGP; `more` is in their environment.
+    pub fn start(nodes: usize, more: &[(&str, &str)]) -> Result<Self> {
+        let lab = Self::lab(nodes)?;
+        let router = frr_for_nodes(&lab, "")?;
+        Ok(Self {
+            router,
+            proxies: Vec::new(),
+            cluster: Services::start_in(lab, &[&BY_BGP[..], more].concat())?,
+        })
+    }
+
+    /// The same with agents that only announce, and kube-proxy to serve.
+    pub fn with_kube_proxy(nodes: usize, launch: impl Fn(Launch) -> Launch) -> Result<Self> {
+        let lab = Self::lab(nodes)?;
+        let router = frr_for_nodes(&lab, "")?;
+        let cluster = Services::launch(lab, &BY_BGP, launch)?;
+        let proxies = cluster
+            .lab
+            .nodes()
+            .map(|node| kube_proxy(&cluster.server, node))
+            .collect::<Result<_>>()?;
+        Ok(Self { router, proxies, cluster })
+    }
+
+    /// The hosts alone.
+    pub fn lab(nodes: usize) -> Result<Lab> {
+        let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
+        let inside: Vec<&str> = names.iter().map(String::as_str).chain(["x1"]).collect();
+        Lab::new(&Topology::routed(&[&inside, &["c1"]])?)
+    }
+
+    /// Runs a test, and adds what agents and router know to what it fails with.
+    pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        test(&mut self).map_err(|error| {
+            anyhow!("{:#}\n== FRR ==\n{}", self.cluster.explanation(&error), self.router.log())
+        })
+    }
+
+    /// The router leads these addresses to exactly these nodes, soon.
+    pub fn expect_paths(&self, addresses: &[IpAddr], nodes: &[&str]) -> Result<()> {
+        let hosts = || nodes.iter().map(|name| self.cluster.lab.host(name));
+        addresses.iter().try_for_each(|address| self.router.expect_paths(*address, hosts()))
+    }
+
+    /// Opens `count` connections to a Service with Pods on all nodes but the last, and keeps them busy while nodes are
+    /// disturbed `rounds` times and further Pods come. Those to the Pods of a node that is cut off rest meanwhile.
+    pub fn reshuffle(&mut self, count: usize, rounds: usize) -> Result<Survival> {
+        use Disturbance::{CutOff, Drained, Killed, Replaced, Stopped};
+        let names: Vec<String> = self.cluster.lab.nodes().map(|it| it.name().to_owned()).collect();
+        let all: Vec<&str> = names.iter().map(String::as_str).collect();
+        let (spare, hosts) = all.split_last().context("no nodes")?;
+        // The lab's kube-proxy serves IPv4 alone.
+        let vips = &ROUTED_VIPS[..if self.proxies.is_empty() { 2 } else { 1 }];
+        hosts.iter().try_for_each(|node| self.cluster.run_pod(node, "web").map(drop))?;
+        let wished: Vec<String> = vips.iter().map(ToString::to_string).collect();
+        self.cluster.serve(
+            "web",
+            "web",
+            &format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", wished.join(",")),
+        )?;
+        self.expect_paths(vips, &all)?;
+        let mut held = Vec::new();
+        for vip in vips {
+            eventually(PATIENCE, "all Pods", || {
+                let report = self
+                    .cluster
+                    .client
+                    .connect(Burst::new((*vip, 80), 100).patience(PATIENCE / 30))?;
+                report.expect_all(100)?;
+                ensure!(report.by_host.len() == hosts.len(), "{report}");
+                if self.proxies.is_empty() {
+                    report.expect_client(self.cluster.client.host().address_like(*vip))
+                } else {
+                    Ok(())
+                }
+            })?;
+            let report =
+                self.cluster.client.connect(Burst::new((*vip, 80), count / vips.len()).hold())?;
+            report.expect_all(count / vips.len())?;
+            held.extend(report.held.into_iter().map(Some));
+        }
+        let (mut survival, mut dice) = (Survival::default(), Dice::new(30));
+        for (round, what) in [Drained, Killed, CutOff, Stopped, Replaced]
+            .into_iter()
+            .cycle()
+            .take(rounds)
+            .enumerate()
+        {
+            let node = if what == Replaced { *spare } else { *dice.pick(&all) };
+            let others: Vec<&str> = all.iter().copied().filter(|it| *it != node).collect();
+            // A new Pod takes slots from the others, whose connections become strays.
+            if round % 5 == 1 {
+                self.cluster.run_pod(hosts[round % hosts.len()], "web")?;
+            }
+            let resting = (what == CutOff).then_some(node);
+            let label = format!("round {round}, {node} {what:?}");
+            survival.keep_busy(&mut held, resting, &label, || {
+                self.disturb(node, what)?;
+                self.expect_paths(vips, &others)
+            })?;
+            survival.keep_busy(&mut held, resting, &format!("{label}, back"), || {
+                self.undo(node, what)?;
+                self.expect_paths(vips, &all)
+            })?;
+            *survival.disturbances.entry(what).or_default() += 1;
+        }
+        survival.keep_busy(&mut held, None, "at the end", || Ok(()))?;
+        Ok(survival)
+    }
+
+    /// Does that to a node.
+    pub fn disturb(&mut self, node: &str, what: Disturbance) -> Result<()> {
+        let cluster = &mut self.cluster;
+        match what {
+            Disturbance::Drained => cluster.agent(node).cli(&["drain"]).map(drop),
+            Disturbance::Stopped => cluster.agent(node).process().signal(Signal::SIGTERM),
+            Disturbance::Killed => cluster.agent(node).process().kill(),
+            Disturbance::CutOff => {
+                // Without BFD the router would wait for the hold timer.
+                eventually(PATIENCE, "BFD", || {
+                    let status = cluster.agent(node).status()?;
+                    ensure!(status["routing"]["routers"][0]["bfd"] == "up", "{status}");
+                    Ok(())
+                })?;
+                cluster.lab.unplug(node)
+            }
+            Disturbance::Replaced => {
+                // Unlike SIGTERM it takes the data plane away.
+                cluster.agent(node).process().signal(Signal::SIGINT)?;
+                cluster.agent(node).process().wait(PATIENCE)?.context("it has not ended")?;
+                cluster.server.forget(cluster.lab.host(node))
+            }
+        }
+    }
+
+    /// Brings the node back.
+    pub fn undo(&mut self, node: &str, what: Disturbance) -> Result<()> {
+        let cluster = &mut self.cluster;
+        match what {
+            Disturbance::Drained => return cluster.agent(node).cli(&["drain", "--undo"]).map(drop),
+            Disturbance::CutOff => return cluster.lab.plug_in(node),
+            Disturbance::Replaced => cluster.server.register(cluster.lab.host(node), true)?,
+            Disturbance::Stopped | Disturbance::Killed => {}
+        }
+        cluster.agent(node).process().wait(PATIENCE)?.context("it has not ended")?;
+        cluster.agent(node).restart()
+    }
+}
+
+impl Survival {
+    /// Asks on every connection, over and over, while something happens and once more after it.
+    fn keep_busy(
+        &mut self,
+        held: &mut [Option<(Who, Connection)>],
+        resting: Option<&str>,
+        label: &str,
+        happens: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        const THREADS: usize = 4;
+        /// Between two requests of a thread, so that agents and router have their share of a small machine.
+        const PAUSE: Duration = Duration::from_micros(500);
+        let is_over = AtomicBool::new(false);
+        let ask = |some: &mut [Option<(Who, Connection)>]| {
+            let (mut requests, mut broken, mut left) = (0, Vec::new(), some.len());
+            for index in (0..some.len()).cycle() {
+                if is_over.load(Ordering::Relaxed) {
+                    let Some(fewer) = left.checked_sub(1) else { break };
+                    left = fewer;
+                } else {
+                    thread::sleep(PAUSE);
+                }
+                let is_busy = |(who, _): &&mut (Who, _)| {
+                    resting.is_none_or(|node| !who.host.starts_with(node))
+                };
+                let Some((who, connection)) = some[index].as_mut().filter(is_busy) else {
+                    continue;
+                };
+                match connection.who() {
+                    Ok(now) if now == *who => requests += 1,
+                    other => {
+                        broken.push(format!(
+                            "{label}: {who:?}: {:?}",
+                            other.map_err(|it| format!("{it:#}"))
+                        ));
+                        some[index] = None;
+                    }
+                }
+            }
+            (requests, broken)
+        };
+        thread::scope(|scope| {
+            let parts = held.chunks_mut(held.len().div_ceil(THREADS));
+            let askers: Vec<_> = parts.map(|some| scope.spawn(|| ask(some))).collect();
+            let happened = happens();
+            is_over.store(true, Ordering::Relaxed);
+            for asker in askers {
+                let (requests, broken) = asker.join().map_err(|_| anyhow!("a panic, see above"))?;
+                self.requests += requests;
+                self.broken.extend(broken);
+            }
+            happened.with_context(|| label.to_owned())
+        })
+    }
+}
