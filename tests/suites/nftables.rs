@@ -8,17 +8,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, Attempt, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Entry, Host, Lab,
-    Launch, PATIENCE, Progress, Server, Transport, VIPS, Who, ask_by_datagram, backends, by_quorum,
-    eventually,
+    Launch, Mac, PATIENCE, Progress, Server, Transport, VIPS, Who, ask_by_datagram, backends,
+    by_quorum, eventually,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// What the manifests of the Go program grant.
-const TWO: &str = "-all,+net_admin,+net_raw";
-
 fn without_programs() -> Launch {
-    Launch::default().through(&["setpriv", "--inh-caps", TWO, "--bounding-set", TWO])
+    Launch::default().without_programs()
 }
 
 /// Nodes with servers and agents, of which n1 owns the VIPs.
@@ -409,6 +406,29 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
 }
 
 #[test]
+fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Result<()> {
+    Site::start(&usual()?, &without_programs())?.explain(|site| {
+        let [owner, client] = ["n1", "c1"].map(|name| site.lab.host(name).clone());
+        ensure!(site.n1().stop()?.success());
+        // Any firewall has connections tracked.
+        let firewall = "table inet other { chain c { type filter hook forward priority 0; ct state new counter; }; }";
+        owner.feed(&["nft", "-f", "-"], firewall)?;
+        client.believe(VIPS[0], owner.mac(), Entry::Permanent)?;
+        // The SYN is routed on, to nobody.
+        owner.believe(VIPS[0], Mac([2, 0, 0, 0, 0, 1]), Entry::Permanent)?;
+        let attempt = std::thread::spawn(move || Attempt::to(&client, (VIPS[0], 80).into(), 3 * PATIENCE));
+        eventually(PATIENCE, "a tracked SYN", || {
+            ensure!(!owner.run(&["nft", "list", "table", "inet", "other"])?.contains("packets 0"));
+            Ok(())
+        })?;
+        site.n1().restart()?;
+        let attempt = attempt.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
+        ensure!(attempt == Attempt::Accepted, "{attempt:?}");
+        Ok(())
+    })
+}
+
+#[test]
 fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()> {
     const SWITCHES: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
     let prepared = || -> Result<Lab> {
@@ -438,6 +458,7 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
     let line =
         "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys && exec \"$@\"";
     let sealed = ["unshare", "-m", "sh", "-c", line, "sh"];
+    const TWO: &str = "-all,+net_admin,+net_raw";
     let limited = ["setpriv", "--inh-caps", TWO, "--bounding-set", TWO];
     let launch = Launch::default().through(&[&sealed[..], &limited].concat());
     let node = lab.host("n1").clone();

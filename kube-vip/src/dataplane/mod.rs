@@ -35,6 +35,7 @@ mod sys;
 mod tables;
 mod takeover;
 mod undisturbed;
+mod untranslated;
 mod whole;
 mod world;
 

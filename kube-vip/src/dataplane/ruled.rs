@@ -13,6 +13,7 @@ use super::ids::Ids;
 use super::leases::{Fence, Term};
 use super::leavers::Leavers;
 use super::sync::SyncError;
+use super::untranslated::Untranslated;
 use crate::plan::{DataPlane, Vip};
 
 /// The rules, and what they are about.
@@ -25,6 +26,7 @@ pub(super) struct Ruled {
     /// Why nothing is balanced.
     unbalanced: Option<String>,
     leavers: Leavers,
+    untranslated: Untranslated,
 }
 
 impl Ruled {
@@ -41,6 +43,7 @@ impl Ruled {
             trouble,
             unbalanced,
             leavers: Leavers::default(),
+            untranslated: Untranslated::default(),
         }
     }
 
@@ -121,6 +124,9 @@ impl Ruled {
                 warn!("nothing is balanced: {reason}");
             }
             self.unbalanced = unbalanced;
+            if let Err(error) = self.untranslated.forget(desired) {
+                warn!("connections that began before this host balanced stay unanswered: {error}");
+            }
             // Once the rules lead nobody there any more.
             if let Err(error) = self.leavers.end(desired) {
                 warn!("connections to backends that are gone go on: {error}");

@@ -16,6 +16,9 @@ const DELETE: u16 = 1 << 8 | 2;
 /// `CTA_TUPLE_ORIG` and `CTA_TUPLE_REPLY`.
 const FIRST: u16 = 1;
 const REPLY: u16 = 2;
+/// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
+const STATUS: u16 = 3;
+const SEEN_REPLY: u8 = 1 << 1;
 /// The kernel puts at most so much into one answer.
 const PART: usize = 32 << 10;
 
@@ -30,6 +33,8 @@ pub(crate) struct Connection {
     pub(crate) server: SocketAddr,
     /// Whom its packets come from and go to, then those of the replies.
     pub(crate) addresses: [IpAddr; 4],
+    /// A reply has been seen.
+    pub(crate) is_replied: bool,
     /// What the kernel calls it.
     name: Vec<u8>,
 }
@@ -71,7 +76,9 @@ impl Connection {
         let (protocol, client, target) = ends(name)?;
         let (_, server, answered) = ends(attributes::find(message, REPLY)?)?;
         let addresses = [client, target, server, answered].map(|end| end.ip());
-        Some(Self { protocol, target, server, addresses, name: name.to_owned() })
+        let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
+        let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
+        Some(Self { protocol, target, server, addresses, is_replied, name: name.to_owned() })
     }
 
     /// Has the kernel forget it.
