@@ -1,5 +1,6 @@
 //! The status as people read it.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::SocketAddr;
 
@@ -288,8 +289,12 @@ fn services(out: &mut String, status: &Status, style: Style) {
     let count = counter(status);
     let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
     let mut table = Table::new(&columns);
+    let shared = status.vips.iter().filter(|vip| vip.route.as_ref().is_some_and(|it| it.everyone));
+    let shared: BTreeSet<_> = shared.map(|vip| vip.address).collect();
     for service in &status.services {
         let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
+        let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
+        let ownerless = if is_shared { "any node" } else { "-" };
         let pods = service.pods.iter().map(|(node, count)| format!("{count} on {node}"));
         let mut troubles = service.troubles.iter().map(|trouble| not_ready(&trouble.text));
         let mut addresses = addresses.iter().map(|address| Cell::plain(address.to_string()));
@@ -297,7 +302,7 @@ fn services(out: &mut String, status: &Status, style: Style) {
         table.row([
             Cell::plain(format!("{namespace}/{name}")),
             addresses.next().unwrap_or_else(|| Cell::plain("-")),
-            Cell::plain(owner.as_deref().unwrap_or("-")),
+            Cell::plain(owner.as_deref().unwrap_or(ownerless)),
             Cell::plain(or_none(ports.join(" "))),
             Cell::plain(or_none(policy.clone())),
             Cell::plain(or_none(pods.collect::<Vec<_>>().join(", "))),

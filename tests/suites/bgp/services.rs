@@ -61,6 +61,8 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         // These reach a node with the TTL of the agents' last mark.
         client.sysctl(&[("net.ipv4.ip_default_ttl", "245")])?;
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
+        let table = cluster.agent("n3").cli(&["status"])?;
+        ensure!(table.lines().any(|it| it.contains("/web ") && it.contains("any node")), "{table}");
         let said = cluster.agent("n3").cli(&["explain", "tcp", "10.77.2.201:40000", "10.99.0.1:80"])?;
         ensure!(said.contains("any node, by the router's choice"), "{said}");
         println!("{}", cluster.agent("n3").cli(&["status"])?);
