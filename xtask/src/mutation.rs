@@ -161,9 +161,10 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
 }
 
 /// The directories that the agent is compiled from, without its kernel programs.
-const SOURCES: [&str; 8] = [
+const SOURCES: [&str; 9] = [
     "kube-vip",
     "kube-vip-base",
+    "kube-vip-bgp",
     "kube-vip-common",
     "kube-vip-config",
     "kube-vip-kubernetes",
