@@ -88,6 +88,9 @@ fn main() -> ExitCode {
         // In a virtual machine that `verifier` has started.
         lab::verifier::first_process();
     }
+    if lab::Worker::role().is_some() {
+        return lab::Worker::be_servers().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     let arguments = Arguments::parse();
     if let Some(file) = &arguments.figures {
         return match show_in_page(file) {

@@ -10,6 +10,7 @@ use crate::build::{Lab, join, plain_frames};
 use crate::frame::Mac;
 use crate::host::{Addresses, Host};
 use crate::server::Server;
+use crate::worker::Worker;
 
 const BRIDGE: &str = "cni0";
 
@@ -20,6 +21,8 @@ const GATEWAY: u8 = 1;
 #[derive(Debug)]
 pub struct Pod {
     server: Server,
+    /// The process that serves in its place.
+    worker: Option<Worker>,
     host: Host,
     node: Host,
 }
@@ -95,7 +98,7 @@ impl Lab {
         host.feed(&["ip", "-batch", "-"], &batch)?;
         host.in_net(|| plain_frames("eth0"))?;
         let places: [SocketAddr; 2] = [(v4, port).into(), (v6, port).into()];
-        Ok(Pod { server: Server::start(&host, &places)?, host, node })
+        Ok(Pod { server: Server::start(&host, &places)?, worker: None, host, node })
     }
 }
 
@@ -113,6 +116,14 @@ impl Pod {
     /// The node it runs on.
     pub fn node(&self) -> &Host {
         &self.node
+    }
+
+    /// Moves its server into a process with a limit of open files of its own. [`Self::server`] sees nobody then.
+    pub(crate) fn serve_apart(&mut self, port: u16) -> Result<()> {
+        self.server = Server::start(&self.host, &[])?;
+        let places = [(self.host.v4(), port).into(), (self.host.v6(), port).into()];
+        self.worker = Some(Worker::serve(&self.host, &places)?);
+        Ok(())
     }
 
     /// Whom it has seen.

@@ -143,7 +143,7 @@ impl Routed {
         let (spare, hosts) = all.split_last().context("no nodes")?;
         // The lab's kube-proxy serves IPv4 alone.
         let vips = &ROUTED_VIPS[..if self.proxies.is_empty() { 2 } else { 1 }];
-        hosts.iter().try_for_each(|node| self.cluster.run_pod(node, "web").map(drop))?;
+        hosts.iter().try_for_each(|node| self.cluster.run_large_pod(node, "web"))?;
         let wished: Vec<String> = vips.iter().map(ToString::to_string).collect();
         self.cluster.serve(
             "web",
@@ -151,6 +151,13 @@ impl Routed {
             &format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", wished.join(",")),
         )?;
         self.expect_paths(vips, &all)?;
+        // A SYN that comes before kube-proxy's rules leaves a conntrack entry that spoils its port for minutes.
+        for node in self.cluster.lab.nodes().filter(|_| !self.proxies.is_empty()) {
+            eventually(PATIENCE, "kube-proxy's rules", || {
+                ensure!(node.run(&["nft", "list", "ruleset"])?.contains(&wished[0]));
+                Ok(())
+            })?;
+        }
         let mut held = Vec::new();
         for vip in vips {
             eventually(PATIENCE, "all Pods", || {

@@ -144,7 +144,11 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
                     let _ = serve(stream, client, &shared).await;
                 });
             }
-            Err(error) => eprintln!("lab: a server of {} cannot accept: {error}", shared.name),
+            Err(error) => {
+                eprintln!("lab: a server of {} cannot accept: {error}", shared.name);
+                // Without descriptors it fails again at once.
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            }
         }
     }
 }

@@ -148,6 +148,12 @@ impl Services {
         Ok(name)
     }
 
+    /// The same for a Pod that is to hold thousands of connections; before a Service selects it.
+    pub fn run_large_pod(&mut self, node: &str, app: &str) -> Result<()> {
+        self.run_pod(node, app)?;
+        self.pods.last_mut().context("no Pod")?.serve_apart(PORT)
+    }
+
     /// Whether a Pod is ready, as its kubelet says.
     pub fn set_ready(&self, name: &str, ready: bool) -> Result<()> {
         let pod = self.pods.iter().find(|pod| pod.name() == name);
