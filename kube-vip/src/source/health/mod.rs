@@ -134,11 +134,13 @@ async fn watch_over(
             pace.kept();
         }
         let Ok(_permit) = slots.acquire().await else { return };
-        let begun = Instant::now();
+        let (begun, was_held) = (Instant::now(), prober.is_holding());
         let outcome = prober.probe().await;
         let is_refused = check.how.held && matches!(outcome, Outcome::Refused(_));
         // A server that is ending may take one more connection, and end it without an answer.
-        let is_ending = is_lost && matches!(outcome, Outcome::Failed(_));
+        // That may be a look by the period, before the end of the held connection is known.
+        let is_dropped = was_held && !prober.is_holding() && begun.elapsed() < check.how.timeout;
+        let is_ending = (is_lost || is_dropped) && matches!(outcome, Outcome::Failed(_));
         pace.looked(begun, is_refused || is_ending);
         let error = match outcome {
             Outcome::Passed => None,

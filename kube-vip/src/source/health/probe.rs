@@ -64,6 +64,11 @@ impl Prober {
         Self { address, timeout: check.how.timeout, http, holds: check.how.held, held: None }
     }
 
+    /// Whether the connection of the last look is held.
+    pub(super) fn is_holding(&self) -> bool {
+        self.held.is_some()
+    }
+
     /// Ends when the server ends the connection of the last look, if that is held.
     pub(super) async fn lost(&mut self) {
         let Some(held) = &mut self.held else { return std::future::pending().await };

@@ -114,6 +114,22 @@ async fn a_server_that_takes_one_more_connection_as_it_ends_is_soon_known_to_be_
 }
 
 #[tokio::test]
+async fn a_server_that_ends_during_a_periodic_look_is_soon_known_to_be_gone() {
+    let (listener, address) = listener().await;
+    let mut check = check(address, get());
+    (check.how.held, check.how.period) = (true, Duration::from_secs(3));
+    let (_wanted, asked) = watch::channel([check.clone()].into());
+    let mut health = follow(asked);
+    let (mut first, _) = listener.accept().await.expect("the first look");
+    first.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("an answer");
+    drop(listener.accept().await.expect("the second look"));
+    drop(listener);
+    let ended = Instant::now();
+    until(&mut health, &check, false).await;
+    assert!(ended.elapsed() < Duration::from_secs(2), "after {:?}", ended.elapsed());
+}
+
+#[tokio::test]
 async fn only_a_good_status_is_up() {
     let (listener, address) = listener().await;
     let check = check(address, get());
