@@ -18,16 +18,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use super::pause;
 use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError, Requests, local_address};
 use crate::view::{Link, Mac};
 
 const GROUPS: [MulticastGroup; 3] =
     [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
 
-/// After a look, so that a burst of events costs few. The first event is acted on at once.
-const DEBOUNCE: Duration = Duration::from_millis(10);
-/// Looks take at most one part in this many of a core, however many links and events there are.
-const SHARE: u32 = 20;
 /// A look for its own sake.
 const AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 /// After a look that failed, and between tries to listen again.
@@ -84,12 +81,13 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
         let started = Instant::now();
         match snapshot().await {
             Ok(now) => {
+                let entries = now.values().map(|link| 1 + link.addresses.len()).sum();
                 links.send_if_modified(|known| {
                     let changed = *known != now;
                     *known = now;
                     changed
                 });
-                sleep(DEBOUNCE.max(started.elapsed() * SHARE)).await;
+                sleep(pause::after(started.elapsed(), entries)).await;
             }
             Err(error) => {
                 warn!(%error, "cannot look at the interfaces");

@@ -98,7 +98,7 @@ fn a_dead_connection_is_opened_again() {
         let (sender, mut links) = watch::channel(Links::new());
         tokio::spawn(run(events, EVENT_BUFFER, sender));
         until(&mut links, 2 * RETRY, |links| links.contains_key("up0")).await;
-        sleep(DEBOUNCE * 5).await;
+        sleep(Duration::from_millis(50)).await;
         ip("link del up0");
         until(&mut links, SOON, |links| !links.contains_key("up0")).await;
     });

@@ -9,6 +9,7 @@ pub mod kubernetes;
 pub mod links;
 pub mod names;
 pub mod neighbours;
+mod pause;
 pub mod probes;
 
 pub use change::{Change, Source};

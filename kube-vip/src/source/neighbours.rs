@@ -21,6 +21,7 @@ use tracing::{debug, warn};
 
 use self::query::Query;
 use self::table::{Effect, Neighbour, Route, Table, Target};
+use super::pause;
 use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};
 use crate::view::Hop;
 
@@ -49,10 +50,6 @@ const RESOLVE_AT_MOST: usize = 64;
 const LOOK: Duration = Duration::from_secs(60);
 /// A look at the routes to what is behind routers: of a path MTU the kernel tells only who asks.
 const LOOK_BEHIND: Duration = Duration::from_secs(1);
-/// After a look, so that a burst of events costs few. The first event is acted on at once.
-const DEBOUNCE: Duration = Duration::from_millis(10);
-/// Looks take at most one part in this many of a core, however many routes change.
-const SHARE: u32 = 20;
 /// After a failed look, and between tries to listen again.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -180,7 +177,7 @@ impl Follower {
     async fn look(&mut self) {
         let started = Instant::now();
         self.look_at = match look(&mut self.table).await {
-            Ok(()) => Instant::now() + DEBOUNCE.max(started.elapsed() * SHARE),
+            Ok(()) => Instant::now() + pause::after(started.elapsed(), self.table.len()),
             Err(error) => {
                 warn!(%error, "cannot look up the ways to the peers");
                 Instant::now() + RETRY

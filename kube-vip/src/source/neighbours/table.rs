@@ -101,6 +101,11 @@ struct Entry {
 pub(super) struct Table(BTreeMap<Target, Entry>);
 
 impl Table {
+    /// How many addresses and routers are followed.
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// These are wanted, and no others.
     pub(super) fn want(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.0
