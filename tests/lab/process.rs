@@ -117,12 +117,22 @@ impl Process {
 
     /// Resident memory in bytes, from /proc.
     pub fn resident(&self) -> Result<u64> {
+        self.memory("VmRSS:")
+    }
+
+    /// The same without the program's code, which an agent gives back after its start and then reads again: the measure
+    /// of growth.
+    pub fn anonymous(&self) -> Result<u64> {
+        self.memory("RssAnon:")
+    }
+
+    fn memory(&self, field: &str) -> Result<u64> {
         let path = format!("/proc/{}/status", self.pid());
         let status = fs::read_to_string(&path).with_context(|| format!("reading {path}"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let line = status.lines().find_map(|line| line.strip_prefix(field));
         let kilobytes =
             line.and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-        Ok(kilobytes.with_context(|| format!("no VmRSS in {path}"))? * 1024)
+        Ok(kilobytes.with_context(|| format!("no {field} in {path}"))? * 1024)
     }
 }
 

@@ -178,19 +178,19 @@ fn a_flood_at_full_speed_costs_no_established_connection() -> Result<()> {
     cluster(|cluster| {
         for attack in Attack::all() {
             let mut connections = established(cluster, attack.vip)?;
-            let memory = resident(cluster)?;
+            let memory = anonymous(cluster)?;
             let flood = attack.begin(cluster, None)?;
             thread::sleep(WINDOW);
             let sent = flood.finish()?;
             let recovered = recovered(cluster, attack.vip)?;
             connections.iter_mut().try_for_each(|connection| connection.echo("still there"))?;
-            let grown = resident(cluster)?.saturating_sub(memory);
+            let grown = anonymous(cluster)?.saturating_sub(memory);
             println!(
                 "{}: {sent} in {WINDOW:?}, well again after {recovered:?}, agents grew by {grown} bytes",
                 attack.name()
             );
             ensure!(recovered < Duration::from_secs(1), "well again only after {recovered:?}");
-            ensure!(grown < 16 << 20, "the agents grew by {grown} bytes");
+            ensure!(grown < 4 << 20, "the agents grew by {grown} bytes");
         }
         Ok(())
     })
@@ -212,6 +212,6 @@ fn recovered(cluster: &Cluster, vip: IpAddr) -> Result<Duration> {
 }
 
 /// Bytes of memory of all agents; the kernel's maps have a size that does not change.
-fn resident(cluster: &mut Cluster) -> Result<u64> {
-    cluster.agents.all().iter_mut().map(|agent| agent.process().resident()).sum()
+fn anonymous(cluster: &mut Cluster) -> Result<u64> {
+    cluster.agents.all().iter_mut().map(|agent| agent.process().anonymous()).sum()
 }

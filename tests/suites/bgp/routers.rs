@@ -188,7 +188,7 @@ fn a_hundred_thousand_routes_from_a_router_cost_no_memory() -> Result<()> {
         only.router(0, |it| {
             it["announced"] == 1 && says(&it["obstacles"], "has not activated IPv6")
         })?;
-        let before = only.agent.process().resident()?;
+        let before = only.agent.process().anonymous()?;
         router.birdc("enable many")?;
         eventually(PATIENCE, "all of them read", || {
             let queues = lab.host("n1").shell("ss -Htin state established dport = 179")?;
@@ -199,7 +199,7 @@ fn a_hundred_thousand_routes_from_a_router_cost_no_memory() -> Result<()> {
             ensure!(queues.starts_with("0 ") && received > Some(100_000 * 50), "{queues}");
             Ok(())
         })?;
-        let grown = only.agent.process().resident()?.saturating_sub(before);
+        let grown = only.agent.process().anonymous()?.saturating_sub(before);
         println!("the agent grew by {grown} bytes");
         ensure!(grown < 1 << 20, "the agent grew by {grown} bytes");
         only.router(0, |it| it["announced"] == 1 && it["last_error"].is_null()).map(drop)

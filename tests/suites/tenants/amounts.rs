@@ -44,7 +44,7 @@ fn what_one_namespace_writes_disturbs_no_other() -> Result<()> {
 fn memory(cluster: &mut Services) -> Result<()> {
     serve(cluster, "fat", "10.77.0.121", "{name: p1, port: 80}")?;
     let resident = |cluster: &mut Services| -> Result<f64> {
-        Ok(cluster.agent("n1").process().resident()? as f64 / f64::from(1 << 20))
+        Ok(cluster.agent("n1").process().anonymous()? as f64 / f64::from(1 << 20))
     };
     // Until the memory that only the start needs has gone back.
     let mut before = resident(cluster)?;
