@@ -40,6 +40,10 @@ const FOLDED: (&str, [&str; 2]) =
 /// Removes the unwind tables that LTO leaves. rustc runs in the root of the workspace.
 const LINKER: &str = "-Clinker=xtask/release-linker.sh";
 
+/// Selects the features that tests have, so that nothing is compiled twice: those of dev-dependencies count only
+/// where a test is built too.
+pub(crate) const AS_TESTS: [&str; 3] = ["--workspace", "--test", "layers"];
+
 /// Which build of the user-space programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {

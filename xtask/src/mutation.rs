@@ -148,7 +148,9 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
 
     let mut cargo = child::cargo();
     cargo
-        .args(["build", "--workspace", "--bin", "kube-vip", "--target-dir"])
+        .arg("build")
+        .args(crate::build::AS_TESTS)
+        .args(["--bin", "kube-vip", "--target-dir"])
         .arg(paths::target())
         .current_dir(&tree)
         .env_remove("CARGO_BUILD_TARGET")

@@ -111,14 +111,13 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         let tools = setup::ensure(&needs, args.toolchain)?;
         let objects = build_ebpf::ensure(args.toolchain)?;
         build_ebpf::check_saved(args.toolchain)?;
-        // The same selection as the tests', so that nothing is compiled twice.
-        let mut agent = build::agent(Profile::Debug, &["--workspace"])?;
+        let mut agent = build::agent(Profile::Debug, &build::AS_TESTS)?;
         if needs_other_layout(&args.arguments) {
             let step = Step::start("building an agent with another map layout", OTHER_LAYOUT);
             let other = mutation::build_variant(&tools, OTHER_LAYOUT)?;
             variables.push(("KUBE_VIP_OTHER_BIN", other.into()));
             step.done("built");
-            agent = build::agent(Profile::Debug, &["--workspace"])?;
+            agent = build::agent(Profile::Debug, &build::AS_TESTS)?;
         }
         variables.push(("KUBE_VIP_BIN", agent.into()));
         variables.push(("KUBE_VIP_BPF_DIR", objects.dir.into()));
