@@ -2,6 +2,7 @@
 //!
 //! Existing crates do not fit: `imbl` because of its licence, `rpds` because it allocates for each entry.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Index;
 use std::sync::Arc;
@@ -9,23 +10,52 @@ use std::sync::Arc;
 /// A page that has grown to twice as many entries becomes two.
 const PAGE: usize = 64;
 
-/// A map in order that is copied on write, page by page: a copy costs next to nothing, and so does comparing two that
-/// have most pages in common.
+/// A full page gets room for so many more: doubling would leave a map half empty.
+const GROWTH: usize = 8;
+
+type Page<K, V> = Arc<Vec<(K, V)>>;
+
+/// A map in order that is copied on write, page by page: a copy costs next to nothing, and so does finding the
+/// [changes](Self::changes) between two that have most pages in common.
 #[derive(Clone)]
 pub struct CowMap<K, V> {
     /// In order, and none of them is empty.
-    pages: Vec<Arc<Vec<(K, V)>>>,
+    pages: Arc<Vec<Page<K, V>>>,
+    len: usize,
+}
+
+/// A key whose value differs between two maps.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Change<'a, K, V> {
+    /// The key.
+    pub key: &'a K,
+    /// Its value in the earlier map.
+    pub old: Option<&'a V>,
+    /// Its value in the later one.
+    pub new: Option<&'a V>,
+}
+
+impl<'a, K, V> Change<'a, K, V> {
+    /// The old and the new value, as far as there are any.
+    pub fn values(&self) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
+        self.old.into_iter().chain(self.new)
+    }
 }
 
 impl<K, V> CowMap<K, V> {
+    /// An empty map.
+    pub fn new() -> Self {
+        Self { pages: Arc::default(), len: 0 }
+    }
+
     /// How many entries there are.
     pub fn len(&self) -> usize {
-        self.pages.iter().map(|page| page.len()).sum()
+        self.len
     }
 
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
-        self.pages.is_empty()
+        self.len == 0
     }
 
     /// All entries in order.
@@ -33,24 +63,9 @@ impl<K, V> CowMap<K, V> {
         entries(&self.pages)
     }
 
-    /// What is in each of two maps between the first and the last page that they do not have in common: all that is
-    /// different, and little else where one comes from the other.
-    pub fn unshared<'a>(
-        &'a self,
-        other: &'a Self,
-    ) -> [impl DoubleEndedIterator<Item = (&'a K, &'a V)> + Clone; 2] {
-        let (mut one, mut two) = (&self.pages[..], &other.pages[..]);
-        while let ([first, one_rest @ ..], [second, two_rest @ ..]) = (one, two)
-            && Arc::ptr_eq(first, second)
-        {
-            (one, two) = (one_rest, two_rest);
-        }
-        while let ([one_rest @ .., first], [two_rest @ .., second]) = (one, two)
-            && Arc::ptr_eq(first, second)
-        {
-            (one, two) = (one_rest, two_rest);
-        }
-        [one, two].map(entries)
+    /// Whether one is a copy of the other, and neither has been written to since.
+    pub fn ptr_eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.pages, &other.pages)
     }
 
     /// All keys in order.
@@ -82,6 +97,36 @@ impl<K: Ord, V> CowMap<K, V> {
         entries(self.pages.get(page..).unwrap_or_default()).skip(place)
     }
 
+    /// All differences to a later map, in order. Pages that both have in common are skipped.
+    pub fn changes<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = Change<'a, K, V>>
+    where
+        V: PartialEq,
+    {
+        let cursor = |map: &'a Self| Cursor {
+            entries: &[],
+            pages: if self.ptr_eq(later) { &[] } else { &map.pages[..] },
+        };
+        let (mut old, mut new) = (cursor(self), cursor(later));
+        std::iter::from_fn(move || {
+            loop {
+                old.skip_common(&mut new);
+                let order = match (old.key(), new.key()) {
+                    (Some(old), Some(new)) => old.cmp(new),
+                    (Some(_), None) => Ordering::Less,
+                    (None, Some(_)) => Ordering::Greater,
+                    (None, None) => return None,
+                };
+                let old = if order.is_le() { old.next() } else { None };
+                let new = if order.is_ge() { new.next() } else { None };
+                let key = &old.or(new)?.0;
+                let (old, new) = (old.map(|it| &it.1), new.map(|it| &it.1));
+                if old != new {
+                    return Some(Change { key, old, new });
+                }
+            }
+        })
+    }
+
     /// The page that a key is on, or would be, and its place there.
     fn place(&self, key: &K) -> (usize, Result<usize, usize>) {
         let after = self.pages.partition_point(|page| page.first().is_some_and(|it| it.0 <= *key));
@@ -95,44 +140,98 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     /// The value of a key, to be changed.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (page, Ok(place)) = self.place(key) else { return None };
-        Some(&mut Arc::make_mut(&mut self.pages[page])[place].1)
+        Some(&mut Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page])[place].1)
     }
 
     /// All values, to be changed.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.pages.iter_mut().flat_map(Arc::make_mut).map(|(_, value)| value)
+        Arc::make_mut(&mut self.pages).iter_mut().flat_map(Arc::make_mut).map(|(_, value)| value)
     }
 
     /// Has the map say this of a key.
     pub fn insert(&mut self, key: K, value: V) {
         let (number, place) = self.place(&key);
-        let Some(page) = self.pages.get_mut(number) else {
-            return self.pages.push(Arc::new(vec![(key, value)]));
+        let pages = Arc::make_mut(&mut self.pages);
+        self.len += usize::from(place.is_err());
+        let Some(page) = pages.get_mut(number) else {
+            return pages.push(Arc::new(vec![(key, value)]));
         };
         let page = Arc::make_mut(page);
         match place {
             Ok(place) => page[place].1 = value,
-            Err(place) => page.insert(place, (key, value)),
+            Err(place) => {
+                if page.len() == page.capacity() {
+                    page.reserve_exact(GROWTH);
+                }
+                page.insert(place, (key, value));
+            }
         }
         if page.len() == 2 * PAGE {
             let second = page.split_off(PAGE);
-            self.pages.insert(number + 1, Arc::new(second));
+            page.shrink_to_fit();
+            pages.insert(number + 1, Arc::new(second));
         }
     }
 
     /// Has the map say nothing of a key.
     pub fn remove(&mut self, key: &K) {
         let (number, Ok(place)) = self.place(key) else { return };
-        let page = Arc::make_mut(&mut self.pages[number]);
+        let pages = Arc::make_mut(&mut self.pages);
+        let page = Arc::make_mut(&mut pages[number]);
         page.remove(place);
         if page.is_empty() {
-            self.pages.remove(number);
+            pages.remove(number);
         }
+        self.len -= 1;
+    }
+
+    /// Inserts or removes, unless the map says so already: then its pages stay shared. Says whether anything has changed.
+    pub fn set(&mut self, key: &K, value: Option<V>) -> bool
+    where
+        V: PartialEq,
+    {
+        if self.get(key) == value.as_ref() {
+            return false;
+        }
+        match value {
+            Some(value) => self.insert(key.clone(), value),
+            None => self.remove(key),
+        }
+        true
     }
 }
 
-fn entries<K, V>(pages: &[Arc<Vec<(K, V)>>]) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
+fn entries<K, V>(pages: &[Page<K, V>]) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
     pages.iter().flat_map(|page| page.iter()).map(|(key, value)| (key, value))
+}
+
+/// The rest of a map.
+struct Cursor<'a, K, V> {
+    /// The rest of the current page.
+    entries: &'a [(K, V)],
+    pages: &'a [Page<K, V>],
+}
+
+impl<'a, K, V> Cursor<'a, K, V> {
+    fn skip_common(&mut self, other: &mut Self) {
+        while let ([], [], [own, own_rest @ ..], [its, its_rest @ ..]) =
+            (self.entries, other.entries, self.pages, other.pages)
+            && Arc::ptr_eq(own, its)
+        {
+            (self.pages, other.pages) = (own_rest, its_rest);
+        }
+    }
+
+    fn key(&self) -> Option<&'a K> {
+        self.entries.first().or_else(|| self.pages.first()?.first()).map(|(key, _)| key)
+    }
+
+    fn next(&mut self) -> Option<&'a (K, V)> {
+        if self.entries.is_empty() {
+            self.entries = self.pages.split_off_first()?;
+        }
+        self.entries.split_off_first()
+    }
 }
 
 /// Of entries with the same key the last one counts.
@@ -147,9 +246,9 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
             }
             is_same
         });
-        let mut entries = entries.into_iter();
+        let (len, mut entries) = (entries.len(), entries.into_iter());
         let page = || Some(Vec::from_iter(entries.by_ref().take(PAGE))).filter(|it| !it.is_empty());
-        Self { pages: std::iter::from_fn(page).map(Arc::new).collect() }
+        Self { pages: Arc::new(std::iter::from_fn(page).map(Arc::new).collect()), len }
     }
 }
 
@@ -176,18 +275,17 @@ impl<K: Ord, V, const N: usize> From<[(K, V); N]> for CowMap<K, V> {
 
 impl<K, V> Default for CowMap<K, V> {
     fn default() -> Self {
-        Self { pages: Vec::new() }
+        Self::new()
     }
 }
 
-impl<K: Eq, V: Eq> PartialEq for CowMap<K, V> {
+impl<K: Ord, V: Eq> PartialEq for CowMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        let [one, two] = self.unshared(other);
-        one.eq(two)
+        self.len == other.len && self.changes(other).next().is_none()
     }
 }
 
-impl<K: Eq, V: Eq> Eq for CowMap<K, V> {}
+impl<K: Ord, V: Eq> Eq for CowMap<K, V> {}
 
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for CowMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -197,6 +295,7 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for CowMap<K, V> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
@@ -227,7 +326,30 @@ mod tests {
             prop_assert_eq!(map.len(), known.len());
             prop_assert_eq!(&map, &known.iter().map(|(key, value)| (*key, *value)).collect());
             prop_assert!(copy.iter().eq(&before));
+            let all = (0..900).map(|key| (key, before.get(&key), known.get(&key)));
+            let found = copy.changes(&map).map(|it| (*it.key, it.old, it.new));
+            prop_assert!(found.eq(all.filter(|(_, old, new)| old != new)));
             prop_assert!(map.pages.iter().all(|page| (1..2 * PAGE).contains(&page.len())));
         }
+    }
+
+    #[test]
+    fn changes_far_apart_are_found_without_comparing_what_lies_between() {
+        thread_local!(static COMPARED: Cell<usize> = const { Cell::new(0) });
+        #[derive(Clone)]
+        struct Counted;
+        impl PartialEq for Counted {
+            fn eq(&self, _: &Self) -> bool {
+                COMPARED.set(COMPARED.get() + 1);
+                true
+            }
+        }
+        let old: CowMap<u32, Counted> = (0..10_000).map(|key| (2 * key, Counted)).collect();
+        let mut new = old.clone();
+        new.remove(&0);
+        new.insert(9_999, Counted);
+        new.insert(30_000, Counted);
+        assert!(old.changes(&new).map(|it| *it.key).eq([0, 9_999, 30_000]));
+        assert!(COMPARED.get() <= 3 * PAGE, "{}", COMPARED.get());
     }
 }

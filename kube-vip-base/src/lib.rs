@@ -3,11 +3,13 @@
 #![forbid(unsafe_code)]
 
 mod cow_map;
+mod cow_set;
 mod reuse;
 mod symbol;
 mod timing;
 
-pub use cow_map::CowMap;
+pub use cow_map::{Change, CowMap};
+pub use cow_set::CowSet;
 pub use reuse::reuse;
 pub use symbol::Symbol;
 pub use timing::TimingError;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use futures_util::{Stream, StreamExt as _};
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client};
+use kube_vip_base::{Change, CowMap};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -86,6 +87,28 @@ impl<K: Kept> Shelf<K> for BTreeMap<K::Name, K> {
 
     fn succeed(&mut self, before: Self) -> bool {
         *self != before
+    }
+}
+
+/// The shelf for objects whose readers ask what has changed.
+impl<K: Kept<Name: Clone> + Clone + Eq> Shelf<K> for CowMap<K::Name, K> {
+    fn add(&mut self, name: K::Name, kept: K) {
+        self.insert(name, kept);
+    }
+
+    fn set(&mut self, name: K::Name, kept: Option<K>) -> bool {
+        Self::set(self, &name, kept)
+    }
+
+    fn pack(&mut self) {}
+
+    /// What has not changed stays the object that readers have already.
+    fn succeed(&mut self, before: Self) -> bool {
+        let listed = std::mem::replace(self, before.clone());
+        for Change { key, new, .. } in before.changes(&listed) {
+            Self::set(self, key, new.cloned());
+        }
+        !self.ptr_eq(&before)
     }
 }
 

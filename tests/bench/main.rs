@@ -2,6 +2,7 @@
 
 mod agent;
 mod changes;
+mod churn;
 mod failover;
 mod figures;
 mod frames;

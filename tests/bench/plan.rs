@@ -47,9 +47,6 @@ pub(crate) fn measure() -> Result<Samples> {
         for change in changes {
             let before = view.clone();
             change(&mut view);
-            // The agent makes these anew each time.
-            view.ports = view.ports.iter().map(|(place, it)| (*place, Arc::clone(it))).collect();
-            view.standings = view.standings.iter().map(|(vip, it)| (*vip, *it)).collect();
             let begun = Instant::now();
             let new = replan(&view, Some(Last { view: &before, desired: &desired }));
             times.add(begun.elapsed().as_secs_f64() * 1e3);
@@ -79,6 +76,10 @@ fn vip(number: u16) -> IpAddr {
     Ipv4Addr::new(10, 2, high, low).into()
 }
 
+fn name(number: u16) -> Name {
+    Name { namespace: "shop".into(), name: vip(number).to_string().into() }
+}
+
 fn place(number: u16) -> TransportAddr {
     (vip(number), 80, Protocol::Tcp)
 }
@@ -95,8 +96,8 @@ fn come(view: &mut View, number: u16) {
     balancer.backends = [1, 2, 3].map(pod).into();
     balancer.vips = Some(vec![vip]);
     config.vips.insert(vip, Vip::default());
-    config.services.push(Arc::new(Service {
-        name: Name { namespace: "shop".into(), name: vip.to_string().into() },
+    config.add_service(Arc::new(Service {
+        name: name(number),
         uid: "".into(),
         policy: "Cluster".into(),
         vips: vec![vip],
@@ -117,7 +118,7 @@ fn go(view: &mut View, number: u16) {
     let vip = vip(number);
     let config = Arc::make_mut(&mut view.config);
     config.vips.remove(&vip);
-    config.services.retain(|it| !it.vips.contains(&vip));
+    config.services.remove(&name(number));
     view.ports.remove(&place(number));
     view.standings.remove(&vip);
 }

@@ -13,7 +13,7 @@ use lab::{
 
 use crate::failover::milliseconds;
 use crate::report::Row;
-use crate::{plan, progress};
+use crate::{churn, plan, progress};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -99,10 +99,10 @@ const ROUNDS: [Round; 4] = [
         leases: "1",
         nodes: 3,
         services: 10_000,
-        started: None,
+        started: Some(3000.0),
         moved: 3000.0,
         lost: 3000.0,
-        resident: 60.0,
+        resident: 45.0,
         writes: Some(0.5),
         synced: Some((3000.0, 120.0)),
     },
@@ -235,6 +235,11 @@ impl Round {
         let written = (cluster.admin.writes()? - before) / time / self.nodes as f64;
         std::thread::sleep(AGED.saturating_sub(from.elapsed()));
         let resident = cluster.resident()?;
+        let has_one_owner = (self.election, self.leases) == ("false", "1");
+        let churn = match has_one_owner {
+            true => churn::measure(&name, &cluster.admin, &mut cluster.agents, self.services)?,
+            false => Vec::new(),
+        };
 
         progress(&format!("{name}: an owner ends"));
         let busiest = cluster.busiest()?;
@@ -272,7 +277,14 @@ impl Round {
             limited(row("writes to the API per node", "/s", written), self.writes),
         ];
         let started = limited(started, self.started);
-        Ok(alone.into_iter().chain([started]).chain(moved).chain(lost).chain(rows).collect())
+        Ok(alone
+            .into_iter()
+            .chain([started])
+            .chain(moved)
+            .chain(lost)
+            .chain(rows)
+            .chain(churn)
+            .collect())
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
+use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
 /// A process started in a host; killed when dropped.
@@ -113,6 +114,12 @@ impl Process {
         fs::read(&self.out)
             .map(|text| String::from_utf8_lossy(&text).into_owned())
             .unwrap_or_default()
+    }
+
+    /// The processor time of all its threads so far, in the kernel too.
+    pub fn cpu_time(&self) -> Result<Duration> {
+        let pid = Pid::from_raw(self.pid().cast_signed());
+        Ok(clock_getcpuclockid(pid)?.now()?.into())
     }
 
     /// Resident memory in bytes, from /proc.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kube_vip::dataplane::{Key, Records};
 use kube_vip::peers::Peers;
-use kube_vip::plan::{DataPlane, Way};
+use kube_vip::plan::{DataPlane, Grant, Vip, Way};
 use kube_vip::view::{Mac, Standing};
 use tokio::sync::watch;
 
@@ -69,11 +69,9 @@ impl Agent {
         self.kernel.apply(&desired);
         let mut world = self.kernel.world(&desired);
         world.uplink = Some((IFINDEX, HOST));
-        match owner {
-            Some("host") => world.owned = [vip(false)].into(),
-            Some(other) => world.owners = [(vip(false), other.into())].into(),
-            None => {}
-        }
+        let grant = (owner == Some("host")).then_some(Grant { epoch: 1 });
+        let planned = Vip { grant, owner: owner.map(Into::into), ..Vip::default() };
+        (world.vips, world.local) = ([(vip(false), planned)].into(), Some("host".into()));
         self.peers.show(world);
         wait(1).await;
     }
@@ -215,10 +213,7 @@ async fn strays_come_from_hosts_that_have_or_had_a_backend() {
     assert_eq!(agent.refused(), 1);
     agent.learn(Some("peer"), &[HERE, ON_THIRD]).await;
     assert_eq!(agent.next_hop(1), THIRD);
-    // As Pods change: without a whole new state.
-    let desired = plan(&[HERE]);
-    agent.kernel.follow(&desired, &[tcp(false)]);
-    agent.peers.show_ports(agent.kernel.world(&desired).frontends.into_iter().collect());
+    agent.learn(Some("peer"), &[HERE]).await;
     wait(LONG).await;
     agent.hear("third", &stray(2, 0)).await;
     agent.hear("peer", &stray(3, 0)).await;

@@ -54,10 +54,7 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
     let mut dice = Dice(42);
     let mut desired = held(Frontends::new());
     let mut kernel = Kernel::new(&desired);
-    let mut followed = 0;
     for step in 0..400 {
-        let before = desired.clone();
-        let mut changed = BTreeSet::new();
         // Most stay the same object, as plans leave them.
         for _ in 0..=dice.below(3) {
             let v6 = dice.below(2) == 1;
@@ -67,19 +64,8 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
                 0 => desired.frontends.remove(&port),
                 _ => desired.frontends.insert(port, dice.frontend(v6).into()),
             }
-            changed.insert(port);
         }
-        let changed: Vec<TransportAddr> = changed.into_iter().collect();
-        // Pods come and go without anything else.
-        if changed
-            .iter()
-            .all(|it| [&before, &desired].iter().all(|all| all.frontends.contains_key(it)))
-        {
-            followed += 1;
-            kernel.follow(&desired, &changed);
-        } else {
-            kernel.apply(&desired);
-        }
+        kernel.apply(&desired);
         assert_eq!(kernel.backends(), expected(&desired), "step {step}");
         let ports: BTreeSet<TransportAddr> = desired.frontends.keys().copied().collect();
         assert_eq!(kernel.frontends(), ports, "step {step}");
@@ -87,5 +73,4 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
         let mut here = backends.filter(|(_, backend)| backend.way == Way::Here);
         assert!(here.all(|(address, _)| kernel.serves(*address)), "step {step}");
     }
-    assert!(followed > 50, "{followed}");
 }

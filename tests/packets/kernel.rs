@@ -167,12 +167,6 @@ impl Kernel {
         self.mirror.apply(&mut self.object.maps, desired, closed).expect("maps are written");
     }
 
-    /// Has others serve these ports, and changes nothing else.
-    pub(crate) fn follow(&mut self, desired: &DataPlane, changed: &[TransportAddr]) {
-        let maps = &mut self.object.maps;
-        self.mirror.follow(maps, desired, changed, CLOSED).expect("maps are written");
-    }
-
     /// Has errors sent however many there are: that depends on the time otherwise.
     pub(crate) fn send_all_errors(&mut self) {
         let settings = &mut self.object.maps.settings;

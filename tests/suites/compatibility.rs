@@ -283,8 +283,10 @@ fn connections_that_the_kernel_tracks_are_forgotten_when_an_address_is_taken() -
         serve(cluster, "other", addresses[1], "")?;
         let owners = [served(cluster, addresses[0])?, served(cluster, addresses[1])?];
         for (address, expected) in addresses.iter().zip([false, true]) {
-            let tracked = cluster.lab.host(&owners[0]).run(&["cat", "/proc/net/nf_conntrack"])?;
-            let is_tracked = tracked.contains(&format!("dst={address} sport"));
+            let owner = cluster.lab.host(&owners[0]);
+            let tracked = owner.run(&["cat", "/proc/net/nf_conntrack"])?;
+            // Another node's datagram may have waited for the address, and arrive after it is taken.
+            let is_tracked = tracked.contains(&format!("src={} dst={address} sport", owner.v4()));
             ensure!(owners[0] == owners[1] && is_tracked == expected, "{address}:\n{tracked}");
         }
         let mut nodes = cluster.lab.nodes();

@@ -5,6 +5,7 @@ mod claims;
 mod contest;
 mod life;
 mod links;
+mod many;
 mod rights;
 mod slices;
 mod successors;

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::{
     Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, PortRange,
-    ReplyDevices, Routing, Service, VipInterface, Vips, XdpMode,
+    ReplyDevices, Routing, ServicesByName, Vip, VipInterface, Vips, XdpMode,
 };
 
 /// Whoever restarts an agent has done so by then.
@@ -40,7 +39,7 @@ pub struct Config {
     /// The virtual addresses.
     pub vips: Vips,
     /// The Kubernetes Services that are to be served, by VIPs of their own.
-    pub services: Vec<Arc<Service>>,
+    pub services: ServicesByName,
     /// How routers learn of VIPs, where they do.
     pub routing: Option<Routing>,
     /// Announce by gratuitous ARP and unsolicited neighbour advertisements.
@@ -105,7 +104,7 @@ impl Config {
             remote_peers: Vec::new(),
             link_addresses: BTreeMap::new(),
             vips: Vips::default(),
-            services: Vec::new(),
+            services: ServicesByName::new(),
             routing: None,
             gratuitous_arp: true,
             conflict_detection: true,
@@ -136,11 +135,22 @@ impl Config {
 
     /// The interface that a VIP is on; nothing where this host has none for it.
     pub fn interface_of(&self, vip: &IpAddr) -> Option<&String> {
-        match self.vips.get(vip).and_then(|vip| vip.interface.as_ref()) {
+        self.vips.get(vip).map_or(Some(&self.interface), |vip| self.interface_for(vip))
+    }
+
+    /// The same by its record.
+    pub fn interface_for<'a>(&'a self, vip: &'a Vip) -> Option<&'a String> {
+        match &vip.interface {
             None => Some(&self.interface),
             Some(VipInterface::Named(name)) => Some(name),
             Some(VipInterface::Auto | VipInterface::OneOf(_) | VipInterface::Missing) => None,
         }
+    }
+
+    /// Whether another one is equal to this but for its VIPs and Services.
+    pub fn has_same_rest(&self, other: &Self) -> bool {
+        let (vips, services) = (other.vips.clone(), other.services.clone());
+        Self { vips, services, ..self.clone() } == *other
     }
 
     /// The same without the VIPs of IPv6.

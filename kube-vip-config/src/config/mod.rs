@@ -31,5 +31,5 @@ pub use routing::{
     LabelTerm, Password, Peering, Router, RouterAddress, Routing, RoutingTable, Speaker,
 };
 pub use rules::{is_link_local, is_network, unfit_as_vip};
-pub use service::{ChangedPorts, Service, ServicePorts, Trouble};
+pub use service::{ChangedPorts, Service, ServicePorts, ServicesByName, Trouble};
 pub use vip::{Announce, Holding, Owner, Vip, VipInterface, Vips};

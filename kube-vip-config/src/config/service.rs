@@ -16,6 +16,9 @@ pub type ServicePorts = CowMap<TransportAddr, Arc<LoadBalancer>>;
 /// Some of them, which others serve now.
 pub type ChangedPorts = [(TransportAddr, Arc<LoadBalancer>)];
 
+/// All Services that are to be served.
+pub type ServicesByName = CowMap<Name, Arc<Service>>;
+
 /// A Kubernetes Service that is to be served, whether it can be or not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
@@ -57,14 +60,25 @@ impl Trouble {
 }
 
 impl Config {
+    /// Adds a Service, or replaces the one of its name.
+    pub fn add_service(&mut self, service: impl Into<Arc<Service>>) {
+        let service = service.into();
+        self.services.insert(service.name.clone(), service);
+    }
+
     /// What the log is to say once: all notices, and the troubles of Services but for those that only wait.
     pub fn warnings(&self) -> BTreeSet<String> {
-        let of = |service: &Arc<Service>| {
-            let troubles = service.troubles.iter().filter(|trouble| !trouble.waits);
-            let say = |trouble: &Trouble| format!("Service {}: {}", service.name, trouble.text);
-            troubles.map(say).collect::<Vec<_>>()
-        };
-        self.notices.iter().cloned().chain(self.services.iter().flat_map(of)).collect()
+        self.notices.iter().cloned().chain(self.services.values().flat_map(warnings)).collect()
+    }
+
+    /// Those that an earlier configuration did not have.
+    pub fn warnings_since(&self, before: &Self) -> BTreeSet<String> {
+        let of_services = before.services.changes(&self.services).flat_map(|change| {
+            let old: Vec<String> = change.old.into_iter().flat_map(warnings).collect();
+            change.new.into_iter().flat_map(warnings).filter(move |it| !old.contains(it))
+        });
+        let notices = self.notices.iter().filter(|it| !before.notices.contains(it));
+        notices.cloned().chain(of_services).collect()
     }
 
     /// Takes out the VIPs of Services and names that this host cannot serve: the rest goes on. `why` says
@@ -74,20 +88,20 @@ impl Config {
         mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
     ) -> Option<Self> {
         let (mut whole, mut left_out) = (None, BTreeSet::new());
-        let services = self.services.iter().enumerate();
+        let services = self.services.clone();
         let of_services = services
-            .flat_map(|(number, service)| service.vips.iter().map(move |vip| (Some(number), *vip)));
+            .values()
+            .flat_map(|service| service.vips.iter().map(|vip| (Some(&service.name), *vip)));
         let named = self.vips.iter().filter(|(_, vip)| vip.named).map(|(vip, _)| (None, *vip));
-        let vips: Vec<(Option<usize>, IpAddr)> = of_services.chain(named).collect();
-        for (number, vip) in vips {
+        let vips: Vec<(Option<&Name>, IpAddr)> = of_services.chain(named).collect();
+        for (name, vip) in vips {
             let Some(why) = why(self, vip) else { continue };
             if whole.is_none() {
                 whole = Some(self.clone());
             }
-            match number {
-                Some(number) => {
-                    let service = Arc::make_mut(&mut self.services[number]);
-                    service.troubles.push(Trouble::new("NotOnThisNode", why));
+            match name.and_then(|name| self.services.get_mut(name)) {
+                Some(service) => {
+                    Arc::make_mut(service).troubles.push(Trouble::new("NotOnThisNode", why));
                 }
                 None => self.notices.push(format!("where a name of `address` leads: {why}")),
             }
@@ -98,7 +112,7 @@ impl Config {
         }
         let stays = |vip: &IpAddr| !left_out.contains(vip);
         left_out.iter().for_each(|vip| self.vips.remove(vip));
-        for service in self.services.iter_mut().filter(|it| !it.vips.iter().all(stays)) {
+        for service in self.services.values_mut().filter(|it| !it.vips.iter().all(stays)) {
             Arc::make_mut(service).vips.retain(stays);
         }
         let vips = self.load_balancers.iter_mut().filter_map(|it| it.vips.as_mut());
@@ -106,6 +120,11 @@ impl Config {
         self.load_balancers.retain(|it| it.vips.as_ref().is_none_or(|vips| !vips.is_empty()));
         whole
     }
+}
+
+fn warnings(service: &Arc<Service>) -> impl Iterator<Item = String> {
+    let troubles = service.troubles.iter().filter(|trouble| !trouble.waits);
+    troubles.map(|trouble| format!("Service {}: {}", service.name, trouble.text))
 }
 
 #[cfg(test)]
@@ -130,7 +149,7 @@ mod tests {
             config.load_balancers.push(balancer);
             vips.iter().for_each(|vip| config.vips.insert(*vip, Vip::default()));
             let name = Name { namespace: "shop".into(), name: name.into() };
-            config.services.push(Arc::new(Service {
+            config.add_service(Arc::new(Service {
                 name,
                 uid: "".into(),
                 policy: Symbol::default(),
@@ -146,11 +165,13 @@ mod tests {
         assert_eq!(config, expected);
         let whole =
             config.leave_out(|_, vip| [two, three].contains(&vip).then(|| format!("no {vip}")));
-        assert_eq!(whole, Some(expected));
+        assert_eq!(whole.as_ref(), Some(&expected));
         assert_eq!(addresses(&config), ["10.0.0.9".parse().unwrap(), one]);
         let warnings = ["Service shop/both: no fd00::21", "Service shop/other: no 10.0.0.22"];
         assert_eq!(config.warnings(), warnings.map(str::to_owned).into());
-        let left: Vec<_> = config.services.iter().map(|it| (&*it.name.name, &it.vips)).collect();
+        assert_eq!(config.warnings_since(&expected), config.warnings());
+        assert_eq!(config.warnings_since(&config), BTreeSet::new());
+        let left: Vec<_> = config.services.values().map(|it| (&*it.name.name, &it.vips)).collect();
         assert_eq!(left, [("both", &vec![one]), ("other", &Vec::new())]);
         let on: Vec<_> = config.load_balancers.iter().map(|it| it.vips.clone()).collect();
         assert_eq!(on, [None, Some(vec![one])]);
@@ -162,7 +183,7 @@ mod tests {
             "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.8,10.0.0.9\n";
         let mut config = Config::parse(text, "test", "a").unwrap();
         let [written, named] = addresses(&config)[..] else { panic!("{:?}", config.vips) };
-        config.vips.get_mut(&named).unwrap().named = true;
+        config.vips.update(&named, |vip| vip.named = true);
         assert!(config.leave_out(|_, vip| Some(format!("{vip} is taken"))).is_some());
         assert_eq!(addresses(&config), [written]);
         assert!(config.warnings().iter().any(|it| it.ends_with("10.0.0.9 is taken")));

@@ -1,10 +1,12 @@
 //! One record for each virtual IP.
 
-use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_base::{CowMap, Symbol, reuse};
+use kube_vip_base::{CowMap, Symbol};
 use kube_vip_bgp::Attributes;
 use kube_vip_kubernetes::lease::LeaseName;
 
@@ -143,34 +145,55 @@ impl VipInterface {
     }
 }
 
-/// The VIPs by address. Thousands of Services have equal records, and can share one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Vips(CowMap<IpAddr, Arc<Vip>>);
+/// The VIPs by address. Thousands of Services have equal records, and share one.
+#[derive(Clone, Default)]
+pub struct Vips {
+    all: CowMap<IpAddr, Arc<Vip>>,
+    /// Each distinct record, with the number of its addresses.
+    records: Arc<HashMap<Arc<Vip>, usize>>,
+}
+
+impl PartialEq for Vips {
+    fn eq(&self, other: &Self) -> bool {
+        self.all == other.all
+    }
+}
+
+impl Eq for Vips {}
+
+impl fmt::Debug for Vips {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.all.fmt(f)
+    }
+}
 
 impl Vips {
     /// The number of addresses.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     /// Whether there is no VIP.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     /// Whether an address is a VIP.
     pub fn contains(&self, address: &IpAddr) -> bool {
-        self.0.contains_key(address)
+        self.all.contains_key(address)
     }
 
     /// The record of an address.
     pub fn get(&self, address: &IpAddr) -> Option<&Vip> {
-        self.0.get(address).map(Arc::as_ref)
+        self.all.get(address).map(Arc::as_ref)
     }
 
-    /// The record of an address, to be changed for that address alone.
-    pub fn get_mut(&mut self, address: &IpAddr) -> Option<&mut Vip> {
-        self.0.get_mut(address).map(Arc::make_mut)
+    /// Changes the record of an address, for that address alone.
+    pub fn update(&mut self, address: &IpAddr, change: impl FnOnce(&mut Vip)) {
+        if let Some(mut vip) = self.get(address).cloned() {
+            change(&mut vip);
+            self.insert(*address, vip);
+        }
     }
 
     /// [`Vip::lease`] of an address.
@@ -180,7 +203,12 @@ impl Vips {
 
     /// All addresses, in ascending order.
     pub fn addresses(&self) -> impl Iterator<Item = &IpAddr> + Clone {
-        self.0.keys()
+        self.all.keys()
+    }
+
+    /// Whether any address is of IPv6.
+    pub fn has_ipv6(&self) -> bool {
+        self.all.keys().next_back().is_some_and(IpAddr::is_ipv6)
     }
 
     /// The addresses that have one owner at a time, in ascending order.
@@ -190,7 +218,12 @@ impl Vips {
 
     /// All addresses with their records, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (&IpAddr, &Vip)> + Clone {
-        self.0.iter().map(|(address, vip)| (address, &**vip))
+        self.all.iter().map(|(address, vip)| (address, &**vip))
+    }
+
+    /// Each distinct record, in no order.
+    pub fn records(&self) -> impl Iterator<Item = &Vip> {
+        self.records.keys().map(Arc::as_ref)
     }
 
     /// The VIPs that are not on the first uplink, with their interfaces.
@@ -200,12 +233,37 @@ impl Vips {
 
     /// Adds a VIP, or replaces its record.
     pub fn insert(&mut self, address: IpAddr, vip: impl Into<Arc<Vip>>) {
-        self.0.insert(address, vip.into());
+        let vip = vip.into();
+        if self.all.get(&address) != Some(&vip) {
+            self.uncount(&address);
+            let shared = count(Arc::make_mut(&mut self.records), vip);
+            self.all.insert(address, shared);
+        }
+    }
+
+    /// Adds, replaces or removes a VIP.
+    pub fn set(&mut self, address: IpAddr, vip: Option<&Vip>) {
+        match vip {
+            Some(vip) => self.insert(address, vip.clone()),
+            None => self.remove(&address),
+        }
     }
 
     /// Takes a VIP out.
     pub fn remove(&mut self, address: &IpAddr) {
-        self.0.remove(address);
+        self.uncount(address);
+        self.all.remove(address);
+    }
+
+    fn uncount(&mut self, address: &IpAddr) {
+        let Some(vip) = self.all.get(address) else { return };
+        if let Entry::Occupied(mut entry) = Arc::make_mut(&mut self.records).entry(Arc::clone(vip))
+        {
+            *entry.get_mut() -= 1;
+            if *entry.get() == 0 {
+                entry.remove();
+            }
+        }
     }
 
     /// Gives each of [`Self::interfaces`] the interface that `choose` returns.
@@ -213,47 +271,43 @@ impl Vips {
         &mut self,
         mut choose: impl FnMut(IpAddr, &VipInterface) -> Option<VipInterface>,
     ) {
-        let mut last = None;
         for (address, vip) in self.clone().iter() {
             let Some(wanted) = &vip.interface else { continue };
             let interface = choose(*address, wanted);
             if interface != vip.interface {
-                let new = reuse(last.as_ref(), Vip { interface, ..vip.clone() });
-                self.insert(*address, Arc::clone(last.insert(new)));
+                self.insert(*address, Vip { interface, ..vip.clone() });
             }
         }
     }
 
     /// The addresses that only one of two maps has, or that have different records, in ascending order.
     pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a IpAddr> {
-        let [mut one, mut two] = self.0.unshared(&other.0).map(Iterator::peekable);
-        std::iter::from_fn(move || {
-            loop {
-                let next = match (one.peek(), two.peek()) {
-                    (Some((a, _)), Some((b, _))) if a == b => {
-                        let (a, b) = (one.next(), two.next());
-                        if a == b {
-                            continue;
-                        }
-                        a
-                    }
-                    (Some((a, _)), Some((b, _))) if a > b => two.next(),
-                    _ => one.next().or_else(|| two.next()),
-                };
-                return next.map(|(address, _)| address);
-            }
-        })
+        self.all.changes(&other.all).map(|it| it.key)
     }
 }
 
 impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
     fn from_iter<I: IntoIterator<Item = (IpAddr, V)>>(all: I) -> Self {
-        Self(all.into_iter().map(|(address, vip)| (address, vip.into())).collect())
+        let mut all: CowMap<_, Arc<Vip>> =
+            all.into_iter().map(|(address, vip)| (address, vip.into())).collect();
+        let mut records = HashMap::new();
+        all.values_mut().for_each(|vip| *vip = count(&mut records, Arc::clone(vip)));
+        Self { all, records: Arc::new(records) }
     }
+}
+
+/// Counts one more address of a record. Returns the one that they all share.
+fn count(records: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
+    let entry = records.entry(vip);
+    let shared = Arc::clone(entry.key());
+    *entry.or_default() += 1;
+    shared
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -280,6 +334,9 @@ mod tests {
             let expected = (0..600).map(address).filter(|it| old.get(it) != new.get(it));
             prop_assert!(old.differences(&new).copied().eq(expected.clone()));
             prop_assert!(new.differences(&old).copied().eq(expected));
+            let records: HashSet<&Vip> = new.iter().map(|(_, vip)| vip).collect();
+            prop_assert_eq!(new.records().count(), records.len());
+            prop_assert!(new.records().all(|vip| records.contains(vip)));
         }
     }
 
@@ -287,7 +344,7 @@ mod tests {
     fn a_shared_record_is_changed_for_one_address_alone() {
         let shared = Arc::new(Vip { interface: Some(VipInterface::Auto), ..Vip::default() });
         let mut vips: Vips = (0..3).map(|it| (address(it), Arc::clone(&shared))).collect();
-        vips.get_mut(&address(0)).unwrap().guarded = true;
+        vips.update(&address(0), |vip| vip.guarded = true);
         vips.set_interfaces(|vip, _| (vip == address(1)).then_some(VipInterface::Missing));
         let found: Vec<_> = vips.iter().map(|(_, it)| (it.guarded, it.interface.clone())).collect();
         assert_eq!(found, [(true, None), (false, Some(VipInterface::Missing)), (false, None)]);

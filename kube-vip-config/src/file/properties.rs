@@ -240,7 +240,7 @@ prop_compose! {
             single_node: peers.is_empty() && flags[0],
             remote_peers: peers,
             vips: all[..vips].iter().map(|vip| (*vip, Vip::default())).collect(),
-            services: Vec::new(),
+            services: Default::default(),
             link_addresses: BTreeMap::new(),
             gratuitous_arp: flags[1],
             conflict_detection: true,

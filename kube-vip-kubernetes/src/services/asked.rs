@@ -3,7 +3,7 @@
 //! Mostly a Service is there before its slices are. Where it comes later, or asks for more ports, its slices are listed
 //! once more: what the watch tells then of the time before is followed by all that has happened since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -65,6 +65,7 @@ async fn run(
     let (mut events, mut server) = (pin!(events), Occasional::new(server));
     let (mut due, mut allowances) = (BTreeMap::new(), Allowances::new(RATE));
     let (mut room, mut rested) = (interval(ROOM), Instant::now());
+    let mut compared = None;
     loop {
         let rests = !keeper.is_listing();
         let compares = rests && Instant::now() >= rested;
@@ -97,7 +98,12 @@ async fn run(
             let services = services.borrow_and_update();
             keeper.known.send_if_modified(|known| {
                 if let (Some(known), Some(services)) = (known, &*services) {
-                    lacking = known.lacking(services, retry);
+                    let changed = compared.take().filter(|_| !retry);
+                    lacking = match changed.and_then(|it| changed_since(&it, services, known)) {
+                        Some(names) => known.lacking_of(&names, services, false),
+                        None => known.lacking(services, retry),
+                    };
+                    compared = Some((services.clone(), known.changes()));
                 }
                 false
             });
@@ -110,6 +116,16 @@ async fn run(
             (name, at)
         }));
     }
+}
+
+/// The Services that have changed since a comparison, or whose slices have; nothing where that cannot be told.
+fn changed_since(
+    (before, changes): &(Services, u64),
+    services: &Services,
+    slices: &Slices,
+) -> Option<Vec<Name>> {
+    let changed = before.changes(services).map(|it| it.key).chain(slices.changed_since(*changes)?);
+    Some(changed.collect::<BTreeSet<_>>().into_iter().cloned().collect())
 }
 
 /// Says which Service a slice is of.

@@ -16,7 +16,6 @@ mod slices;
 mod statuses;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -33,7 +32,7 @@ pub use self::service::{Annotations, Ingress, IngressPort, Port, Service, boolea
 pub use self::slices::Slices;
 pub use self::statuses::{Statuses, Wanted};
 use crate::client::Access;
-use crate::kept;
+use crate::{CowMap, kept};
 
 /// An object's namespace and name. Many parts of an agent know it by that, and share the text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -76,7 +75,7 @@ fn exactly<T>(all: impl Iterator<Item = T>) -> Vec<T> {
 }
 
 /// Services of type LoadBalancer by name.
-pub type Services = BTreeMap<Name, Arc<Service>>;
+pub type Services = CowMap<Name, Arc<Service>>;
 
 /// Follows the Services of a namespace, or of all. Nothing is known until the API server has listed them.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {

@@ -32,6 +32,8 @@ const OF_SERVICE: usize = 1024;
 #[derive(Clone, Debug, Default)]
 pub struct Slices {
     all: BTreeMap<Name, Vec<Arc<Slice>>>,
+    /// The Service of each slice that is not named after it, as Kubernetes' own are.
+    misnamed: BTreeMap<Name, Name>,
     /// How much is kept of each namespace.
     amounts: HashMap<Arc<str>, usize>,
     /// Whose have changed last, the newest at the end.
@@ -104,6 +106,10 @@ impl Slices {
                 *known = Arc::new(slice);
             }
             None => {
+                if !named_after(&slice.name).any(|it| *it == *service.name) {
+                    let name = Name { name: (*slice.name).into(), ..service.clone() };
+                    self.misnamed.insert(name, service.clone());
+                }
                 // Most Services have one.
                 slices.reserve_exact(1);
                 slices.push(Arc::new(slice));
@@ -115,12 +121,13 @@ impl Slices {
     /// Takes a slice out, whosever it is.
     pub fn remove(&mut self, namespace: &str, name: &str) -> bool {
         let is_it = |slice: &Arc<Slice>| *slice.name == *name;
-        let first = Name { namespace: namespace.into(), name: "".into() };
-        let mut near =
-            self.all.range_mut(first..).take_while(|(it, _)| *it.namespace == *namespace);
-        let found = near.find_map(|(service, slices)| {
-            let place = slices.iter().position(is_it)?;
-            Some((service.clone(), slices.remove(place), slices.is_empty()))
+        let near = |name: &str| Name { namespace: namespace.into(), name: name.into() };
+        let misnamed = self.misnamed.remove(&near(name));
+        let found = misnamed.into_iter().chain(named_after(name).map(near)).find_map(|service| {
+            let slices = self.all.get_mut(&service)?;
+            let slice = slices.remove(slices.iter().position(is_it)?);
+            let is_last = slices.is_empty();
+            Some((service, slice, is_last))
         });
         let Some((service, slice, is_last)) = found else { return false };
         self.forget(namespace, &slice);
@@ -166,11 +173,20 @@ impl Slices {
     /// Lets go of what no Service asks for any more. Returns the Services that ask for more than there is, and with
     /// `retry` those for whose slices there was no room and may be now.
     pub(super) fn lacking(&mut self, services: &Services, retry: bool) -> Vec<Name> {
+        let all: Vec<Name> = self.all.keys().cloned().collect();
+        self.lacking_of(&all, services, retry)
+    }
+
+    /// The same for some Services.
+    pub(super) fn lacking_of(
+        &mut self,
+        names: &[Name],
+        services: &Services,
+        retry: bool,
+    ) -> Vec<Name> {
         let (mut lacking, mut unasked) = (Vec::new(), Vec::new());
-        let mut asking = services.iter().peekable();
-        for (name, slices) in &self.all {
-            while asking.next_if(|(it, _)| *it < name).is_some() {}
-            let Some((_, service)) = asking.peek().filter(|(it, _)| *it == name) else {
+        for (name, slices) in names.iter().map(|name| (name, self.of(name))) {
+            let Some(service) = services.get(name) else {
                 unasked.extend(slices.iter().any(|it| it.amount() > 0).then(|| name.clone()));
                 continue;
             };
@@ -192,6 +208,11 @@ impl Slices {
         }
         lacking
     }
+}
+
+/// The names of the Services that Kubernetes would give a slice of this name.
+fn named_after(slice: &str) -> impl Iterator<Item = &str> {
+    slice.rmatch_indices('-').map(|(end, _)| &slice[..end]).chain([slice])
 }
 
 fn digest(ports: &[Port]) -> u64 {

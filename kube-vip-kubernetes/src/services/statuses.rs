@@ -3,7 +3,7 @@
 //! Whoever owns a Service's address does it, and takes back what is not true any more. What is there already is
 //! not written again, so that a cluster at rest hears nothing of this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +71,7 @@ impl<W: Wanted> Statuses<W> {
         let writer = Writer {
             server,
             services,
+            compared: Compared::default(),
             tried,
             allowances,
             contests,
@@ -98,11 +99,41 @@ impl<W> Drop for Statuses<W> {
 struct Writer<W> {
     server: Occasional,
     services: watch::Receiver<Option<Services>>,
+    compared: Compared<W>,
     /// What was tried last for a Service that does not say it yet, and when.
     tried: BTreeMap<Name, (W, Instant)>,
     allowances: Allowances<Name>,
     contests: Contests,
     last_error: LastError,
+}
+
+/// The last comparison of what Services should say with what they say.
+struct Compared<W> {
+    wanted: CowMap<Name, W>,
+    services: Services,
+    wrong: BTreeSet<Name>,
+}
+
+impl<W> Default for Compared<W> {
+    fn default() -> Self {
+        Self { wanted: CowMap::new(), services: Services::new(), wrong: BTreeSet::new() }
+    }
+}
+
+impl<W: Wanted> Compared<W> {
+    /// Compares what has changed on either side.
+    fn update(&mut self, wanted: &CowMap<Name, W>, services: Services) {
+        let changed = self.wanted.changes(wanted).map(|it| it.key);
+        for name in changed.chain(self.services.changes(&services).map(|it| it.key)) {
+            match wanted.get(name).zip(services.get(name)) {
+                Some((wanted, service)) if !says(service, wanted) => {
+                    self.wrong.insert(name.clone())
+                }
+                _ => self.wrong.remove(name),
+            };
+        }
+        (self.wanted, self.services) = (wanted.clone(), services);
+    }
 }
 
 impl<W: Wanted> Writer<W> {
@@ -114,6 +145,8 @@ impl<W: Wanted> Writer<W> {
             if due.len() <= AT_ONCE {
                 many_since = None;
             } else {
+                // It would keep the old version of each Service that is written now.
+                self.compared = Compared::default();
                 let settled = *many_since.get_or_insert_with(Instant::now) + SETTLES;
                 if Instant::now() < settled {
                     sleep_until(settled).await;
@@ -147,22 +180,19 @@ impl<W: Wanted> Writer<W> {
     /// What does not say what it should, and was not told so a moment ago or too often; and when the first of those
     /// may be told, and which those are.
     fn due(&mut self, wanted: &CowMap<Name, W>) -> (Vec<W>, Option<Instant>, Contested) {
-        let services = self.services.borrow_and_update();
-        let says = |wanted: &W| {
-            services
-                .as_ref()
-                .and_then(|all| all.get(wanted.name()))
-                .is_none_or(|it| says(it, wanted))
-        };
-        self.tried.retain(|name, (tried, _)| wanted.get(name) == Some(tried) && !says(tried));
+        let services = self.services.borrow_and_update().clone();
+        self.compared.update(wanted, services.unwrap_or_default());
+        let Compared { services, wrong, .. } = &self.compared;
+        self.tried
+            .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && wrong.contains(name));
         let (mut due, mut later, now) = (Vec::new(), None, Instant::now());
         let mut contested = Contested::new();
-        for wanted in wanted.values().filter(|wanted| !says(wanted)) {
+        for wanted in wrong.iter().filter_map(|name| wanted.get(name)) {
             let name = wanted.name();
             let next = self.allowances.next(name, now);
             if next > now {
                 later = later.into_iter().chain([next]).min();
-                let service = services.as_ref().and_then(|all| all.get(name));
+                let service = services.get(name);
                 contested.extend(service.map(|it| (name.clone(), Arc::clone(&it.uid))));
             } else if self.tried.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY) {
                 due.push(wanted.clone());

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
+use kube_vip_base::CowSet;
+
 use super::Last;
-use super::patch::exchange;
+use super::changes::exchange;
 use super::routes::{self, Routing};
 use super::vips::{self, Vips};
 use crate::config::Announce;
@@ -16,7 +17,7 @@ use crate::view::{Mac, View};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
     /// Gratuitous ARP and unsolicited neighbour advertisements.
-    pub link: Arc<BTreeSet<Announcement>>,
+    pub link: CowSet<Announcement>,
     /// Time between two of those, after the first burst.
     pub link_interval: Duration,
     /// BGP and the routing table, where routers learn of VIPs.
@@ -37,7 +38,7 @@ pub struct Announcement {
 pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
     let link = view.config.vips.addresses().filter_map(|vip| on_link(view, vips, vip));
     Announcements {
-        link: Arc::new(link.collect()),
+        link: link.collect(),
         link_interval: view.config.announce_interval,
         routing: routes::plan(view, vips, None),
     }
@@ -50,7 +51,7 @@ pub(super) fn replan(
     last: &Last<'_>,
     changed: &BTreeSet<IpAddr>,
 ) -> Announcements {
-    let mut link = Arc::clone(&last.desired.announcements.link);
+    let mut link = last.desired.announcements.link.clone();
     for vip in changed {
         let before = on_link(last.view, &last.desired.dataplane.vips, vip);
         exchange(&mut link, before, on_link(view, vips, vip));

@@ -6,14 +6,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{Last, routes, speaker};
+use super::{HeldAddress, Last, routes, speaker};
 use crate::config::{Protocol, Service, TransportAddr};
-use crate::view::View;
+use crate::view::{Link, View};
 
 /// With more it is sooner to plan everything.
-const FEW: usize = 32;
+const FEW: usize = 64;
 
 /// What ownership depends on and is not as it was.
 pub(super) struct Changes<'a> {
@@ -30,35 +31,23 @@ impl<'a> Changes<'a> {
             return None;
         }
         let (old, new) = (&last.view.config, &view.config);
-        let mut addresses = BTreeSet::new();
-        let [before, now] = last.view.standings.unshared(&view.standings);
-        let (gone, come) = differences(before, now)?;
-        addresses.extend(gone.into_iter().chain(come).map(|(address, _)| *address));
-        for (before, now) in last.view.links.values().zip(view.links.values()) {
-            let (gone, come) = differences(before.addresses.iter(), now.addresses.iter())?;
-            addresses.extend(gone.into_iter().chain(come).map(IpNet::addr));
-        }
-        let mut services = BTreeMap::new();
+        let standings = last.view.standings.changes(&view.standings).map(|it| it.key);
+        let mut addresses: BTreeSet<IpAddr> =
+            few(standings.chain(old.vips.differences(&new.vips)).copied())?.into_iter().collect();
+        let changed = few(old.services.changes(&new.services))?;
+        let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
         // A Service with an address that is no VIP any more, or was none, is different itself.
-        let mut moved: Vec<IpAddr> = Vec::new();
-        if !Arc::ptr_eq(old, new) {
-            let changed: Vec<IpAddr> =
-                old.vips.differences(&new.vips).take(FEW + 1).copied().collect();
-            if changed.len() > FEW {
-                return None;
-            }
-            moved
-                .extend(changed.iter().filter(|it| old.vips.contains(it) != new.vips.contains(it)));
-            addresses.extend(changed);
-            let (gone, come) = differences(old.services.iter(), new.services.iter())?;
-            services.extend(gone.into_iter().map(|service| (&service.name, None)));
-            services.extend(come.into_iter().map(|service| (&service.name, Some(service))));
-        }
-        let sought: Vec<&IpAddr> = addresses.iter().filter(|it| !moved.contains(it)).collect();
+        let stays = |address: &&IpAddr| old.vips.contains(address) == new.vips.contains(address);
+        let sought: Vec<&IpAddr> = addresses.iter().filter(stays).collect();
         if !sought.is_empty() {
-            let there = new.services.iter();
+            let there = new.services.values();
             let there = there.filter(|it| it.vips.iter().any(|vip| sought.contains(&vip)));
             services.extend(there.map(|service| (&service.name, Some(service))));
+        }
+        // What a Service is told does not depend on whether the kernel has its address yet.
+        for (before, now) in last.view.links.values().zip(view.links.values()) {
+            let [gone, come] = differences(&before.addresses, &now.addresses)?;
+            addresses.extend(gone.iter().chain(&come).map(IpNet::addr));
         }
         Some(Self { addresses, services })
     }
@@ -66,11 +55,7 @@ impl<'a> Changes<'a> {
     /// Balanced ports of Services that others serve now, and all on such an address. Nothing where they are many.
     pub(super) fn places(&self, last: &Last<'_>, view: &View) -> Option<BTreeSet<TransportAddr>> {
         let (old, new) = (&last.view.ports, &view.ports);
-        let mut places = BTreeSet::new();
-        let served = |(place, balancer): (&TransportAddr, _)| (*place, Arc::as_ptr(balancer));
-        let [before, now] = old.unshared(new).map(|ports| ports.map(served));
-        let (gone, come) = differences(before, now)?;
-        places.extend(gone.into_iter().chain(come).map(|(place, _)| place));
+        let mut places = BTreeSet::from_iter(few(old.changes(new).map(|it| *it.key))?);
         let known = &last.desired.dataplane.frontends;
         for address in &self.addresses {
             let first = (*address, 0, Protocol::Tcp);
@@ -81,6 +66,45 @@ impl<'a> Changes<'a> {
         }
         Some(places)
     }
+}
+
+/// Whether anything but the last plan may have changed this host's addresses since, or a VIP that has changed is on an
+/// interface without that plan having put it there. Otherwise the address driver need not list them.
+pub fn has_foreign_addresses(last: &Last<'_>, view: &View) -> bool {
+    let (old, new) = (&last.view.config.vips, &view.config.vips);
+    let Some(changed) = few(old.differences(new).copied()) else { return true };
+    let is_foreign = |((name, before), now): ((&String, &Link), &Link)| {
+        let is_held = |net: &IpNet| {
+            let held = HeldAddress { interface: name.into(), address: net.addr() };
+            is_single(net) && last.desired.addresses.contains(&held)
+        };
+        let Some([gone, come]) = differences(&before.addresses, &now.addresses) else {
+            return true;
+        };
+        let is_found =
+            |vip: &IpAddr| now.addresses.iter().any(|it| it.addr() == *vip && !is_held(it));
+        gone.iter().any(|it| !come.contains(it) && (!is_single(it) || is_held(it)))
+            || come.iter().any(|it| !gone.contains(it) && !is_held(it))
+            || changed.iter().any(is_found)
+    };
+    !has_same_links(last.view, view)
+        || last.view.links.iter().zip(view.links.values()).any(is_foreign)
+}
+
+/// Has a set say `new` in place of `old`.
+pub(super) fn exchange<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new: Option<T>) {
+    if old != new {
+        if let Some(old) = old {
+            set.remove(&old);
+        }
+        if let Some(new) = new {
+            set.insert(new);
+        }
+    }
+}
+
+fn is_single(net: &IpNet) -> bool {
+    net.prefix_len() == net.max_prefix_len()
 }
 
 /// Whether nothing is different that may concern all addresses and Services.
@@ -94,10 +118,6 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         let others = view.config.remote_peers.iter();
         others.map(|peer| (peer.id.clone(), speaker::is_there(view, peer))).collect()
     };
-    let links = |view: &View| -> Vec<_> {
-        let links = view.links.iter();
-        links.map(|(name, it)| (name.clone(), it.index, it.mac, it.up, it.carrier)).collect()
-    };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.forwards == new.forwards
         && routes::is_server_up(old) == routes::is_server_up(new)
@@ -107,27 +127,31 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         && old.config.load_balancers == new.config.load_balancers
         && !is_on_hosts(new)
         && others(old) == others(new)
-        && links(old) == links(new)
+        && has_same_links(old, new)
 }
 
-/// What is between the first and the last difference, before and now: all that is different, and mostly little else.
-/// Nothing where that is much.
-fn differences<T: PartialEq>(
-    mut old: impl DoubleEndedIterator<Item = T>,
-    mut new: impl DoubleEndedIterator<Item = T>,
-) -> Option<(Vec<T>, Vec<T>)> {
-    let (mut gone, mut come) = (Vec::new(), Vec::new());
-    let mut differs = |pair| match pair {
-        (Some(old), Some(new)) if old == new => false,
-        (old, new) => {
-            gone.extend(old);
-            come.extend(new);
-            true
-        }
-    };
-    while !differs((old.next(), new.next())) {}
-    while !differs((old.next_back(), new.next_back())) {}
-    gone.extend(old.take(FEW));
-    come.extend(new.take(FEW));
-    (gone.len().max(come.len()) <= FEW).then_some((gone, come))
+/// Whether interfaces are the same, but for their addresses.
+fn has_same_links(old: &View, new: &View) -> bool {
+    fn state<'a>((name, it): (&'a String, &Link)) -> impl PartialEq + use<'a> {
+        (name, it.index, it.mac, it.up, it.carrier)
+    }
+    old.links.iter().map(state).eq(new.links.iter().map(state))
+}
+
+/// All of them, unless they are many.
+fn few<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
+    Some(all.take(FEW + 1).collect::<Vec<_>>()).filter(|all| all.len() <= FEW)
+}
+
+/// The addresses that are gone from an interface, and those that have come; one that has moved is among both.
+/// Nothing where they are many.
+fn differences(mut old: &[IpNet], mut new: &[IpNet]) -> Option<[Vec<IpNet>; 2]> {
+    while let ([old_rest @ .., one], [new_rest @ .., two]) = (old, new)
+        && one == two
+    {
+        (old, new) = (old_rest, new_rest);
+    }
+    let mut new = new.iter().copied().peekable();
+    let gone = few(old.iter().copied().filter(|it| new.next_if_eq(it).is_none()))?;
+    Some([gone, few(new)?])
 }

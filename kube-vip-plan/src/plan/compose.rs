@@ -6,10 +6,10 @@ use super::changes::Changes;
 use super::ownership::Ownership;
 use super::places::Places;
 use super::{
-    Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership, proxies, routes,
-    seed, uplinks,
+    BackendNetworks, Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership,
+    proxies, routes, seed, uplinks,
 };
-use crate::config::{ChangedPorts, Config, Election, Routing, TransportAddr};
+use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
 
 /// So many addresses are extended every few seconds, which is nothing to the kernel.
@@ -31,6 +31,10 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
         _ => ownership::plan(view),
     };
     let Ownership { addresses, announcements, vips, statuses, news } = ownership;
+    let networks = match &last {
+        Some(last) => last.desired.networks.after(&last.view.ports, &view.ports),
+        None => BackendNetworks::default().after(&ServicePorts::new(), &view.ports),
+    };
     let digest = seed::of(view);
     let (frontends, hops) =
         frontends::plan(&Places::new(view, &nodes, &detours, &vips), last, changes.as_ref());
@@ -44,6 +48,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
         proxies: proxies::plan(view, &vips),
         statuses,
         news,
+        networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),
             reply_devices: uplinks::reply_devices(view),
@@ -77,9 +82,16 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
 /// Plans these ports of Services again, which others serve now than the view has it. False, and nothing is different,
 /// where more than these ports would be.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    if routes::may_change(view, changed) {
+    if routes::may_change(view, changed) || !follow_frontends(view, desired, changed) {
         return false;
     }
+    for (port, new) in changed {
+        desired.networks.exchange(view.ports.get(port), Some(new));
+    }
+    true
+}
+
+fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
     if frontends::by_rules(view) {
         return true;
     }

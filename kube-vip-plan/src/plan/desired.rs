@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_base::{CowMap, Symbol};
+use kube_vip_base::{CowMap, CowSet, Symbol};
 use kube_vip_common::frontend::Affinity;
 use kube_vip_common::nat::PortRange;
 use kube_vip_common::table::TableSize;
 use kube_vip_kubernetes::services::Name;
 
-use super::{Announcements, Status};
+use super::{Announcements, BackendNetworks, Status};
 use crate::config::{
     self, HttpBackend, LoadBalancer, LocalClients, Service, TransportAddr, Trust, XdpMode,
 };
@@ -24,7 +24,7 @@ use crate::view::{Health, Mac};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Desired {
     /// For the address driver: what this host holds.
-    pub addresses: Arc<BTreeSet<HeldAddress>>,
+    pub addresses: CowSet<HeldAddress>,
     /// For the data plane driver.
     pub dataplane: DataPlane,
     /// For the announcers.
@@ -35,6 +35,8 @@ pub struct Desired {
     pub statuses: CowMap<Name, Status>,
     /// For the Kubernetes API: Services that this host has something to tell of.
     pub news: CowMap<Name, Arc<Service>>,
+    /// For the next plan.
+    pub networks: BackendNetworks,
 }
 
 /// An HTTP port that is proxied.

@@ -58,7 +58,7 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
     if config.link_addresses.is_empty() {
         return Detours::new();
     }
-    let interfaces = config.vips.addresses().filter_map(|vip| config.interface_of(vip));
+    let interfaces = config.vips.records().filter_map(|vip| config.interface_for(vip));
     let interfaces: BTreeSet<&String> = interfaces.collect();
     let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?.index)));
     let interfaces: Vec<(&String, u32)> = interfaces.collect();

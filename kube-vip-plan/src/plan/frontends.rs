@@ -8,7 +8,6 @@ use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
 use super::changes::Changes;
-use super::patch::put;
 use super::places::Places;
 use super::vips::{Vips, host_addresses, is_owned};
 use super::{Backend, DataPlane, Frontend, Last, NextHop, Pods, Way, checks, nat};
@@ -74,7 +73,7 @@ fn replan(
     for place in &changed {
         let (old, new) = (known.get(place), now.get(place));
         has_same_hops &= old == new || old.into_iter().chain(new).all(|it| !it.has_hops());
-        put(&mut frontends, place, new.cloned());
+        frontends.set(place, new.cloned());
     }
     let hops =
         if has_same_hops { hops.clone() } else { nat::hops(&frontends, places.view, places.seed) };

@@ -23,12 +23,16 @@ impl<'a> Last<'a> {
     pub(super) fn has_same_ways(&self, places: &Places<'_>) -> bool {
         let Places { view, seed, nodes, detours, .. } = *places;
         let (old, new, dataplane) = (&self.view.config, &view.config, &self.desired.dataplane);
+        let has_moved = |vip: &IpAddr| {
+            let records = old.vips.get(vip).zip(new.vips.get(vip));
+            records.is_some_and(|(old, new)| old.interface != new.interface)
+        };
         let config = Arc::ptr_eq(old, new)
             || (&old.local_peer, &old.remote_peers, old.single_node)
                 == (&new.local_peer, &new.remote_peers, new.single_node)
                 && (&old.interface, &old.uplinks) == (&new.interface, &new.uplinks)
                 && old.nat_ports == new.nat_ports
-                && old.vips.interfaces().eq(new.vips.interfaces());
+                && !old.vips.differences(&new.vips).any(has_moved);
         let obstacles = |view: &View| -> Vec<Option<String>> {
             let peers = view.config.remote_peers.iter();
             let families = peers.flat_map(|peer| [true, false].map(|v4| (peer, v4)));
@@ -45,12 +49,11 @@ impl<'a> Last<'a> {
 
     /// Whether an address that serves somebody has become a virtual IP since, or was one.
     pub(super) fn moves_backend(&self, places: &Places<'_>) -> bool {
-        let known = &self.desired.dataplane.vips;
-        let [old, new] = known.unshared(places.vips);
-        let gone = old.filter(|(address, _)| !places.vips.contains_key(address));
-        let come = new.filter(|(address, _)| !known.contains_key(address));
-        let mut moved: Vec<IpAddr> = gone.chain(come).map(|(address, _)| *address).collect();
-        moved.sort_unstable();
+        let changes = self.desired.dataplane.vips.changes(places.vips);
+        let moved = changes.filter(|it| it.old.is_none() || it.new.is_none());
+        // Ports with other backends than last time are planned anew in any case.
+        let moved = moved.map(|it| *it.key).filter(|it| self.desired.networks.may_have(*it));
+        let moved: Vec<IpAddr> = moved.collect();
         let mut backends = places.view.ports.values().flat_map(|it| it.backends.iter());
         !moved.is_empty() && backends.any(|it| moved.binary_search(&it.address).is_ok())
     }

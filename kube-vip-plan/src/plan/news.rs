@@ -13,7 +13,7 @@ use crate::config::Service;
 use crate::view::View;
 
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Arc<Service>> {
-    let services = view.config.services.iter();
+    let services = view.config.services.values();
     let news = services.filter(|it| tells(view, vips, it));
     news.map(|it| (it.name.clone(), Arc::clone(it))).collect()
 }

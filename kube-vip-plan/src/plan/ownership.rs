@@ -1,14 +1,13 @@
 //! What follows from who owns what. Pods may come and go without touching it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kube_vip_base::CowMap;
+use kube_vip_base::{CowMap, CowSet};
 use kube_vip_kubernetes::services::Name;
 
-use super::changes::Changes;
-use super::patch::{exchange, put};
+use super::changes::{Changes, exchange};
 use super::vips::Vips;
 use super::{
     Announcements, HeldAddress, Last, Status, announcements, news, routes, statuses, vips,
@@ -18,7 +17,7 @@ use crate::view::View;
 
 /// Parts of the plan.
 pub(super) struct Ownership {
-    pub(super) addresses: Arc<BTreeSet<HeldAddress>>,
+    pub(super) addresses: CowSet<HeldAddress>,
     pub(super) announcements: Announcements,
     pub(super) vips: Vips,
     pub(super) statuses: CowMap<Name, Status>,
@@ -29,7 +28,7 @@ pub(super) fn plan(view: &View) -> Ownership {
     let vips = vips::plan(view);
     let all = view.config.vips.addresses();
     Ownership {
-        addresses: Arc::new(all.filter_map(|vip| hold(view, &vips, vip)).collect()),
+        addresses: all.filter_map(|vip| hold(view, &vips, vip)).collect(),
         announcements: announcements::plan(view, &vips),
         statuses: statuses::plan(view, &vips),
         news: news::plan(view, &vips),
@@ -43,17 +42,17 @@ pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Own
     let before = &desired.dataplane.vips;
     let mut vips = before.clone();
     for vip in &changes.addresses {
-        put(&mut vips, vip, vips::of(view, vip));
+        vips.set(vip, vips::of(view, vip));
     }
     let announcements = announcements::replan(view, &vips, last, &changes.addresses);
-    let mut addresses = Arc::clone(&desired.addresses);
+    let mut addresses = desired.addresses.clone();
     for vip in &changes.addresses {
         exchange(&mut addresses, hold(old, before, vip), hold(view, &vips, vip));
     }
     let (mut statuses, mut news) = (desired.statuses.clone(), desired.news.clone());
     for (name, service) in &changes.services {
-        put(&mut statuses, name, service.and_then(|it| statuses::of(view, &vips, it)));
-        put(&mut news, name, service.filter(|it| news::tells(view, &vips, it)).cloned());
+        statuses.set(name, service.and_then(|it| statuses::of(view, &vips, it)));
+        news.set(name, service.filter(|it| news::tells(view, &vips, it)).cloned());
     }
     Ownership { addresses, announcements, vips, statuses, news }
 }
@@ -71,10 +70,7 @@ fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
 }
 
 /// Those that no port of a Service is balanced at.
-pub fn unbalanced(
-    addresses: &BTreeSet<HeldAddress>,
-    ports: &ServicePorts,
-) -> BTreeSet<HeldAddress> {
+pub fn unbalanced(addresses: &CowSet<HeldAddress>, ports: &ServicePorts) -> CowSet<HeldAddress> {
     let balanced: HashSet<IpAddr> = ports.keys().map(|(address, ..)| *address).collect();
     addresses.iter().filter(|held| !balanced.contains(&held.address)).cloned().collect()
 }

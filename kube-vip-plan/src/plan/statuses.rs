@@ -42,7 +42,7 @@ impl Wanted for Status {
 }
 
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
-    let services = view.config.services.iter();
+    let services = view.config.services.values();
     services.filter_map(|it| Some((it.name.clone(), of(view, vips, it)?))).collect()
 }
 

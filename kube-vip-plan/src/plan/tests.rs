@@ -689,7 +689,7 @@ fn one_host_speaks_for_a_service_that_nobody_owns() {
         let tells = |host: &&u8| {
             let mut view = beside(**host, there, leader);
             let config = Arc::make_mut(&mut view.config);
-            config.services = vec![service(last_owner, &[]).into()];
+            config.add_service(service(last_owner, &[]));
             !plan(&view).news.is_empty()
         };
         let tell: Vec<_> = there.iter().filter(tells).collect();
@@ -702,7 +702,7 @@ fn a_status_is_cleared_by_who_speaks_and_never_because_the_owner_changes() {
     let vip = address(100);
     let ingress = |service: config::Service, leader| {
         let mut view = view(1, &[1, 2, 3], &[], leader);
-        Arc::make_mut(&mut view.config).services = vec![service.into()];
+        Arc::make_mut(&mut view.config).add_service(service);
         let wanted = plan(&view).statuses.values().next().cloned();
         let places = |it: &Status| it.ingress().iter().map(|it| it.place.to_string()).collect();
         wanted.map(|it| (it.host, places(&it)))

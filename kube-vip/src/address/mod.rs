@@ -6,6 +6,7 @@
 //! belongs to somebody else and is never removed, unless it is a virtual IP that changes hands: another
 //! program has left it then, and this host would answer for it beside the owner.
 
+mod delta;
 mod entry;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -13,6 +14,7 @@ use std::io;
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
+use kube_vip_base::CowSet;
 use kube_vip_common::clock::EXPIRY;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
@@ -162,7 +164,7 @@ impl Addresses {
     }
 
     /// Adds what is missing and repairs what is ours but not as we made it.
-    pub async fn build(&mut self, desired: &BTreeSet<HeldAddress>) -> Report {
+    pub async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
         if let Err(error) = self.try_build(desired, &mut report).await {
             report.errors.push(error.into());
@@ -171,7 +173,7 @@ impl Addresses {
     }
 
     /// Removes what is ours and not wanted, from whatever interface.
-    pub async fn retire(&mut self, desired: &BTreeSet<HeldAddress>) -> Report {
+    pub async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
         if let Err(error) = self.try_retire(desired, &mut report).await {
             report.errors.push(error.into());
@@ -184,12 +186,12 @@ impl Addresses {
         for HeldAddress { interface, address } in &self.foreign {
             info!(%address, %interface, "left in place: it was here before");
         }
-        self.retire(&BTreeSet::new()).await
+        self.retire(&CowSet::new()).await
     }
 
     async fn try_build(
         &mut self,
-        desired: &BTreeSet<HeldAddress>,
+        desired: &CowSet<HeldAddress>,
         report: &mut Report,
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
@@ -197,7 +199,7 @@ impl Addresses {
         let places = by_place(&entries);
         let leading = self.leading(&entries);
         let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
-        for wanted in desired {
+        for wanted in desired.iter() {
             let name = wanted.interface.as_str();
             let index = match *interfaces.entry(name).or_insert_with(|| if_nametoindex(name)) {
                 Ok(index) => index,
@@ -283,7 +285,7 @@ impl Addresses {
 
     async fn try_retire(
         &mut self,
-        desired: &BTreeSet<HeldAddress>,
+        desired: &CowSet<HeldAddress>,
         report: &mut Report,
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;

@@ -7,7 +7,7 @@ use crate::testing::namespace::{Peer, in_namespace, ip, sysctl};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
 
-fn held(interface: &str, addresses: &[&str]) -> BTreeSet<HeldAddress> {
+fn held(interface: &str, addresses: &[&str]) -> CowSet<HeldAddress> {
     addresses
         .iter()
         .map(|address| HeldAddress {
@@ -248,9 +248,8 @@ fn every_error_is_collected() {
         let _peer = host();
         let _other = Peer::new("up1", "far1");
         sysctl("net/ipv6/conf/up1/disable_ipv6", "1");
-        let mut desired = held("nosuch0", &VIPS);
-        desired.extend(held("up1", &["2001:db8::10"]));
-        desired.extend(held("up0", &VIPS));
+        let all = [held("nosuch0", &VIPS), held("up1", &["2001:db8::10"]), held("up0", &VIPS)];
+        let desired = all.iter().flat_map(CowSet::iter).cloned().collect();
         let report = Addresses::new("test").build(&desired).await;
         assert_eq!(report.added.len(), 2);
         let messages: Vec<String> = report.errors.iter().map(ToString::to_string).collect();
@@ -274,7 +273,7 @@ fn a_virtual_ip_that_another_program_has_left_goes_or_becomes_ours() {
         let vips = VIPS.map(|vip| vip.parse::<IpAddr>().unwrap());
         addresses.take_over(Box::new(move |link, address| link == "up0" && vips.contains(address)));
         leave();
-        let report = addresses.retire(&BTreeSet::new()).await;
+        let report = addresses.retire(&CowSet::new()).await;
         assert_clean(&report);
         assert_eq!(report.removed.len(), 2);
         assert!(VIPS.iter().all(|vip| details(vip).is_null()));
@@ -308,5 +307,33 @@ fn the_hosts_own_address_comes_first() {
         assert_eq!(first(), "192.0.2.1/24");
         assert!(!details(VIPS[0]).is_null());
         assert!(addresses.build(&desired).await.added.is_empty());
+    });
+}
+
+#[test]
+fn single_changes_need_no_list_and_leave_other_peoples_addresses_alone() {
+    in_namespace(|| async {
+        let _peer = Peer::new("up0", "far0");
+        let is_there = |address: &str| ip("addr show dev up0").contains(&format!(" {address}/"));
+        let (first, theirs) = ("192.0.2.20", "192.0.2.30");
+        let mut addresses = Addresses::new("default");
+        let few = held("up0", &[first]);
+        assert_eq!(addresses.build_from(&CowSet::new(), &few).await.added.len(), 1);
+
+        // A list would show that it is missing.
+        ip(&format!("addr del {first}/32 dev up0"));
+        let more = held("up0", &[first, VIPS[0], VIPS[1]]);
+        assert_eq!(addresses.build_from(&few, &more).await.added.len(), 2);
+        assert_eq!([first, VIPS[0], VIPS[1]].map(is_there), [false, true, true]);
+        assert_eq!(addresses.retire_from(&more, &few).await.removed.len(), 2);
+        assert_eq!(VIPS.map(is_there), [false, false]);
+
+        ip(&format!("addr add {theirs}/32 dev up0 metric 5"));
+        let all = held("up0", &[first, theirs]);
+        let report = addresses.build_from(&few, &all).await;
+        assert_eq!((report.foreign.len(), report.errors.len()), (1, 0));
+        assert_eq!(addresses.build_from(&all, &all).await.foreign, report.foreign);
+        addresses.retire_from(&all, &CowSet::new()).await;
+        assert_eq!([first, theirs].map(is_there), [false, true]);
     });
 }

@@ -1,21 +1,15 @@
 //! Goes by another configuration, as far as this host can.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use tracing::{error, info, warn};
 
+use super::pruning::{self, prune, without};
 use super::state::{Agent, State};
-use crate::config::{Config, ConfigError, Limits, LoadBalancer, TransportAddr};
-use crate::plan::{self, HeldAddress};
-use crate::preflight::{
-    check_change, check_host, check_host_ports, find_vip_interfaces, keep_uplinks, unfit_vip,
-    use_first_names,
-};
-use crate::publish::VipLocks;
+use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr};
+use crate::plan;
+use crate::preflight::{check_change, check_host, check_host_ports, keep_uplinks};
 use crate::source::Change;
-use crate::source::links::Links;
 
 impl Agent {
     /// Takes up what has changed. Says whether all that follows from it has been done.
@@ -23,8 +17,11 @@ impl Agent {
         let config = match change {
             Ok(Change::Ports(changed)) => return self.follow_pods(changed).await,
             Ok(Change::All(config, ports)) => {
-                self.next_ports = Some(ports);
-                self.find_ways(&*self.state.lock().await);
+                let state = &mut *Arc::clone(&self.state).lock_owned().await;
+                self.take_ports(state, &ports);
+                if self.revise(state, &config) {
+                    return false;
+                }
                 Ok(*config)
             }
             Err(error) => Err(error),
@@ -46,26 +43,38 @@ impl Agent {
         if !follows {
             let mut ports = state.view.ports.clone();
             ports.extend(changed);
-            self.next_ports = Some(ports);
-            self.find_ways(state);
+            self.take_ports(state, &ports);
             return false;
         }
-        let places: Vec<TransportAddr> = changed.iter().map(|(place, _)| *place).collect();
         state.view.ports.extend(changed);
-        let dataplane = &state.desired.dataplane;
-        match tokio::task::block_in_place(|| state.drivers.dataplane.follow(dataplane, &places)) {
-            Ok((changes, ports)) => {
-                if let Some(peers) = &state.drivers.peers {
-                    peers.show_ports(ports);
-                }
-                changes.tell();
-                true
-            }
-            Err(error) => {
-                warn!("all is written anew: {:#}", anyhow::Error::from(error));
-                false
-            }
+        let awaits_ipv6 = self.awaits_ipv6(state);
+        let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
+        result.inspect_err(|error| warn!("all is written anew: {error:#}")).is_ok()
+    }
+
+    /// Has the next plan go by these ports of Services.
+    fn take_ports(&mut self, state: &State, ports: &ServicePorts) {
+        let before = self.next_ports.replace(ports.clone());
+        let before = before.as_ref().unwrap_or(&state.view.ports);
+        let mut changed = before.changes(ports).flat_map(|change| change.values());
+        if !changed.all(|it| plan::run_on_peers(&state.config, &it.backends)) {
+            self.find_ways(state);
         }
+    }
+
+    /// Goes by a configuration in which a few Services have changed. False where it has to be checked whole.
+    fn revise(&mut self, state: &mut State, new: &Config) -> bool {
+        if state.refused.is_some() || state.cluster.is_none() {
+            return false;
+        }
+        let last = (&self.read, &*self.written);
+        let revised = pruning::revise(last, new, &self.sources.links.borrow(), &mut self.locks);
+        let Some(revised) = revised else { return false };
+        let has_interface = |vip| new.vips.get(vip).is_some_and(|it| it.interface.is_some());
+        self.is_pruned |= self.read.vips.differences(&new.vips).any(has_interface);
+        self.read = new.clone();
+        self.follow(state, revised);
+        true
     }
 
     /// Has the ways found to all hosts and backends that need one.
@@ -80,12 +89,12 @@ impl Agent {
         let mut state = state.lock().await;
         let links =
             without(self.sources.links.borrow_and_update().clone(), &state.desired.addresses);
-        // Of thousands of Services no copy is made where none will be needed.
         let may_be_deferred =
             |new: &&Config| state.cluster.is_none() || check_host(new, &links).is_err();
         self.deferred = read.as_ref().ok().filter(may_be_deferred).cloned();
         match read.map_err(anyhow::Error::from).and_then(|mut new| {
-            let whole = prune_services(&mut new, &links, &mut self.locks);
+            let read = new.clone();
+            let is_pruned = prune(&mut new, &links, &mut self.locks);
             if state.cluster.is_some() {
                 keep_uplinks(&mut new, &self.written, &links);
             }
@@ -93,16 +102,17 @@ impl Agent {
             check_host_ports(&new)?;
             check_change(&new, &self.written)?;
             self.locks.change(new.vips.addresses().copied())?;
-            self.unpruned = whole;
+            (self.read, self.is_pruned) = (read, is_pruned);
             Ok(new)
         }) {
             Ok(mut new) => {
                 self.deferred = None;
-                for warning in new.warnings().difference(&self.written.warnings()) {
-                    warn!("{warning}");
-                }
                 let limits = &state.config.limits;
                 new.limits = Limits { ipv6: limits.ipv6 || new.limits.ipv6, ..limits.clone() };
+                self.sources.check(&new);
+                if let Some(vacancy) = &self.vacancy {
+                    vacancy.ask(&new, &self.sources.links.borrow());
+                }
                 self.follow(&mut state, new);
             }
             Err(error) => {
@@ -117,11 +127,8 @@ impl Agent {
 
     /// Goes by a configuration that has been checked.
     fn follow(&mut self, state: &mut State, new: Config) {
+        new.warnings_since(&self.written).iter().for_each(|warning| warn!("{warning}"));
         info!("{} has changed: taken up", state.config_path.display());
-        self.sources.check(&new);
-        if let Some(vacancy) = &self.vacancy {
-            vacancy.ask(&new, &self.sources.links.borrow());
-        }
         let before = std::mem::replace(&mut self.written, Arc::new(new));
         self.election.configure(&before, &self.written);
         self.add_members(state);
@@ -135,14 +142,15 @@ impl Agent {
             self.configure(Ok(deferred)).await;
             return;
         }
-        let Some(whole) = &self.unpruned else { return };
-        let held = Arc::clone(&self.state.lock().await.desired.addresses);
+        if !self.is_pruned {
+            return;
+        }
+        let held = self.state.lock().await.desired.addresses.clone();
         let links = without(self.sources.links.borrow().clone(), &held);
-        let mut new = whole.clone();
-        prune_services(&mut new, &links, &mut self.locks);
+        let mut new = self.read.clone();
+        prune(&mut new, &links, &mut self.locks);
         if new.vips != self.written.vips {
-            let whole = whole.clone();
-            self.configure(Ok(whole)).await;
+            self.configure(Ok(self.read.clone())).await;
         }
     }
 
@@ -155,37 +163,10 @@ impl Agent {
             Arc::make_mut(&mut config).remote_peers.extend(unnamed);
         }
         if state.config != config {
-            state.config = config;
-            self.find_ways(state);
+            let before = std::mem::replace(&mut state.config, config);
+            if !before.has_same_rest(&state.config) {
+                self.find_ways(state);
+            }
         }
     }
-}
-
-/// This host's interfaces without the VIPs that it holds there: one may have to go to another.
-fn without(mut links: Links, held: &BTreeSet<HeldAddress>) -> Links {
-    for (name, link) in &mut links {
-        let here = held.iter().filter(|it| it.interface == name.as_str()).map(|it| it.address);
-        let here: BTreeSet<IpAddr> = here.collect();
-        let is_vip =
-            |it: &ipnet::IpNet| it.prefix_len() == it.max_prefix_len() && here.contains(&it.addr());
-        link.addresses.retain(|it| !is_vip(it));
-    }
-    links
-}
-
-/// Finds the interfaces of Services' addresses, and takes those out that this host cannot serve, so that the
-/// others are. What there was before, where that may come out in another way later.
-pub(super) fn prune_services(
-    config: &mut Config,
-    links: &Links,
-    locks: &mut VipLocks,
-) -> Option<Config> {
-    use_first_names(config, links);
-    let before = config.vips.interfaces().next().map(|_| config.clone());
-    find_vip_interfaces(config, links);
-    let whole = config.leave_out(|config, vip| {
-        let taken = || locks.take(vip).err().map(|error| error.to_string());
-        unfit_vip(vip, config, links).or_else(taken)
-    });
-    before.or(whole)
 }

@@ -42,6 +42,8 @@ pub(super) struct Transition<'a> {
     pub(super) to: &'a Desired,
     /// The last transition has failed in part, so `from` may never have been in force.
     pub(super) is_retry: bool,
+    /// The kernel is asked what it has. Otherwise `from` is taken to be in force, and only the difference is made.
+    pub(super) is_audit: bool,
     /// Kernel programs are loaded.
     pub(super) has_programs: bool,
     /// The programs for IPv6 are still being loaded, and the plan is without that family.
@@ -116,6 +118,25 @@ impl Drivers {
         for announcer in &mut self.announcers {
             announcer.apply(&transition.to.announcements);
         }
+    }
+
+    /// Leads packets by a plan in which only Pods have changed.
+    ///
+    /// # Errors
+    /// What could not be written; a whole transition has to follow.
+    pub(super) fn follow(
+        &mut self,
+        desired: &Desired,
+        config: &Config,
+        awaits_ipv6: bool,
+    ) -> anyhow::Result<()> {
+        tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.tell();
+        if let Some(peers) = &self.peers
+            && let Some(world) = self.dataplane.world(&desired.dataplane, config)
+        {
+            peers.show(World { awaits_ipv6, ..world });
+        }
+        Ok(())
     }
 
     /// Removes what only the old plan needed.

@@ -8,7 +8,7 @@ use futures_util::future::OptionFuture;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::ending::Ending;
@@ -73,6 +73,7 @@ impl Agent {
         let [mut tick, mut resync] = [TICK, RESYNC].map(interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut due = None;
         loop {
             tokio::select! {
                 biased;
@@ -108,7 +109,9 @@ impl Agent {
                 }
                 Some(()) = OptionFuture::from(self.vacancy.as_mut().map(Vacancy::changed)) => {}
                 () = self.sources.changed() => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 _ = resync.tick() => {
+                    self.is_audit_due = true;
                     self.try_again().await;
                     memory::return_freed();
                 }
@@ -118,9 +121,9 @@ impl Agent {
             self.last_turn = Turn::since(began);
             if !succeeded {
                 resync.reset_after(RETRY);
-            } else if let Some(time) = self.changes_in().await {
-                resync.reset_after(time.min(RESYNC));
             }
+            let time = self.changes_in().await.filter(|_| succeeded);
+            due = time.map(|time| Instant::now() + time.min(RESYNC));
             self.beat();
         }
     }

@@ -18,6 +18,7 @@ mod kubernetes;
 mod launch;
 mod main_loop;
 mod preload;
+mod pruning;
 mod reconcile;
 mod requests;
 mod returns;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use kube_vip_base::Change;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
@@ -43,6 +44,12 @@ impl Agent {
         let last = Last { view: &state.view, desired: &state.desired };
         let desired = plan::replan(&view, self.has_planned.then_some(last));
         (self.has_planned, self.next_ports) = (true, None);
+        // Without Services there is too little for an audit to cost anything.
+        let is_audit = std::mem::take(&mut self.is_audit_due)
+            || view.config.services.is_empty()
+            || self.phase != Phase::Serving
+            || !state.failures.is_empty()
+            || plan::has_foreign_addresses(&last, &view);
 
         let transition = Transition {
             config: &state.config,
@@ -50,8 +57,9 @@ impl Agent {
             from: &state.desired,
             to: &desired,
             is_retry: !state.failures.is_empty(),
+            is_audit,
             has_programs: state.drivers.dataplane.unavailable.is_none(),
-            awaits_ipv6: lacks_ipv6(state) && self.whole_programs.refused.is_none(),
+            awaits_ipv6: self.awaits_ipv6(state),
         };
         state.drivers.build(&transition, &mut outcome).await;
         self.beat();
@@ -72,6 +80,11 @@ impl Agent {
             self.sources.notifier.hello().await;
         }
         state.failures.is_empty()
+    }
+
+    /// Whether plans are without IPv6 for the moment, as its programs are being loaded.
+    pub(super) fn awaits_ipv6(&self, state: &State) -> bool {
+        lacks_ipv6(state) && self.whole_programs.refused.is_none()
     }
 
     /// Sets the kernel's parameters. They come before the plan, which has to know whether the kernel forwards.
@@ -204,8 +217,10 @@ fn lacks_ipv6(state: &State) -> bool {
 
 /// Says where all backends of a load balancer have gone down, and where some are up again.
 fn tell_all_down(before: &Desired, now: &Desired) {
-    for (port, frontend) in now.dataplane.frontends.iter() {
-        let before = before.dataplane.frontends.get(port).is_some_and(|old| old.all_down);
+    for Change { key: port, old, new } in
+        before.dataplane.frontends.changes(&now.dataplane.frontends)
+    {
+        let (before, Some(frontend)) = (old.is_some_and(|old| old.all_down), new) else { continue };
         let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
         match (before, frontend.all_down) {
             (false, true) => {

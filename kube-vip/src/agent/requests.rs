@@ -1,6 +1,7 @@
 //! What the agent answers at its socket, and for its pages.
 
 use std::io::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_quorum::node::{Order, Orders};
@@ -15,14 +16,22 @@ use crate::publish::{self, Answer, Question, Reply, Request};
 
 /// Answers a request at the agent's socket; `beat` is when the main loop came round last.
 pub(super) async fn reply(
-    state: &Mutex<State>,
+    state: &Arc<Mutex<State>>,
     beat: &watch::Receiver<Instant>,
     orders: Option<&watch::Receiver<Option<Orders>>>,
     request: Request,
 ) -> Reply {
     let order = match request {
         Request::Status => {
-            return Reply::Now(Answer::Status(Box::new(status::of(&*state.lock().await))));
+            let now = state.lock().await;
+            return match status::in_parts(state, &now) {
+                Some(status) => Reply::Long(Box::new(status)),
+                None => Reply::Now(Answer::Status(Box::new(status::of(&now)))),
+            };
+        }
+        Request::Service(name) => {
+            let status = status::of_service(&*state.lock().await, &name);
+            return Reply::Now(status.map_or_else(Answer::Refused, |it| Answer::Status(it.into())));
         }
         Request::Silence => return Reply::Now(Answer::Silence(beat.borrow().elapsed())),
         Request::Order(order) => order,
@@ -70,7 +79,7 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 pub(super) async fn reply_early(request: Request) -> Reply {
     Reply::Now(match request {
         Request::Silence => Answer::Silence(Duration::ZERO),
-        Request::Status | Request::Order(_) => Answer::Refused(
+        Request::Status | Request::Service(_) | Request::Order(_) => Answer::Refused(
             "the agent is about to begin, and waits for the API server: its log says for what"
                 .to_owned(),
         ),

@@ -10,12 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::configuration::prune_services;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::kubernetes::Cluster;
 use super::main_loop::{Events, Tasks};
 use super::preload::Preload;
+use super::pruning::prune;
 use super::rollback::{Rollback, RunDir};
 use super::signals::Signals;
 use super::sources::Sources;
@@ -79,7 +79,8 @@ pub(super) async fn run(
     let links = links::snapshot().await.context("cannot read this host's interfaces")?;
     let dir = RunDir::of(run_dir());
     let mut locks = VipLocks::acquire(&dir, &config.instance, [])?;
-    let unpruned = prune_services(&mut config, &links, &mut locks);
+    let read = config.clone();
+    let is_pruned = prune(&mut config, &links, &mut locks);
     check(&config, &links)?;
     let _lock = preload.lock(&dir, &config.instance)?;
     locks.change(config.vips.addresses().copied())?;
@@ -147,7 +148,9 @@ pub(super) async fn run(
         heartbeat,
         last_turn: Turn::since(Instant::now()),
         written: config,
-        unpruned,
+        read,
+        is_pruned,
+        is_audit_due: true,
         deferred: None,
         next_ports: None,
         has_planned: false,

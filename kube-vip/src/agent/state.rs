@@ -40,8 +40,12 @@ pub(super) struct Agent {
     pub(super) last_turn: Turn,
     /// The source's configuration, without the hosts that only the quorum knows.
     pub(super) written: Arc<Config>,
-    /// `written` with the Services' addresses that this host cannot serve, where there are any.
-    pub(super) unpruned: Option<Config>,
+    /// `written` as the source gave it, with the Services' addresses that this host cannot serve.
+    pub(super) read: Config,
+    /// What this host can serve of that depends on its interfaces, or on other instances.
+    pub(super) is_pruned: bool,
+    /// The next turn compares everything with what the kernel has, not only what has changed.
+    pub(super) is_audit_due: bool,
     /// A newer configuration that this host cannot run yet.
     pub(super) deferred: Option<Config>,
     /// The ports of Services for the next plan, where they are not those of the last.

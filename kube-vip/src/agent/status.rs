@@ -1,5 +1,6 @@
 //! The agent's state as people and programs read it.
 
+mod parts;
 mod routing;
 mod services;
 
@@ -11,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use kube_vip_quorum::node;
 use tokio::time::Instant;
 
+pub(super) use self::parts::{in_parts, of_service};
 use super::kubernetes::Cluster;
 use crate::agent::state::State;
 use crate::config::{LocalClients, Protocol, TransportAddr};
@@ -34,9 +36,19 @@ use crate::view::{Health, Probe};
 
 /// What is true now; counters are read from the kernel at this moment.
 pub(super) fn of(state: &State) -> Status {
+    let planned = &state.desired.dataplane;
+    Status {
+        vips: vips(state, planned.vips.iter()),
+        services: services::services(state, state.config.services.values()),
+        frontends: frontends(state, planned.frontends.iter()),
+        ..head(state)
+    }
+}
+
+/// The same without the lists that grow with the number of Services.
+fn head(state: &State) -> Status {
     let config = &state.config;
-    let reasons = state.drivers.dataplane.reasons();
-    let (frontends, unheard) = (frontends(state), state.drivers.unheard());
+    let (reasons, unheard) = (state.drivers.dataplane.reasons(), state.drivers.unheard());
     Status {
         instance: config.instance.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -58,9 +70,9 @@ pub(super) fn of(state: &State) -> Status {
         kubernetes: state.cluster.as_ref().map(Cluster::status),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
-        vips: vips(state, unheard.as_deref()),
-        services: services::services(state, &frontends, unheard.as_deref()),
-        frontends,
+        vips: Vec::new(),
+        services: Vec::new(),
+        frontends: Vec::new(),
         proxies: proxies(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
         notices: config
@@ -127,7 +139,7 @@ fn fence(state: &State) -> FenceStatus {
 /// A note on addresses by which this host can be reached though nobody is to.
 fn unguarded(state: &State) -> Option<String> {
     let open = state.drivers.dataplane.unavailable.is_some()
-        && state.config.vips.iter().any(|(_, vip)| vip.guarded);
+        && state.config.vips.records().any(|vip| vip.guarded);
     open.then(|| {
         "enable_service_security has no effect on a node without kernel programs: other ports of \
          Services' addresses are open"
@@ -308,10 +320,13 @@ fn role(role: node::Role) -> QuorumRole {
     }
 }
 
-fn vips(state: &State, unheard: Option<&str>) -> Vec<VipStatus> {
-    let fence = state.drivers.dataplane.fence();
+fn vips<'a>(
+    state: &State,
+    planned: impl Iterator<Item = (&'a IpAddr, &'a plan::Vip)>,
+) -> Vec<VipStatus> {
+    let (fence, unheard) = (state.drivers.dataplane.fence(), state.drivers.unheard());
     let deadlines = state.is_fenced();
-    let desired = state.desired.dataplane.vips.iter().filter(|(_, vip)| !vip.host_address);
+    let desired = planned.filter(|(_, vip)| !vip.host_address);
     let for_all = state.cluster.as_ref().and_then(|cluster| cluster.lease.as_deref());
     let lease_name = |vip: &IpAddr| {
         let own = state.config.vips.lease(vip).map(ToString::to_string);
@@ -324,7 +339,7 @@ fn vips(state: &State, unheard: Option<&str>) -> Vec<VipStatus> {
                     epoch: grant.epoch,
                     remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
                 });
-            let route = routing::route(state, address, unheard);
+            let route = routing::route(state, address, unheard.as_deref());
             let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
             let Changes { transitions, takeovers } = state.owners.changes(address);
             VipStatus {
@@ -362,9 +377,11 @@ fn conflicts(state: &State, vip: IpAddr) -> Vec<ConflictStatus> {
     state.conflicts.of(vip, now).map(of).collect()
 }
 
-fn frontends(state: &State) -> Vec<FrontendStatus> {
-    let desired = state.desired.dataplane.frontends.iter();
-    desired
+fn frontends<'a>(
+    state: &State,
+    planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
+) -> Vec<FrontendStatus> {
+    planned
         .map(|(port, frontend)| {
             let traffic = state.drivers.dataplane.frontend_traffic(port);
             FrontendStatus {

@@ -40,7 +40,7 @@ impl Vacancy {
     pub(super) fn ask(&self, config: &Config, links: &Links) {
         // Those of Services were asked for before they got here.
         let of_services: HashSet<&IpAddr> =
-            config.services.iter().flat_map(|it| &it.vips).collect();
+            config.services.values().flat_map(|it| &it.vips).collect();
         let on_link =
             config.vips.iter().filter(|(_, vip)| !vip.is_routed()).map(|(address, _)| address);
         let vips = on_link.filter(|vip| !of_services.contains(vip));

@@ -1,6 +1,6 @@
 //! Standard output and standard error, whose readers may go away at any time.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 
 use anyhow::Context;
 
@@ -20,6 +20,34 @@ pub(super) fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
             Err(error).context("cannot write to standard output")
         }
         _ => Ok(()),
+    }
+}
+
+/// The same for what is too long to be held whole.
+pub(super) fn stream(
+    write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut out = BufWriter::new(Stdout(None));
+    let result = write(&mut out).and_then(|()| Ok(out.flush()?));
+    match out.into_parts().0.0 {
+        Some(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        Some(error) => Err(error).context("cannot write to standard output"),
+        None => result,
+    }
+}
+
+/// Standard output, which keeps its error: a serializer passes only the words on.
+struct Stdout(Option<io::Error>);
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut out = io::stdout().lock();
+        let written = out.write_all(bytes).and_then(|()| out.flush());
+        written.map(|()| bytes.len()).map_err(|error| self.0.insert(error).kind().into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

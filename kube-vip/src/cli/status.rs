@@ -1,13 +1,14 @@
 //! `kube-vip status`
 
 use std::io::IsTerminal;
+use std::path::Path;
 
 use anyhow::ensure;
 
 use super::instance::Instance;
 use super::output;
 use crate::election::PATIENCE;
-use crate::publish::{self, Style};
+use crate::publish::{self, AskError, Status, Style};
 
 /// Show what the agent on this host does
 ///
@@ -19,6 +20,7 @@ Examples:
   kube-vip status
   kube-vip status -o wide                  With bytes, replies and what became of every packet
   kube-vip status -o json | jq .vips       For programs
+  kube-vip status --service shop/web       One Service, with its addresses and backends
   kube-vip status --instance services      Of one of several agents on this host
   kube-vip status --alive                  Whether it hangs, by the exit code")]
 pub(super) struct StatusCommand {
@@ -26,11 +28,15 @@ pub(super) struct StatusCommand {
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 
+    /// Only this Service: NAMESPACE/NAME, or NAME in any namespace
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+
     #[command(flatten)]
     instance: Instance,
 
     /// Only fail if the agent hangs: a container's liveness probe. One that has yet to begin is well
-    #[arg(long, conflicts_with = "output")]
+    #[arg(long, conflicts_with_all = ["output", "service"])]
     alive: bool,
 }
 
@@ -49,19 +55,35 @@ impl StatusCommand {
             return self.look();
         }
         let dir = crate::host::run_dir();
-        let one = || publish::fetch(&dir, &self.instance.name(&dir));
+        let service = self.service.as_deref();
+        let one = || publish::fetch_service(&dir, &self.instance.name(&dir), service);
         output::print(match self.output {
             Format::Table | Format::Wide => {
                 let colour =
                     std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
                 let style = Style { wide: matches!(self.output, Format::Wide), colour };
-                let all = self.instance.names(&dir).into_iter();
-                let all = all.map(|name| Ok(publish::render(&publish::fetch(&dir, &name)?, style)));
-                all.collect::<anyhow::Result<Vec<_>>>()?.join("\n")
+                let tables =
+                    self.fetch_all(&dir)?.into_iter().map(|it| publish::render(&it, style));
+                tables.collect::<Vec<_>>().join("\n")
             }
-            Format::Json => serde_json::to_string_pretty(&one()?)? + "\n",
+            Format::Json => {
+                return output::stream(|out| {
+                    publish::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
+                    Ok(writeln!(out)?)
+                });
+            }
             Format::Yaml => serde_saphyr::to_string(&one()?)?,
         })
+    }
+
+    /// Of several instances only one may have the Service.
+    fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, AskError> {
+        let fetch = |name: String| publish::fetch_service(dir, &name, self.service.as_deref());
+        let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
+        if self.service.is_some() && all.iter().any(Result::is_ok) {
+            all.retain(|it| !matches!(it, Err(AskError::Refused(_))));
+        }
+        all.into_iter().collect()
     }
 
     fn look(&self) -> anyhow::Result<()> {

@@ -27,7 +27,7 @@ use super::strength::Strength;
 use super::sync::{Changes, MANY, Mirror, SyncError};
 use super::takeover::{leave_layout, pinned_layout, read_layout, take_over};
 use super::whole::{Loaded, Loading};
-use super::world::{Balanced, World};
+use super::world::World;
 use super::{counters, remedy, sharing};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::host::capabilities;
@@ -251,17 +251,34 @@ impl Driver {
     ///
     /// What could not be written; the rest is, and the next call tries again.
     pub fn apply(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
+        let result = self.apply_changes(desired);
+        if let Some(kernel) = self.kernel.as_mut().filter(|_| result.is_err()) {
+            kernel.mirror.distrust();
+        }
+        result
+    }
+
+    /// Has the next [`apply`](Self::apply) tidy up what single changes leave behind.
+    pub fn audit(&mut self) {
+        if let Some(kernel) = &mut self.kernel {
+            kernel.mirror.audit();
+        }
+    }
+
+    fn apply_changes(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let Some(kernel) = &mut self.kernel else {
             if let Some(ruled) = &mut self.ruled {
                 ruled.apply(desired, &self.fence)?;
             }
             return Ok(Changes::default());
         };
+        let mut addresses = kernel.mirror.changed_vips(desired);
+        addresses.extend(self.fence.take_lapsed());
         // First of all: nothing may be answered any more while the rest is being changed.
-        for (vip, index) in kernel.mirror.lost_leases(desired) {
+        for (vip, index) in kernel.mirror.lost_leases(&addresses, desired) {
             self.fence.give_up(&vip, index)?;
         }
-        let leases = kernel.mirror.number_leases(desired)?;
+        let leases = kernel.mirror.number_leases_of(&addresses, desired)?;
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
@@ -287,23 +304,6 @@ impl Driver {
         let unled = self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
         self.own_clients.apply(desired, unled);
         Ok(changes)
-    }
-
-    /// The same where others serve these ports now, and nothing else is different from what
-    /// [`apply`](Self::apply) was told last. Returns what the maps say of them then.
-    ///
-    /// # Errors
-    ///
-    /// What could not be written. Call [`apply`](Self::apply) then.
-    pub fn follow(
-        &mut self,
-        desired: &DataPlane,
-        changed: &[TransportAddr],
-    ) -> Result<(Changes, Vec<(TransportAddr, Balanced)>), DriverError> {
-        let Some(kernel) = &mut self.kernel else { return Ok((self.apply(desired)?, Vec::new())) };
-        let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
-        let changes = kernel.mirror.follow(&mut kernel.object.maps, desired, changed, closed)?;
-        Ok((changes, kernel.mirror.balanced(desired, changed.iter()).collect()))
     }
 
     /// The interfaces and how the programs are attached to them.

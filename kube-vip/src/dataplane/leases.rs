@@ -33,6 +33,8 @@ struct Inner {
     known: BTreeMap<IpAddr, LeaseState>,
     /// Places whose lease was ended here, and not begun since: the kernel need not be asked again.
     ended: BTreeSet<u32>,
+    /// VIPs whose grant was taken up and has been withdrawn since.
+    lapsed: BTreeSet<IpAddr>,
 }
 
 /// Where the kernel looks a lease up.
@@ -104,6 +106,7 @@ impl Fence {
                 leases,
                 known: BTreeMap::new(),
                 ended: BTreeSet::new(),
+                lapsed: BTreeSet::new(),
             })),
         }
     }
@@ -138,7 +141,16 @@ impl Fence {
         if let Some(known) = inner.known.get_mut(vip) {
             known.taken_up = None;
         }
+        if matches!(inner.leases, Leases::Map(..)) {
+            inner.lapsed.insert(*vip);
+        }
         Ok(())
+    }
+
+    /// The VIPs whose grants have been withdrawn since the last call. The same grant may be offered again before any
+    /// plan has seen it go, and then has to be taken up though nothing has changed.
+    pub(super) fn take_lapsed(&self) -> BTreeSet<IpAddr> {
+        std::mem::take(&mut self.lock().lapsed)
     }
 
     /// Begins ownership by a grant, for as long as was offered; one that holds already goes on.

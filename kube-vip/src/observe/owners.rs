@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use kube_vip_base::{CowMap, Symbol};
+use kube_vip_base::{Change, CowMap, Symbol};
 
+use crate::host::memory::pack;
 use crate::plan::Vip;
 
 /// What has become of a VIP since the agent started.
@@ -18,7 +19,11 @@ pub struct Changes {
 
 /// The VIPs and their last owners.
 #[derive(Debug, Default)]
-pub struct Owners(BTreeMap<IpAddr, OwnerRecord>);
+pub struct Owners {
+    records: BTreeMap<IpAddr, OwnerRecord>,
+    /// What was noted last.
+    vips: CowMap<IpAddr, Vip>,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct OwnerRecord {
@@ -30,9 +35,12 @@ struct OwnerRecord {
 impl Owners {
     /// These are the VIPs now, and their owners.
     pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
-        let virtual_ips = vips.iter().filter(|(_, vip)| !vip.host_address);
-        let now = virtual_ips.map(|(address, vip)| {
-            let mut known = self.0.get(address).copied().unwrap_or_default();
+        for Change { key: address, new, .. } in self.vips.changes(vips) {
+            let Some(vip) = new.filter(|vip| !vip.host_address) else {
+                self.records.remove(address);
+                continue;
+            };
+            let known = self.records.entry(*address).or_default();
             // Between two owners there may be none.
             if vip.owner.is_some() && vip.owner != known.owner {
                 known.changes.transitions += u64::from(known.owner.is_some());
@@ -41,14 +49,16 @@ impl Owners {
             let epoch = vip.grant.map(|grant| grant.epoch);
             known.changes.takeovers += u64::from(epoch.is_some() && epoch != known.epoch);
             known.epoch = epoch;
-            (*address, known)
-        });
-        self.0 = now.collect();
+        }
+        if vips.len() > 2 * self.vips.len() {
+            pack(&mut self.records);
+        }
+        self.vips = vips.clone();
     }
 
     /// What has become of a VIP.
     pub fn changes(&self, address: &IpAddr) -> Changes {
-        self.0.get(address).map_or_else(Changes::default, |known| known.changes)
+        self.records.get(address).map_or_else(Changes::default, |known| known.changes)
     }
 }
 

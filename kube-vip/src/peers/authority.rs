@@ -7,11 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube_vip_base::Symbol;
+use kube_vip_base::{Change, Symbol};
 use tokio::time::Instant;
 
 use crate::config::TransportAddr;
 use crate::dataplane::World;
+use crate::host::memory::pack;
 use crate::plan::Frontend;
 
 /// Time for a former owner's last sweep, of a million flows.
@@ -42,10 +43,10 @@ pub(super) enum Role {
 /// Present and past owners and backends.
 #[derive(Default)]
 pub(super) struct Authority {
-    owners: BTreeMap<IpAddr, Symbol>,
+    world: Arc<World>,
     /// With the end of each tenure.
     former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
-    /// This host's VIPs, with the start of each tenure.
+    /// The VIPs that this host has just taken, with the start of each tenure.
     owned: BTreeMap<IpAddr, Instant>,
     frontends: BTreeMap<TransportAddr, History>,
 }
@@ -62,27 +63,36 @@ struct History {
 
 impl Authority {
     /// Takes up a new state of the maps.
-    pub(super) fn observe(&mut self, world: &World) {
-        let now = Instant::now();
-        for (vip, owner) in std::mem::replace(&mut self.owners, world.owners.clone()) {
-            if world.owners.get(&vip) != Some(&owner) {
-                self.former_owners.entry(vip).or_default().push((owner, now));
-            }
-        }
+    pub(super) fn observe(&mut self, world: &Arc<World>) {
+        let (before, now) = (std::mem::replace(&mut self.world, Arc::clone(world)), Instant::now());
         self.former_owners.retain(|_, owners| {
             owners.retain(|(_, until)| now - *until < SWEEP);
             !owners.is_empty()
         });
-        let since = |vip: &IpAddr| (*vip, self.owned.get(vip).copied().unwrap_or(now));
-        self.owned = world.owned.iter().map(since).collect();
-        self.frontends.retain(|port, _| world.frontends.contains_key(port));
-        for (port, balanced) in &world.frontends {
-            self.observe_frontend(*port, &balanced.frontend);
+        self.owned.retain(|_, since| now - *since < HANDOVER);
+        for Change { key: vip, .. } in before.vips.changes(&world.vips) {
+            if let Some(owner) = before.owner(vip).filter(|it| world.owner(vip) != Some(*it)) {
+                self.former_owners.entry(*vip).or_default().push((owner, now));
+            }
+            match (before.owns(vip), world.owns(vip)) {
+                (false, true) => self.owned.insert(*vip, now),
+                (true, false) => self.owned.remove(vip),
+                _ => None,
+            };
+        }
+        for Change { key: port, new, .. } in before.frontends.changes(&world.frontends) {
+            match new {
+                Some(balanced) => self.observe_frontend(*port, &balanced.frontend),
+                None => drop(self.frontends.remove(port)),
+            }
+        }
+        if world.frontends.len() > 2 * before.frontends.len() {
+            pack(&mut self.frontends);
         }
     }
 
     /// Takes up the present backends of one frontend.
-    pub(super) fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
+    fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
         let history = self.frontends.entry(port);
         history.and_modify(|it| it.advance(frontend)).or_insert_with(|| History {
             since: Instant::now(),
@@ -116,14 +126,14 @@ impl Authority {
                     None => history.removed.contains(&server) && history.had_host(host),
                 }
             }),
-            Role::Owner => self.owners.values().any(|owner| *owner == host),
+            Role::Owner => self.world.is_owner(host),
         }
     }
 
     /// Whether a host owns a VIP, or may still be telling of its tenure.
     fn is_recent_owner(&self, host: Symbol, vip: IpAddr) -> bool {
         let mut former = self.former_owners.get(&vip).into_iter().flatten();
-        self.owners.get(&vip).is_some_and(|owner| *owner == host)
+        self.world.owner(&vip) == Some(host)
             || former.any(|(owner, until)| *owner == host && until.elapsed() < SWEEP)
     }
 

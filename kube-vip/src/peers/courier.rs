@@ -53,7 +53,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) 
         }
         if Instant::now() >= refresh {
             refresh = Instant::now() + REFRESH;
-            if !courier.shared.world().owned.is_empty() {
+            if courier.shared.world().owns_any() {
                 courier.outbox.sweep_by(Sweep::Since(courier.began));
             }
         }
@@ -207,7 +207,7 @@ fn can_move(known: &Translation, world: &World) -> bool {
 
 /// Whether a host is told of a flow that was found.
 fn is_told(known: &Translation, sweep: Sweep, world: &World) -> bool {
-    let owned = world.owned.contains(&known.flow.vip.ip());
+    let owned = world.owns(&known.flow.vip.ip());
     let used = match sweep {
         Sweep::All => true,
         Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,

@@ -166,7 +166,7 @@ impl Shared {
         let world = self.world();
         let written = match translation(&world, record) {
             Some(translation) => {
-                let keeps = world.owned.contains(&record.flow.vip.ip());
+                let keeps = world.owns(&record.flow.vip.ip());
                 self.records.put_translation(&translation, keeps)? == Put::Written
             }
             None => false,

@@ -17,6 +17,7 @@
 mod authority;
 mod caught_up;
 mod courier;
+mod departed;
 mod discovery;
 pub(crate) mod fuzzing;
 mod inbox;
@@ -41,14 +42,14 @@ use tokio::time::{Instant, sleep};
 
 use self::authority::Authority;
 use self::caught_up::CaughtUp;
+use self::departed::{Departed, Effects};
 pub use self::discovery::Discovery;
 use self::discovery::Presence;
 use self::outbox::Outbox;
 pub use self::outbox::Progress;
 use self::quarantine::Quarantine;
 pub use self::readiness::Said;
-use crate::config::TransportAddr;
-use crate::dataplane::{Balanced, Records, Sessions, Travels, World};
+use crate::dataplane::{Records, Sessions, Travels, World};
 
 /// How often it is looked which hosts there are.
 const LOOK: Duration = Duration::from_millis(200);
@@ -58,6 +59,7 @@ pub struct Peers {
     shared: Arc<Shared>,
     /// Where hosts have to find each other.
     presence: Option<Presence>,
+    departed: Mutex<Departed>,
     _tasks: JoinSet<()>,
 }
 
@@ -132,7 +134,7 @@ impl Peers {
         tasks.spawn(strays::run(Arc::clone(&shared)));
         tasks.spawn(inbox::review(Arc::clone(&shared)));
         tasks.spawn(meet(Arc::clone(&shared)));
-        Self { shared, presence: None, _tasks: tasks }
+        Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
     /// Begins to talk with those that are found.
@@ -174,26 +176,19 @@ impl Peers {
     /// What the maps say from now on.
     pub fn show(&self, world: World) {
         // Locked until the world is in place too: accepted records are written by that.
-        let mut authority = self.shared.authority();
+        let (mut authority, world) = (self.shared.authority(), Arc::new(world));
         authority.observe(&world);
-        let before = self.shared.world.send_replace(Arc::new(world));
+        let before = self.shared.world.send_replace(Arc::clone(&world));
         drop(authority);
-        let world = self.shared.world();
-        if !world.owned.is_subset(&before.owned) {
+        let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
+        let Effects { strays, takeover } = departed.note(&before, &world);
+        if takeover {
             // The last owner may not have come to say everything to everybody.
             self.shared.each(Outbox::sweep);
         }
-        self.shared.moved.notify_one();
-    }
-
-    /// What they say of these ports from now on.
-    pub fn show_ports(&self, ports: Vec<(TransportAddr, Balanced)>) {
-        let mut authority = self.shared.authority();
-        for (port, balanced) in &ports {
-            authority.observe_frontend(*port, &balanced.frontend);
+        if strays {
+            self.shared.moved.notify_one();
         }
-        self.shared.world.send_modify(|world| Arc::make_mut(world).frontends.extend(ports));
-        self.shared.moved.notify_one();
     }
 
     /// Whether one of these hosts, by id, has yet to tell this one what it translates. Not for long: some never

@@ -50,7 +50,7 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
             }
             Err(why) => {
                 let trouble = Trouble::new("NotOnThisNode", why);
-                let services = config.services.iter_mut().filter(|it| it.vips.contains(&vip));
+                let services = config.services.values_mut().filter(|it| it.vips.contains(&vip));
                 services.for_each(|it| Arc::make_mut(it).troubles.push(trouble.clone()));
                 Some(VipInterface::Missing)
             }
@@ -124,7 +124,7 @@ mod tests {
         let mut config = Config::parse(text, "test", "a").unwrap();
         let vip: IpAddr = vip.parse().unwrap();
         config.vips.insert(vip, Vip { interface: VipInterface::read(wanted), ..Vip::default() });
-        config.services.push(Arc::new(Service {
+        config.add_service(Arc::new(Service {
             name: Name { namespace: "shop".into(), name: "web".into() },
             uid: "".into(),
             policy: Default::default(),
@@ -135,7 +135,8 @@ mod tests {
             troubles: Vec::new(),
         }));
         find_vip_interfaces(&mut config, &links());
-        let trouble = config.services[0].troubles.first().map(|it| it.text.clone());
+        let trouble =
+            config.services.values().next().unwrap().troubles.first().map(|it| it.text.clone());
         let found = config.interface_of(&vip).cloned().ok_or_else(|| trouble.clone().unwrap());
         assert_eq!(found.is_err(), trouble.is_some());
         (config, found)

@@ -218,6 +218,11 @@ impl VipLocks {
         Ok(())
     }
 
+    /// Lets go of one.
+    pub fn release(&mut self, vip: &IpAddr) {
+        self.held.remove(vip);
+    }
+
     fn lock(&self, vip: IpAddr) -> Result<Lock, LockError> {
         let path = self.dir.join(format!("vip-{vip}.lock"));
         Lock::acquire(path, &self.instance)?.map_err(|holder| LockError::VipTaken { vip, holder })

@@ -17,6 +17,7 @@ mod routing;
 mod services;
 mod socket;
 mod status;
+mod stream;
 mod table;
 
 pub use columns::Style;
@@ -30,7 +31,9 @@ pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 pub use services::{ServiceStatus, TroubleStatus};
-pub use socket::{AgentSocket, AskError, SocketError, fetch, instances, order, silence};
+pub use socket::{
+    AgentSocket, AskError, SocketError, copy_json, fetch, fetch_service, instances, order, silence,
+};
 pub use status::{
     BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
     ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
@@ -38,4 +41,5 @@ pub use status::{
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
     ReplyDeviceStatus, Status, UplinkStatus, VipStatus, XdpMode,
 };
+pub use stream::{LongStatus, Parts};
 pub use table::render;

@@ -7,6 +7,7 @@ use kube_vip_quorum::node::{Order, OrderError};
 use serde::{Deserialize, Serialize};
 
 use super::status::Status;
+use super::stream::LongStatus;
 
 /// What an agent is asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +15,8 @@ use super::status::Status;
 pub enum Request {
     /// How it is.
     Status,
+    /// How one Service is: `NAMESPACE/NAME`, or `NAME` in any namespace.
+    Service(String),
     /// Whether it hangs.
     Silence,
     /// To have the leader of the hosts do something.
@@ -40,13 +43,6 @@ pub enum Reply {
     Now(Answer),
     /// What comes to the answer.
     Later(Pin<Box<dyn Future<Output = Answer> + Send>>),
-}
-
-impl Reply {
-    pub(super) async fn answer(self) -> Answer {
-        match self {
-            Self::Now(answer) => answer,
-            Self::Later(answer) => answer.await,
-        }
-    }
+    /// [`Answer::Status`], part by part.
+    Long(Box<LongStatus>),
 }

@@ -112,7 +112,7 @@ impl AgentSocket {
                 },
                 Some((request, stream)) = requests.recv() => {
                     let reply = reply(request).await;
-                    conversations.spawn(async move { send(stream, reply.answer().await).await });
+                    conversations.spawn(send_reply(stream, reply));
                 }
             }
             while conversations.try_join_next().is_some() {}
@@ -137,6 +137,18 @@ async fn listen_to(stream: UnixStream, asked: mpsc::Sender<(Request, UnixStream)
         },
         Ok(Err(error)) => tracing::debug!("agent socket: {error}"),
         Err(_) => tracing::debug!("agent socket: no request for {PATIENCE:?}"),
+    }
+}
+
+async fn send_reply(mut stream: UnixStream, reply: Reply) {
+    match reply {
+        Reply::Now(answer) => send(stream, answer).await,
+        Reply::Later(answer) => send(stream, answer.await).await,
+        Reply::Long(status) => {
+            if let Err(error) = status.write(&mut stream).await {
+                tracing::debug!("agent socket: the client went away: {error}");
+            }
+        }
     }
 }
 
@@ -219,10 +231,40 @@ fn hint(others: &[String]) -> String {
 /// # Errors
 /// It cannot be reached or does not answer.
 pub fn fetch(dir: &Path, instance: &str) -> Result<Status, AskError> {
-    match ask(dir, instance, &Request::Status, PATIENCE)? {
+    fetch_service(dir, instance, None)
+}
+
+/// The same with only one Service, if one is named.
+///
+/// # Errors
+/// As [`fetch`], or the agent knows no such Service.
+pub fn fetch_service(
+    dir: &Path,
+    instance: &str,
+    service: Option<&str>,
+) -> Result<Status, AskError> {
+    match ask(dir, instance, &status_request(service), PATIENCE)? {
         Answer::Status(status) => Ok(*status),
         answer => Err(out_of_turn(dir, instance, answer)),
     }
+}
+
+/// The same, written to `out` as JSON while it arrives.
+///
+/// # Errors
+/// As [`fetch_service`], or `out` takes no more.
+pub fn copy_json(
+    dir: &Path,
+    instance: &str,
+    service: Option<&str>,
+    out: impl Write,
+) -> Result<(), AskError> {
+    let read = |answer| super::stream::copy(answer, out);
+    converse(dir, instance, &status_request(service), PATIENCE, read)?.map_err(AskError::Refused)
+}
+
+fn status_request(service: Option<&str>) -> Request {
+    service.map_or(Request::Status, |name| Request::Service(name.to_owned()))
 }
 
 /// For how long the main loop of an instance on this host has not come round; nothing where no agent
@@ -266,6 +308,23 @@ fn ask(
     request: &Request,
     patience: Duration,
 ) -> Result<Answer, AskError> {
+    converse(dir, instance, request, patience, |mut answer| {
+        let mut json = Vec::new();
+        answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
+        serde_json::from_slice(&json)
+    })
+}
+
+type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
+
+/// Sends a request, and has the answer `read`.
+fn converse<T>(
+    dir: &Path,
+    instance: &str,
+    request: &Request,
+    patience: Duration,
+    read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
+) -> Result<T, AskError> {
     let path = path(dir, instance);
     let mut stream = match std::os::unix::net::UnixStream::connect(&path) {
         Ok(stream) => stream,
@@ -274,21 +333,17 @@ fn ask(
         }
         Err(_) => return Err(AskError::NoAgent { path, others: others(dir, instance) }),
     };
-    let mut json = Vec::new();
-    let mut converse = || {
+    let mut send = || {
         stream.set_read_timeout(Some(patience))?;
         stream.set_write_timeout(Some(PATIENCE))?;
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
-        stream.write_all(&line)?;
-        (&stream).take(LARGEST).read_to_end(&mut json)
+        stream.write_all(&line)
     };
-    let why = match converse() {
-        Ok(_) => match serde_json::from_slice(&json) {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error.to_string(),
-        },
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+    let sent = send().map_err(serde_json::Error::io);
+    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(LARGEST)))) {
+        Ok(answer) => return Ok(answer),
+        Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
             format!("nothing came for {} seconds", patience.as_secs())
         }
         Err(error) => error.to_string(),
@@ -408,7 +463,7 @@ mod tests {
         };
         let reply = async |request| match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
-            Request::Silence => unreachable!("nobody asks"),
+            Request::Silence | Request::Service(_) => unreachable!("nobody asks"),
             Request::Order(_) => {
                 let mut carried_out = carried_out.clone();
                 Reply::Later(Box::pin(async move {

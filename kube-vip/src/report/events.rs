@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::config::{Service, Trouble};
 use crate::observe::conflicts::Claim;
-use crate::plan::Desired;
+use crate::plan::{Desired, Vip};
 
 /// A trouble that ends within this time is not told: at first most Services wait for an address, or for Pods.
 const SETTLED: Duration = Duration::from_secs(3);
@@ -23,7 +23,7 @@ const NAMED: usize = 16;
 /// What was told last.
 pub(super) struct Chronicle {
     node: String,
-    owned: BTreeSet<IpAddr>,
+    vips: CowMap<IpAddr, Vip>,
     services: CowMap<Name, Arc<Service>>,
     /// Of those Services that have any.
     troubles: BTreeMap<Name, Troubles>,
@@ -36,7 +36,7 @@ impl Chronicle {
     pub(super) fn new(node: &str) -> Self {
         Self {
             node: node.to_owned(),
-            owned: BTreeSet::new(),
+            vips: CowMap::default(),
             services: CowMap::default(),
             troubles: BTreeMap::new(),
         }
@@ -51,49 +51,59 @@ impl Chronicle {
         now: Instant,
         mut tell: impl FnMut(Event) -> bool,
     ) {
-        let vips = &desired.dataplane.vips;
-        let owned = vips.iter().filter(|(_, vip)| vip.grant.is_some());
-        let owned: BTreeSet<IpAddr> = owned.map(|(address, _)| *address).collect();
-        let services = std::mem::replace(&mut self.services, desired.news.clone());
-        if services == self.services && owned == self.owned && self.troubles.is_empty() {
-            return;
-        }
+        let (vips, news) = (&desired.dataplane.vips, &desired.news);
+        let before = std::mem::replace(&mut self.vips, vips.clone());
+        let services = std::mem::replace(&mut self.services, news.clone());
         // What nobody is to own any more is not lost.
-        let wanted = self.owned.iter().copied().filter(|address| vips.contains_key(address));
-        for event in changes(&wanted.collect(), &owned, leaving) {
+        let moved = before.changes(vips).filter(|it| it.new.is_some()).map(|it| *it.key);
+        let moved = moved.filter(|vip| owns(&before, vip) != owns(vips, vip));
+        let (taken, lost): (BTreeSet<_>, BTreeSet<_>) = moved.partition(|vip| owns(vips, vip));
+        for event in changes(&lost, &taken, leaving) {
             tell(event);
         }
-        let known = services.iter().map(|(name, service)| (name, &**service));
-        let mut known: BTreeMap<&Name, &Service> = known.collect();
-        let mut troubles = std::mem::take(&mut self.troubles);
-        for service in desired.news.values() {
-            let last = known.remove(&service.name).filter(|last| last.uid == service.uid);
-            let was_told = |vip: &IpAddr| {
-                self.owned.contains(vip) && last.is_some_and(|last| last.vips.contains(vip))
+        let changed = services.changes(news).map(|it| it.key.clone());
+        let mut names: BTreeSet<Name> = changed.chain(self.troubles.keys().cloned()).collect();
+        // A new address belongs to Services that have changed. Any other may be anybody's.
+        let of_changed = names.iter().filter_map(|name| news.get(name)).flat_map(|it| &it.vips);
+        let of_changed: BTreeSet<&IpAddr> = of_changed.collect();
+        if taken.iter().any(|vip| before.contains_key(vip) || !of_changed.contains(vip)) {
+            names.extend(news.keys().cloned());
+        }
+        for name in &names {
+            let (last, troubles) = (services.get(name), self.troubles.remove(name));
+            let Some(service) = news.get(name) else {
+                if let Some(event) =
+                    last.filter(|_| leaving).and_then(|it| self.released(it, &before))
+                {
+                    tell(event);
+                }
+                continue;
             };
-            let here = || service.vips.iter().filter(|vip| owned.contains(*vip));
+            let last = last.filter(|last| last.uid == service.uid);
+            let was_told =
+                |vip: &IpAddr| owns(&before, vip) && last.is_some_and(|it| it.vips.contains(vip));
+            let here = || service.vips.iter().filter(|vip| owns(vips, vip));
             if here().any(|vip| !was_told(vip)) {
                 let (about, reason) = (about(service), "VirtualIPTaken");
                 let note = format!("node {} answers for {} now", self.node, named(here()));
                 tell(Event { about, warning: false, reason, action: "TakeOver", note });
             }
-            let before = troubles.remove(&service.name).filter(|_| last.is_some());
-            let left = follow_troubles(before.unwrap_or_default(), service, now, &mut tell);
+            let troubles = troubles.filter(|_| last.is_some()).unwrap_or_default();
+            let left = follow_troubles(troubles, service, now, &mut tell);
             if !left.is_empty() {
-                self.troubles.insert(service.name.clone(), left);
+                self.troubles.insert(name.clone(), left);
             }
         }
-        for service in known.into_values().filter(|_| leaving) {
-            let mut were_here =
-                service.vips.iter().filter(|vip| self.owned.contains(vip)).peekable();
-            if were_here.peek().is_some() {
-                let (about, reason) = (about(service), "VirtualIPReleased");
-                let (node, vips) = (&self.node, named(were_here));
-                let note = format!("node {node} gives up {vips}, as kube-vip ends there");
-                tell(Event { about, warning: false, reason, action: "Release", note });
-            }
-        }
-        self.owned = owned;
+    }
+
+    /// That this node gives up those addresses of a Service that it owned `before`, if there are any.
+    fn released(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
+        let mut were_here = service.vips.iter().filter(|vip| owns(before, vip)).peekable();
+        were_here.peek()?;
+        let (about, reason) = (about(service), "VirtualIPReleased");
+        let (node, vips) = (&self.node, named(were_here));
+        let note = format!("node {node} gives up {vips}, as kube-vip ends there");
+        Some(Event { about, warning: false, reason, action: "Release", note })
     }
 
     /// How long nothing has to happen until there is something to tell.
@@ -105,7 +115,7 @@ impl Chronicle {
     /// Somebody else's claim to a VIP, where this node owns that.
     pub(super) fn conflict(&self, claim: &Claim) -> Vec<Event> {
         let Claim { address, mac, interface, by } = claim;
-        if !self.owned.contains(address) {
+        if !owns(&self.vips, address) {
             return Vec::new();
         }
         let services = self.services.values().filter(|service| service.vips.contains(address));
@@ -118,6 +128,10 @@ impl Chronicle {
         };
         std::iter::once(Subject::Node).chain(services.map(|it| about(it))).map(event).collect()
     }
+}
+
+fn owns(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
+    vips.get(address).is_some_and(|vip| vip.grant.is_some())
 }
 
 fn about(service: &Service) -> Subject {
@@ -178,7 +192,7 @@ fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Grant, Vip};
+    use crate::plan::Grant;
 
     #[test]
     fn each_change_of_ownership_is_one_event() {

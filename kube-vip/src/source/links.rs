@@ -3,6 +3,9 @@
 //! Events only say *that* something changed; what is then true is always read from the kernel as a
 //! whole. So a lost event, one nobody understood and an ordinary one are all repaired by the same
 //! few lines, and the order of addresses is the kernel's own.
+//!
+//! The exception is an agent's own addresses. A host may have thousands, which take the kernel tens of milliseconds to
+//! list, so an event for one of them is believed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,12 +13,12 @@ use std::time::Duration;
 use ipnet::IpNet;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
     LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, Prop,
 };
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, warn};
 
 use super::pause;
@@ -29,6 +32,9 @@ const GROUPS: [MulticastGroup; 3] =
 const AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 /// After a look that failed, and between tries to listen again.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// After more events than this in a row it is sooner to list everything.
+const FEW: usize = 32;
 
 /// Interfaces by name.
 pub type Links = BTreeMap<String, Link>;
@@ -59,11 +65,13 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
 }
 
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
+    let mut look_at = Instant::now() + AT_LEAST_EVERY;
     loop {
-        let alive = tokio::select! {
+        let (alive, first) = tokio::select! {
+            biased;
             () = links.closed() => return,
-            event = events.next() => event.is_some(),
-            () = sleep(AT_LEAST_EVERY) => true,
+            () = sleep_until(look_at) => (true, None),
+            event = events.next() => (event.is_some(), event),
         };
         if !alive {
             warn!("the kernel's events of interfaces have ended, listening again");
@@ -73,12 +81,24 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
                 Err(error) => warn!(%error, "cannot listen to events of interfaces"),
             }
         }
-        while let Some(event) = events.waiting() {
+        let (mut vips, mut only_vips) = (Vec::new(), first.is_some());
+        for event in first.into_iter().chain(std::iter::from_fn(|| events.waiting())) {
             if matches!(event, Event::Lost) {
                 debug!("events of interfaces were lost, all are read again");
             }
+            match VipEvent::read(&event).filter(|_| vips.len() < FEW) {
+                Some(vip) => vips.push(vip),
+                None => only_vips = false,
+            }
+        }
+        if only_vips {
+            links
+                .send_if_modified(|links| vips.iter().fold(false, |any, it| it.apply(links) | any));
+            sleep(pause::after(Duration::ZERO, 0)).await;
+            continue;
         }
         let started = Instant::now();
+        look_at = started + AT_LEAST_EVERY;
         match snapshot().await {
             Ok(now) => {
                 let entries = now.values().map(|link| 1 + link.addresses.len()).sum();
@@ -92,8 +112,46 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
             Err(error) => {
                 warn!(%error, "cannot look at the interfaces");
                 sleep(RETRY).await;
+                look_at = Instant::now();
             }
         }
+    }
+}
+
+/// An agent has added or removed a VIP.
+struct VipEvent {
+    interface: u32,
+    address: IpNet,
+    is_there: bool,
+}
+
+impl VipEvent {
+    /// Agents' addresses are single ones with a metric, and deprecated (`address/entry.rs`).
+    fn read(event: &Event) -> Option<Self> {
+        let (message, is_there) = match event {
+            Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
+            Event::Message(RouteNetlinkMessage::DelAddress(message)) => (message, false),
+            _ => return None,
+        };
+        let address = IpNet::from(local_address(message)?);
+        let has_metric = |it: &AddressAttribute| matches!(it, AddressAttribute::RoutePriority(_));
+        let is_vip = message.header.prefix_len == address.prefix_len()
+            && message.header.flags.contains(AddressHeaderFlags::Deprecated)
+            && message.attributes.iter().any(has_metric);
+        is_vip.then_some(Self { interface: message.header.index, address, is_there })
+    }
+
+    /// Says whether it is news.
+    fn apply(&self, links: &mut Links) -> bool {
+        let Some(link) = links.values_mut().find(|it| it.index == self.interface) else {
+            return false;
+        };
+        match link.addresses.iter().rposition(|it| *it == self.address) {
+            None if self.is_there => link.addresses.push(self.address),
+            Some(place) if !self.is_there => drop(link.addresses.remove(place)),
+            _ => return false,
+        }
+        true
     }
 }
 

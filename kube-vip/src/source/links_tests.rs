@@ -28,6 +28,27 @@ fn a_snapshot_lists_what_there_is() {
 }
 
 #[test]
+fn addresses_of_agents_are_followed_by_their_events() {
+    in_namespace(|| async {
+        let _peer = Peer::new("up0", "far0");
+        ip("addr flush dev up0");
+        ip("addr add 2001:db8::7/64 dev up0 nodad");
+        let mut links = follow().await.unwrap();
+        for vip in ["192.0.2.10/32", "2001:db8::10/128"] {
+            let net: IpNet = vip.parse().unwrap();
+            let nodad = if net.addr().is_ipv6() { "nodad" } else { "" };
+            ip(format!("addr add {vip} dev up0 metric 77 preferred_lft 0 noprefixroute {nodad}")
+                .trim());
+            until(&mut links, SOON, |links| links["up0"].addresses.contains(&net)).await;
+            ip(&format!("addr del {vip} dev up0"));
+            until(&mut links, SOON, |links| !links["up0"].addresses.contains(&net)).await;
+        }
+        let now = snapshot().await.unwrap();
+        assert_eq!(links.borrow()["up0"].addresses, now["up0"].addresses);
+    });
+}
+
+#[test]
 fn changes_are_followed() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");

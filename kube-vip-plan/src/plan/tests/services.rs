@@ -58,8 +58,9 @@ fn to_follow_pods_comes_to_the_same_as_a_new_plan() {
         }
         assert_eq!(desired, plan(&view), "{hosts:?}");
     }
-    let elsewhere = ((address(99), 81, first.2), Arc::clone(&view.ports[&first]));
-    assert!(follow(&view, &mut desired, &[elsewhere]), "this host cannot serve that address");
+    let elsewhere = [((address(99), 81, first.2), Arc::clone(&view.ports[&first]))];
+    assert!(follow(&view, &mut desired, &elsewhere), "this host cannot serve that address");
+    view.ports.extend(elsewhere);
     assert_eq!(desired, plan(&view));
 }
 
@@ -138,7 +139,7 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
     let gone = config::Service { true_status: Some(Vec::new()), ..service(Some("n3"), &[]) };
     let mut view = with_services(&[81, 82]);
     view.probes.insert(address(3), Probe::Pending);
-    Arc::make_mut(&mut view.config).services = vec![gone.into()];
+    Arc::make_mut(&mut view.config).add_service(gone);
     let [first, second] = [81, 82].map(|port| place(&view, port));
     let mut before = (view.clone(), plan(&view));
     let mut step = |view: &View| {
@@ -150,7 +151,7 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
             let (old, new) = (&old.frontends[&key], &new.frontends[&key]);
             assert_eq!(Arc::ptr_eq(old, new), old == new, "{key:?}");
         }
-        let same = old.vips.unshared(&new.vips).map(Iterator::count) == [0, 0];
+        let same = old.vips.ptr_eq(&new.vips);
         let changed = [first, second].map(|it| old.frontends[&it] != new.frontends[&it]);
         before = (view.clone(), now);
         (changed, same)
@@ -172,7 +173,7 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
     step(&view);
     // Who owns what concerns no backend.
     let vip = *view.config.vips.addresses().next().expect("a VIP");
-    Arc::make_mut(&mut view.config).vips.get_mut(&vip).expect("a VIP").guarded = true;
+    Arc::make_mut(&mut view.config).vips.update(&vip, |vip| vip.guarded = true);
     assert_eq!(step(&view), ([false, false], false));
     view.standings = Default::default();
     assert!(!step(&view).1);
@@ -214,7 +215,7 @@ fn with_addresses(count: u16) -> View {
     let config = Arc::make_mut(&mut view.config);
     config.load_balancers[0].vips = Some(config.vips.addresses().copied().collect());
     vips.iter().for_each(|vip| config.vips.insert(*vip, config::Vip::default()));
-    config.services.extend(vips.iter().map(|vip| Arc::new(at(*vip))));
+    vips.iter().for_each(|vip| config.add_service(at(*vip)));
     let place = |vip: &IpAddr| (*vip, 80, config::Protocol::Tcp);
     view.ports = vips.iter().map(|vip| (place(vip), Arc::clone(&balancer))).collect();
     vips.iter().for_each(|vip| serve(&mut view, place(vip), &[1, 2, 3]));
@@ -259,33 +260,33 @@ impl Event {
         let at_vip = at(vip);
         let (place, net) = ((vip, 80, config::Protocol::Tcp), ipnet::IpNet::from(vip));
         let config = Arc::make_mut(&mut view.config);
-        let known = config.services.iter().position(|it| it.name == at_vip.name);
+        let known = config.services.get(&at_vip.name).map(|it| config::Service::clone(it));
         match (self, known) {
             (Self::Comes, None) => {
                 if !config.vips.contains(&vip) {
                     config.vips.insert(vip, config::Vip::default());
                 }
-                config.services.push(at_vip.into());
+                config.add_service(at_vip);
                 let balancer = config.load_balancers[0].clone();
                 view.ports.insert(place, balancer.into());
             }
-            (Self::Goes, Some(number)) => {
-                config.services.remove(number);
-                if !config.services.iter().any(|it| it.vips.contains(&vip)) {
+            (Self::Goes, Some(service)) => {
+                config.services.remove(&service.name);
+                if !config.services.values().any(|it| it.vips.contains(&vip)) {
                     config.vips.remove(&vip);
                 }
                 [80, 81].iter().for_each(|port| view.ports.remove(&(vip, *port, place.2)));
             }
-            (Self::IsTold, Some(number)) => {
-                let service = Arc::make_mut(&mut config.services[number]);
+            (Self::IsTold, Some(mut service)) => {
                 service.true_status = service.true_status.take().xor(Some(Vec::new()));
                 let is_there = service.vips.is_empty() && config.vips.contains(&vip);
                 service.vips = if is_there { vec![vip] } else { Vec::new() };
+                config.add_service(service);
             }
-            (Self::Shares, Some(number)) => {
+            (Self::Shares, Some(service)) => {
                 let all = [vip, [10, 2, 0, 0].into()];
                 let there = all.into_iter().filter(|it| config.vips.contains(it));
-                Arc::make_mut(&mut config.services[number]).vips = there.collect();
+                config.add_service(config::Service { vips: there.collect(), ..service });
             }
             (Self::HasOtherPods, Some(_)) => serve(view, place, &[2, 9]),
             (Self::HasAnotherPort, Some(_)) => {
@@ -307,14 +308,10 @@ impl Event {
                 }
             }
             (Self::Guarded, _) => {
-                if let Some(vip) = config.vips.get_mut(&vip) {
-                    vip.guarded = !vip.guarded;
-                }
+                config.vips.update(&vip, |vip| vip.guarded = !vip.guarded);
             }
             (Self::Interface(interface), _) => {
-                if let Some(vip) = config.vips.get_mut(&vip) {
-                    vip.interface = Some(interface.clone());
-                }
+                config.vips.update(&vip, |vip| vip.interface = Some(interface.clone()));
             }
             (Self::LinkDown, _) => {
                 let link = view.links.get_mut("eth0").expect("eth0");
@@ -337,7 +334,7 @@ impl Event {
                 config.limits.ipv6 = false;
             }
             (Self::OnlyIpv4, _) => {
-                let of_services = config.services.iter().flat_map(|it| it.vips.clone());
+                let of_services = config.services.values().flat_map(|it| it.vips.clone());
                 let all: BTreeSet<IpAddr> = of_services.chain([address(100)]).collect();
                 config.vips = all.into_iter().map(|vip| (vip, config::Vip::default())).collect();
                 config.limits.ipv6 = true;
@@ -414,9 +411,6 @@ fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them()
             (Event::Goes, old),
         ] {
             event.happen(&mut view, vip);
-            // Both are made anew each time.
-            view.ports = view.ports.iter().map(|(place, it)| (*place, Arc::clone(it))).collect();
-            view.standings = view.standings.iter().map(|(vip, it)| (*vip, *it)).collect();
             let begun = std::time::Instant::now();
             let now = replan(&view, Some(Last { view: &known, desired: &desired }));
             times.push(begun.elapsed());
@@ -427,5 +421,29 @@ fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them()
     let begun = std::time::Instant::now();
     assert_eq!(desired, plan(&view));
     let (usual, all) = (times[times.len() / 2], begun.elapsed());
-    assert!(4 * usual < all, "{usual:?}, and all of them {all:?}");
+    assert!(10 * usual < all, "{usual:?}, and all of them {all:?}");
+}
+
+#[test]
+fn addresses_are_listed_again_where_somebody_else_may_have_changed_them() {
+    let known = with_addresses(200);
+    let desired = plan(&known);
+    let is_foreign = |events: &[(Event, [u8; 4])]| {
+        let mut view = known.clone();
+        events.iter().for_each(|(event, vip)| event.happen(&mut view, (*vip).into()));
+        has_foreign_addresses(&Last { view: &known, desired: &desired }, &view)
+    };
+    let (held, other) = ([10, 2, 0, 7], [10, 3, 0, 0]);
+    assert!(!is_foreign(&[]));
+    assert!(!is_foreign(&[(Event::Comes, other), (Event::Goes, held)]));
+    assert!(!is_foreign(&[(Event::Held, held), (Event::Held, held)]), "it has only moved");
+    assert!(is_foreign(&[(Event::Held, held)]), "somebody has removed it");
+    assert!(is_foreign(&[(Event::Held, other)]), "somebody has added it");
+    assert!(is_foreign(&[(Event::LinkDown, held)]));
+
+    let mut left = known.clone();
+    Event::Held.happen(&mut left, other.into());
+    let mut view = left.clone();
+    Event::Comes.happen(&mut view, other.into());
+    assert!(has_foreign_addresses(&Last { view: &left, desired: &desired }, &view));
 }

@@ -1,6 +1,5 @@
 //! Each kernel-facing driver's part in the steps of a transition.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,12 +7,12 @@ use futures_util::future::BoxFuture;
 use tracing::warn;
 
 use super::{Outcome, Transition};
-use crate::address::Addresses;
+use crate::address::{Addresses, Report};
 use crate::config::{Holding, Routing};
 use crate::dataplane::{self, Changes};
 use crate::host::netlink;
 use crate::netfilter;
-use crate::plan::{self, HeldAddress};
+use crate::plan;
 use crate::proxy::Proxies;
 
 /// Of more new addresses than this, only those come before the switch that clients need.
@@ -57,14 +56,21 @@ impl KernelDriver for Addresses {
         }
         let routing = config.routing.as_ref();
         let is_awaited = routing.is_some_and(Routing::restarts_gracefully);
+        let were_limited = self.are_limited();
         self.limit(!has_programs && !is_awaited || to.dataplane.addresses_expire);
+        let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
         // Thousands of addresses take the kernel seconds, and the programs balance ports without them.
         outcome.postponed =
             has_programs && to.addresses.difference(&from.addresses).nth(MANY).is_some();
         let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, ports));
         Box::pin(async move {
-            add(self, urgent.as_ref().unwrap_or(&to.addresses), transition, outcome).await;
+            let report = match urgent {
+                Some(urgent) => Addresses::build(self, &urgent).await,
+                None if is_audit => Addresses::build(self, &to.addresses).await,
+                None => self.build_from(&from.addresses, &to.addresses).await,
+            };
+            take_in(report, transition, outcome);
         })
     }
 
@@ -76,10 +82,13 @@ impl KernelDriver for Addresses {
         Box::pin(async move {
             let wanted = &transition.to.addresses;
             if outcome.postponed {
-                add(self, wanted, transition, outcome).await;
+                take_in(Addresses::build(self, wanted).await, transition, outcome);
             }
-            let errors = Addresses::retire(self, wanted).await.errors;
-            outcome.failures.extend(errors.into_iter().map(describe));
+            let report = match transition.is_audit {
+                true => Addresses::retire(self, wanted).await,
+                false => self.retire_from(&transition.from.addresses, wanted).await,
+            };
+            outcome.failures.extend(report.errors.into_iter().map(describe));
         })
     }
 
@@ -90,13 +99,8 @@ impl KernelDriver for Addresses {
     }
 }
 
-async fn add(
-    addresses: &mut Addresses,
-    wanted: &BTreeSet<HeldAddress>,
-    transition: &Transition<'_>,
-    outcome: &mut Outcome,
-) {
-    let report = addresses.build(wanted).await;
+/// Does what follows from addresses having been added.
+fn take_in(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
     let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
     let flushed: Vec<_> = report.added.iter().map(|held| held.address).filter(is_flushed).collect();
     netfilter::forget(&flushed);
@@ -118,9 +122,12 @@ impl KernelDriver for Proxies {
 impl KernelDriver for dataplane::Driver {
     fn switch(
         &mut self,
-        Transition { from, to, is_retry, .. }: &Transition<'_>,
+        Transition { from, to, is_retry, is_audit, .. }: &Transition<'_>,
         outcome: &mut Outcome,
     ) {
+        if *is_audit {
+            self.audit();
+        }
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
                 outcome.switched =

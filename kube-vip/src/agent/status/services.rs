@@ -4,62 +4,57 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kube_vip_kubernetes::services::IngressPort;
+
 use super::routing;
 use crate::agent::state::State;
-use crate::config::{self, LoadBalancer, ServicePorts, Trouble};
-use crate::publish::{FrontendStatus, ServiceStatus, TroubleStatus};
+use crate::config::{self, LoadBalancer, Protocol, ServicePorts, TransportAddr, Trouble};
+use crate::publish::{ServiceStatus, TroubleStatus};
 
-/// `frontends` are those of the same moment.
-pub(super) fn services(
+pub(super) fn services<'a>(
     state: &State,
-    frontends: &[FrontendStatus],
-    unheard: Option<&str>,
+    services: impl Iterator<Item = &'a Arc<config::Service>>,
 ) -> Vec<ServiceStatus> {
-    let vips = &state.desired.dataplane.vips;
+    let (vips, unheard) = (&state.desired.dataplane.vips, state.drivers.unheard());
     let owner = |vip: &IpAddr| vips.get(vip)?.owner.map(|owner| owner.to_string());
-    let mut services = of(&state.config.services, &state.view.ports, owner, frontends);
-    for service in &mut services {
-        let routes = service.addresses.iter().filter_map(|vip| routing::route(state, vip, unheard));
-        service.announced = routes.map(|route| route.announced).max();
-    }
-    services
+    let packets = |port: &TransportAddr| state.drivers.dataplane.frontend_traffic(port).packets;
+    let with_routes = |service: &Arc<config::Service>| {
+        let route = |vip| routing::route(state, vip, unheard.as_deref());
+        let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
+        ServiceStatus { announced, ..of(service, &state.view.ports, owner, packets) }
+    };
+    services.map(with_routes).collect()
 }
 
 fn of(
-    services: &[Arc<config::Service>],
+    service: &config::Service,
     balancers: &ServicePorts,
     owner: impl Fn(&IpAddr) -> Option<String>,
-    frontends: &[FrontendStatus],
-) -> Vec<ServiceStatus> {
-    let place = |it: &FrontendStatus| (it.address, port(it.port, &it.protocol));
-    let packets: BTreeMap<_, u64> = frontends.iter().map(|it| (place(it), it.packets)).collect();
-    let balancers = balancers.iter().map(|((vip, number, protocol), balancer)| {
-        ((*vip, port(*number, protocol.name())), balancer.as_ref())
-    });
-    let balancers: BTreeMap<_, &LoadBalancer> = balancers.collect();
-    let of = |service: &Arc<config::Service>| {
-        let ports = service.ports.iter().map(|it| port(it.port, &it.protocol));
-        let ports: Vec<String> = ports.collect();
-        let places = service.vips.iter().flat_map(|vip| ports.iter().map(|it| (*vip, it.clone())));
-        let places: Vec<(IpAddr, String)> = places.collect();
-        ServiceStatus {
-            namespace: service.name.namespace.to_string(),
-            name: service.name.name.to_string(),
-            addresses: service.vips.clone(),
-            owner: service.vips.iter().find_map(&owner),
-            announced: None,
-            policy: service.policy.to_string(),
-            pods: pods(places.iter().filter_map(|place| balancers.get(place).copied())),
-            packets: places.iter().filter_map(|place| packets.get(place)).sum(),
-            troubles: service.troubles.iter().map(trouble).collect(),
-            ports,
-        }
-    };
-    services.iter().map(of).collect()
+    packets: impl Fn(&TransportAddr) -> u64,
+) -> ServiceStatus {
+    let name = |it: &IngressPort| format!("{}/{}", it.port, it.protocol.to_lowercase());
+    ServiceStatus {
+        namespace: service.name.namespace.to_string(),
+        name: service.name.name.to_string(),
+        addresses: service.vips.clone(),
+        owner: service.vips.iter().find_map(owner),
+        announced: None,
+        policy: service.policy.to_string(),
+        pods: pods(ports(service).filter_map(|port| balancers.get(&port)).map(Arc::as_ref)),
+        packets: ports(service).map(|port| packets(&port)).sum(),
+        troubles: service.troubles.iter().map(trouble).collect(),
+        ports: service.ports.iter().map(name).collect(),
+    }
 }
 
-fn port(number: u16, protocol: &str) -> String {
-    format!("{number}/{}", protocol.to_lowercase())
+/// Each port of a Service on each of its addresses.
+pub(super) fn ports(service: &config::Service) -> impl Iterator<Item = TransportAddr> {
+    service.vips.iter().flat_map(|vip| {
+        service.ports.iter().filter_map(|port| {
+            let mut known = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
+            Some((*vip, port.port, known.find(|it| port.protocol.eq_ignore_ascii_case(it.name()))?))
+        })
+    })
 }
 
 fn trouble(trouble: &Trouble) -> TroubleStatus {
@@ -87,10 +82,10 @@ fn pods<'a>(balancers: impl Iterator<Item = &'a LoadBalancer>) -> BTreeMap<Strin
 
 #[cfg(test)]
 mod tests {
-    use kube_vip_kubernetes::services::{IngressPort, Name};
+    use kube_vip_kubernetes::services::Name;
 
     use super::*;
-    use crate::config::{Backend, Config, TransportAddr};
+    use crate::config::{Backend, Config};
 
     #[test]
     fn a_service_is_the_sum_of_its_ports() {
@@ -125,17 +120,9 @@ mod tests {
             true_status: None,
             troubles: vec![Trouble::new("PortTaken", "port 81 is another's".to_owned())],
         });
-        let frontend = |(address, port): (IpAddr, u16)| FrontendStatus {
-            name: String::new(),
-            address,
-            port,
-            protocol: "tcp".to_owned(),
-            packets: 10,
-            bytes: 0,
-            backends: Vec::new(),
-        };
-        let places = [(vips[0], 80), (vips[1], 443), ("10.0.0.9".parse().unwrap(), 80)];
-        let shown = of(&[service], &ports, |_| Some("n2".to_owned()), &places.map(frontend));
+        let counted = [(vips[0], 80), (vips[1], 443), ("10.0.0.9".parse().unwrap(), 80)];
+        let packets = |it: &TransportAddr| if counted.contains(&(it.0, it.1)) { 10 } else { 0 };
+        let shown = of(&service, &ports, |_| Some("n2".to_owned()), packets);
         let expected = ServiceStatus {
             announced: None,
             namespace: "shop".to_owned(),
@@ -151,6 +138,6 @@ mod tests {
                 text: "port 81 is another's".to_owned(),
             }],
         };
-        assert_eq!(shown, [expected]);
+        assert_eq!(shown, expected);
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kube_vip_base::CowSet;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
@@ -41,6 +42,8 @@ struct State {
     /// Whether an address may be announced at this moment.
     allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
     interval: Duration,
+    desired: CowSet<Announcement>,
+    /// How each of them goes.
     running: BTreeMap<Announcement, Running>,
     /// The same announcements, by when they are due.
     queue: BTreeSet<(Instant, Announcement)>,
@@ -66,6 +69,7 @@ impl LinkAnnouncer {
                 wire: Box::new(wire),
                 allowed: Box::new(allowed),
                 interval: Duration::from_secs(3),
+                desired: CowSet::new(),
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
                 sent: BTreeMap::new(),
@@ -79,7 +83,7 @@ impl LinkAnnouncer {
 
     /// Announces exactly these from now on. What is new goes out at once and in a burst, what
     /// stays keeps its rhythm; when this returns, nothing more is sent for what was taken away.
-    pub(super) fn announce(&mut self, desired: &BTreeSet<Announcement>, interval: Duration) {
+    pub(super) fn announce(&mut self, desired: &CowSet<Announcement>, interval: Duration) {
         self.shared.lock().apply(desired, interval, Instant::now());
         self.shared.changed.notify_one();
     }
@@ -107,14 +111,14 @@ impl Announcer for LinkAnnouncer {
     }
 
     fn stop(&mut self) -> BoxFuture<'_, ()> {
-        self.announce(&BTreeSet::new(), LONGEST);
+        self.announce(&CowSet::new(), LONGEST);
         Box::pin(async {})
     }
 }
 
 impl Drop for LinkAnnouncer {
     fn drop(&mut self) {
-        self.shared.lock().apply(&BTreeSet::new(), Duration::MAX, Instant::now());
+        self.shared.lock().apply(&CowSet::new(), Duration::MAX, Instant::now());
         self.task.abort();
     }
 }
@@ -141,25 +145,22 @@ async fn run(shared: Arc<Shared>) {
 }
 
 impl State {
-    fn apply(&mut self, desired: &BTreeSet<Announcement>, interval: Duration, now: Instant) {
+    fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
+        let before = std::mem::replace(&mut self.desired, desired.clone());
         let Self { running, queue, refusing, sent, .. } = self;
-        running.retain(|announcement, entry| {
-            let stays = desired.contains(announcement);
-            if !stays {
+        for announcement in before.difference(desired) {
+            if let Some(entry) = running.remove(announcement) {
                 queue.remove(&(entry.due, announcement.clone()));
             }
-            stays
-        });
+        }
         refusing.retain(|interface, _| desired.iter().any(|one| one.interface == *interface));
 
-        for announcement in desired {
-            running.entry(announcement.clone()).or_insert_with(|| {
-                queue.insert((now, announcement.clone()));
-                Running { pace: Pace::new(now), due: now }
-            });
+        for announcement in desired.difference(&before) {
+            queue.insert((now, announcement.clone()));
+            running.insert(announcement.clone(), Running { pace: Pace::new(now), due: now });
         }
 
-        if desired.len() > BATCH {
+        if desired.len() > before.len() + BATCH {
             pack(running);
             pack(sent);
         }
@@ -206,7 +207,7 @@ impl State {
     }
 
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, interval, running, queue, sent, refusing } = self;
+        let Self { wire, allowed, interval, running, queue, sent, refusing, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());

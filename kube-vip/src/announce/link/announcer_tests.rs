@@ -118,7 +118,7 @@ async fn a_shorter_interval_counts_from_now() {
     bench.apply(&["2001:db8::1"]);
     bench.pass(2_100).await;
     bench.times();
-    let desired: BTreeSet<_> = bench.announcer.shared.lock().running.keys().cloned().collect();
+    let desired: CowSet<_> = bench.announcer.shared.lock().running.keys().cloned().collect();
     bench.announcer.announce(&desired, Duration::from_millis(200));
     bench.pass(1_000).await;
     assert!((4..=5).contains(&bench.times().len()));

@@ -1,6 +1,5 @@
 //! Real frames on a real link, in namespaces of their own.
 
-use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -50,7 +49,7 @@ fn announced(frame: &[u8]) -> Option<(u8, IpAddr)> {
     }
 }
 
-async fn announcements(addresses: &[&str]) -> BTreeSet<Announcement> {
+async fn announcements(addresses: &[&str]) -> kube_vip_base::CowSet<Announcement> {
     let link = links::snapshot().await.unwrap()["up0"].clone();
     addresses
         .iter()
@@ -74,7 +73,7 @@ fn the_other_end_hears_a_burst_and_then_silence() {
         let mut announcer = LinkAnnouncer::new(PacketSocket::open().unwrap(), |_| true);
         announcer.announce(&desired, INTERVAL);
         tokio::time::sleep(Duration::from_millis(3_200)).await;
-        announcer.announce(&BTreeSet::new(), INTERVAL);
+        announcer.announce(&kube_vip_base::CowSet::new(), INTERVAL);
         let removed = start.elapsed();
         tokio::time::sleep(Duration::from_millis(1_500)).await;
 
@@ -112,7 +111,7 @@ fn a_neighbour_takes_the_new_address_at_once() {
             peer.ip(&format!("neigh add {vip} lladdr 02:00:00:00:00:99 dev far0 nud reachable"));
         }
         let desired = announcements(&["192.0.2.10", "2001:db8::10"]).await;
-        let mac = desired.first().unwrap().mac.to_string();
+        let mac = desired.iter().next().unwrap().mac.to_string();
         let mut announcer = LinkAnnouncer::new(PacketSocket::open().unwrap(), |_| true);
         announcer.announce(&desired, INTERVAL);
         tokio::time::sleep(Duration::from_millis(1_500)).await;

@@ -1,6 +1,6 @@
 //! `VIPS` and `FILTER`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 
@@ -18,7 +18,7 @@ use crate::config::TransportAddr;
 use crate::plan::{self, DataPlane};
 
 /// All that `VIPS` and `FILTER` follow from, but for what is delivered here.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(super) struct Origin {
     pub(super) vips: CowMap<IpAddr, plan::Vip>,
     /// By which numbers owners are known; nothing where they cannot be told from others yet.
@@ -32,24 +32,54 @@ pub(super) struct Origin {
 /// What may be in `VIPS` where the kernel has refused to write many at once. Nothing desired is like it.
 const UNSURE: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
 
+/// While `VIPS` has fewer entries, `FILTER` is written whole each time.
+const SMALL: usize = 256;
+
+/// Otherwise it is once one in so many of its addresses is stale.
+const STALE: usize = 16;
+
 impl Mirror {
-    /// Writes `VIPS`, and before that `FILTER`, without removing anything. `served`: where packets may be
-    /// delivered here from now on. Returns how many have changed.
+    /// Writes `VIPS`, and before that `FILTER`, without removing anything. `changed` are the addresses that may be planned
+    /// differently, and packets may be delivered to the `served` backends here from now on. Returns how many entries have
+    /// changed, and those that are to go.
     pub(super) fn add_vips(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        mut served: BTreeSet<TransportAddr>,
-    ) -> Result<usize, SyncError> {
-        let known = self.served.len();
-        self.served.append(&mut served);
-        if self.served.len() == known && self.has_vips_of(desired) {
-            return Ok(0);
+        changed: &[IpAddr],
+        served: impl Iterator<Item = TransportAddr>,
+    ) -> Result<(usize, Vec<IpAddr>), SyncError> {
+        let served: Vec<TransportAddr> = served.filter(|it| self.served.insert(*it)).collect();
+        let origin = self.origin(desired);
+        let has_same_rest = |it: &Origin| *it == Origin { vips: it.vips.clone(), ..origin.clone() };
+        let is_whole =
+            !self.vips_from.as_ref().is_some_and(has_same_rest) || self.has_lost_filters(maps);
+        let mut addresses: Vec<IpAddr> = match is_whole {
+            true => {
+                let known = self.vips.keys().chain(desired.vips.keys()).chain(&origin.own);
+                known.chain(self.served.iter().map(|it| &it.0)).copied().collect()
+            }
+            false => changed.iter().chain(served.iter().map(|it| &it.0)).copied().collect(),
+        };
+        addresses.sort_unstable();
+        addresses.dedup();
+        let (mut new, mut unwanted) = (BTreeMap::new(), Vec::new());
+        for address in addresses {
+            match (self.vips.get(&address), self.vip_of(address, desired, &origin)) {
+                (Some(_), None) => unwanted.push(address),
+                (known, Some(vip)) if known != Some(&vip) => drop(new.insert(address, vip)),
+                _ => {}
+            }
         }
-        let vips = self.vips_of(desired);
-        self.write_filters(maps, &self.vips.iter().chain(&vips), desired)?;
-        let new = vips.into_iter().filter(|(address, vip)| self.vips.get(address) != Some(vip));
-        let mut new: BTreeMap<IpAddr, Vip> = new.collect();
+        let (planned, gone): (Vec<IpAddr>, Vec<IpAddr>) =
+            changed.iter().partition(|it| desired.vips.contains_key(it));
+        if is_whole {
+            self.write_filters(maps, &self.vips.iter().chain(&new), desired)?;
+            self.stale_bits = usize::MAX;
+        } else if !planned.is_empty() || !served.is_empty() {
+            extend_filters(maps, &planned, &served)?;
+        }
+        self.stale_bits = self.stale_bits.saturating_add(gone.len());
         let keys: Vec<Address> = new.keys().map(|address| Address::from(*address)).collect();
         let values: Vec<Vip> = new.values().copied().collect();
         let written = sys::update_batch(maps.vips_fd.as_fd(), "VIPS", &keys, &values);
@@ -57,87 +87,34 @@ impl Mirror {
             // Some are there now: whatever is desired next, they are written again or removed.
             new.values_mut().for_each(|vip| *vip = UNSURE);
         }
-        self.vips.append(&mut new);
-        Ok(written.map(|()| keys.len())?)
-    }
-
-    /// Has packets delivered to these backends here too. Returns how many addresses are new.
-    pub(super) fn serve(
-        &mut self,
-        maps: &mut Maps,
-        backends: impl Iterator<Item = TransportAddr>,
-    ) -> Result<usize, SyncError> {
-        let new: BTreeSet<TransportAddr> =
-            backends.filter(|it| !self.served.contains(it)).collect();
-        if new.is_empty() {
-            return Ok(0);
-        }
-        let of_port = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
-        for index in [filter::ADDRESSES, filter::TRANSPORT, filter::BACKENDS] {
-            let bit = |it: &TransportAddr| match index {
-                filter::ADDRESSES => Bit::of_ip(it.0),
-                _ => of_port(it),
-            };
-            let filter = maps.filter.get(&index, 0).map_err(map_error("FILTER"))?;
-            let mut filter = Box::new(filter);
-            new.iter().for_each(|backend| bit(backend).set(&mut filter));
-            maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))?;
-        }
-        let mut added = 0;
-        for (address, ..) in new.iter().copied() {
-            let known = self.vips.get(&address).copied();
-            let mut vip = known.unwrap_or(Vip { flags: HELD, lease: NO_LEASE, owner: 0 });
-            vip.flags |= SERVED;
-            if known != Some(vip) {
-                maps.vips.insert(Address::from(address), vip, 0).map_err(map_error("VIPS"))?;
-                self.vips.insert(address, vip);
-                added += 1;
-            }
-        }
-        self.served.extend(new);
-        Ok(added)
+        self.vips.extend(new);
+        self.vips_from = Some(origin);
+        Ok(written.map(|()| (keys.len(), unwanted))?)
     }
 
     /// Whether programs that nobody minded for long have emptied `FILTER`.
-    pub(super) fn has_lost_filters(&self, maps: &Maps) -> bool {
+    fn has_lost_filters(&self, maps: &Maps) -> bool {
         let filter = maps.filter.get(&filter::ADDRESSES, 0);
         !self.vips.is_empty() && filter.is_ok_and(|filter| filter == Filter::EMPTY)
     }
 
-    /// Removes what is ours no more. Returns how many there were.
+    /// Removes what is ours no more. A stale bit in `FILTER` costs a foreign packet one look-up, so it may wait for others.
     pub(super) fn remove_vips(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-    ) -> Result<usize, SyncError> {
-        if self.has_vips_of(desired) {
-            // Programs that nobody minded for long have emptied them.
-            self.write_filters(maps, &self.vips.iter(), desired)?;
-            return Ok(0);
-        }
-        let vips = self.vips_of(desired);
-        let gone: Vec<_> = self.vips.keys().filter(|ip| !vips.contains_key(ip)).copied().collect();
-        for address in &gone {
+        unwanted: &[IpAddr],
+    ) -> Result<(), SyncError> {
+        for address in unwanted {
             let removed = maps.vips.remove(&Address::from(*address));
             ignore_missing(removed).map_err(map_error("VIPS"))?;
             self.vips.remove(address);
         }
-        self.write_filters(maps, &self.vips.iter(), desired)?;
-        self.vips_from = Some(self.origin(desired));
-        Ok(gone.len())
-    }
-
-    /// Whether `VIPS` has been written for these already.
-    fn has_vips_of(&self, desired: &DataPlane) -> bool {
-        // First what is the same most of the time and takes the longest.
-        let same = |it: &Origin| it.vips == desired.vips;
-        self.vips_from.as_ref().filter(|it| same(it)).is_some_and(|it| {
-            let Origin { owners, unlisted_owners, own, sources, probe_port, .. } = it;
-            (unlisted_owners, probe_port) == (&desired.unlisted_owners, &desired.probe_port)
-                && *owners == self.owners(desired)
-                && own.iter().copied().eq(own_addresses(desired))
-                && sources.iter().copied().eq(nat_sources(desired))
-        })
+        if self.vips.len() < SMALL || self.stale_bits > self.vips.len() / STALE {
+            self.write_filters(maps, &self.vips.iter(), desired)?;
+            self.stale_bits = 0;
+        }
+        Ok(())
     }
 
     fn origin(&self, desired: &DataPlane) -> Origin {
@@ -159,42 +136,31 @@ impl Mirror {
         known.collect()
     }
 
-    /// `VIPS` as it should be: the desired addresses, this host's own, and those that packets are
+    /// The entry that `VIPS` should have for an address: it is a desired one, this host's own, or one that packets are
     /// delivered to here.
-    fn vips_of(&self, desired: &DataPlane) -> BTreeMap<IpAddr, Vip> {
-        let owners = self.owners(desired);
-        let mut vips: BTreeMap<_, _> = desired
-            .vips
-            .iter()
-            .map(|(address, vip)| {
-                // A routed VIP that the kernel has is left to the kernel, as the Go program leaves it.
-                let mut flags =
-                    if vip.host_address || vip.routed && vip.held { 0 } else { VIRTUAL };
-                flags |= if vip.routed { ROUTED } else { 0 };
-                flags |= if vip.held { HELD } else { 0 };
-                flags |= if vip.guarded { GUARDED } else { 0 };
-                let owner = match vip.owner {
-                    _ if vip.host_address => 0,
-                    _ if vip.routed => ANYONE,
-                    // Until its Ethernet address is known, nobody else's can be told from it.
-                    Some(owner) => owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
-                    None if desired.unlisted_owners => ANYONE,
-                    None => 0,
-                };
-                let lease = self.leases.get(address).filter(|_| !vip.routed).unwrap_or(NO_LEASE);
-                (*address, Vip { flags, lease, owner })
-            })
-            .collect();
-        for address in own_addresses(desired) {
-            let vip = vips.entry(address).or_insert(Vip { flags: HELD, lease: NO_LEASE, owner: 0 });
-            vip.flags |= OWN;
-        }
-        for (address, ..) in &self.served {
-            let vip =
-                vips.entry(*address).or_insert(Vip { flags: HELD, lease: NO_LEASE, owner: 0 });
-            vip.flags |= SERVED;
-        }
-        vips
+    fn vip_of(&self, address: IpAddr, desired: &DataPlane, origin: &Origin) -> Option<Vip> {
+        let planned = desired.vips.get(&address).map(|vip| {
+            // A routed VIP that the kernel has is left to the kernel, as the Go program leaves it.
+            let mut flags = if vip.host_address || vip.routed && vip.held { 0 } else { VIRTUAL };
+            flags |= if vip.routed { ROUTED } else { 0 };
+            flags |= if vip.held { HELD } else { 0 };
+            flags |= if vip.guarded { GUARDED } else { 0 };
+            let owner = match vip.owner {
+                _ if vip.host_address => 0,
+                _ if vip.routed => ANYONE,
+                // Until its Ethernet address is known, nobody else's can be told from it.
+                Some(owner) => origin.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
+                None if desired.unlisted_owners => ANYONE,
+                None => 0,
+            };
+            let lease = self.leases.get(&address).filter(|_| !vip.routed).unwrap_or(NO_LEASE);
+            Vip { flags, lease, owner }
+        });
+        let next_served = self.served.range((address, 0, Protocol::Tcp)..).next();
+        let more = if origin.own.contains(&address) { OWN } else { 0 }
+            | if next_served.is_some_and(|it| it.0 == address) { SERVED } else { 0 };
+        let plain = (more != 0).then_some(Vip { flags: HELD, lease: NO_LEASE, owner: 0 });
+        planned.or(plain).map(|vip| Vip { flags: vip.flags | more, ..vip })
     }
 
     /// `FILTER`, for these entries of `VIPS`, what is desired, and what the maps have of before.
@@ -210,10 +176,7 @@ impl Mirror {
             fill(&mut filter);
             maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))
         };
-        let served = |filter: &mut Filter| {
-            let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
-            self.served.iter().for_each(|it| bit(it).set(filter));
-        };
+        let served = |filter: &mut Filter| self.served.iter().for_each(|it| bit(it).set(filter));
         write(filter::ADDRESSES, &mut |filter| {
             let addresses = vips.clone().map(|(ip, _)| ip).chain(&sources);
             addresses.for_each(|ip| Bit::of_ip(*ip).set(filter));
@@ -230,6 +193,29 @@ impl Mirror {
         })?;
         write(filter::BACKENDS, &mut |filter| served(filter))
     }
+}
+
+/// Adds the bits of desired addresses and of backends here.
+fn extend_filters(
+    maps: &mut Maps,
+    vips: &[IpAddr],
+    served: &[TransportAddr],
+) -> Result<(), SyncError> {
+    for index in [filter::ADDRESSES, filter::TRANSPORT, filter::BACKENDS] {
+        let mut filter = Box::new(maps.filter.get(&index, 0).map_err(map_error("FILTER"))?);
+        let vips = vips.iter().filter(|_| index != filter::BACKENDS).map(|it| Bit::of_ip(*it));
+        let served = served.iter().map(|it| match index {
+            filter::ADDRESSES => Bit::of_ip(it.0),
+            _ => bit(it),
+        });
+        vips.chain(served).for_each(|bit| bit.set(&mut filter));
+        maps.filter.set(index, *filter, 0).map_err(map_error("FILTER"))?;
+    }
+    Ok(())
+}
+
+fn bit((address, port, _): &TransportAddr) -> Bit {
+    Bit::of_ip(*address).with_port(*port)
 }
 
 /// Where segments are refused: the closed port on this host's first address of each family.

@@ -51,7 +51,7 @@ impl Mirror {
     /// Takes up what an earlier agent has left, once its ports are known.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
         let ports: BTreeMap<u32, TransportAddr> =
-            self.ports.iter().map(|(port, it)| (it.value.id, *port)).collect();
+            self.ports.iter().map(|(port, it)| (it.id, *port)).collect();
         let mut all = Vec::new();
         sys::read_batches(maps.affinities.as_fd(), WHAT, |clients: &[Client], to: &[Affinity]| {
             all.extend(clients.iter().copied().zip(to.iter().copied()));

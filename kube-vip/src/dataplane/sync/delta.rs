@@ -17,61 +17,26 @@ pub(super) struct Delta {
     pub(super) restricted: bool,
 }
 
-impl Delta {
-    /// Takes in a port that is desired, and what the maps have of it.
-    fn compare(
-        &mut self,
-        port: &TransportAddr,
-        old: Option<&mut Arc<Frontend>>,
-        new: &Arc<Frontend>,
-    ) {
-        if let Some(old) = old {
-            if Arc::ptr_eq(old, new) {
-                return;
-            }
-            if old == new {
-                // Not to be compared again.
-                *old = Arc::clone(new);
-                return;
-            }
-            self.restricted |= old.sources.is_some();
-        }
-        self.restricted |= new.sources.is_some();
-        self.changed.push((*port, Arc::clone(new)));
-    }
-}
-
 impl Mirror {
-    /// Compares only these ports, which are there still.
-    pub(super) fn delta_of(&mut self, desired: &DataPlane, ports: &[TransportAddr]) -> Delta {
+    /// Compares with the last plan. Unless that is `sure` to be in the maps, they may have ports that it has not.
+    pub(super) fn delta(&self, desired: &DataPlane, sure: bool) -> Delta {
         let mut delta = Delta::default();
-        for port in ports {
-            let Some(frontend) = desired.frontends.get(port) else { continue };
-            let is_whole = !self.partial.contains(port);
-            let written = self.ports.get_mut(port).filter(|_| is_whole);
-            delta.compare(port, written.and_then(|it| it.of.as_mut()), frontend);
-        }
-        delta
-    }
-
-    /// Compares; most of them are the same object as last time.
-    pub(super) fn delta(&mut self, desired: &DataPlane) -> Delta {
-        let mut delta = Delta::default();
-        // Both are in the same order.
-        let mut written = self.ports.iter_mut().peekable();
-        let left = |delta: &mut Delta, port: &TransportAddr, of: &Option<Arc<Frontend>>| {
-            delta.gone.push(*port);
-            delta.restricted |= of.as_ref().is_some_and(|it| it.sources.is_some());
-        };
-        for (port, frontend) in desired.frontends.iter() {
-            while let Some((other, it)) = written.next_if(|(other, _)| *other < port) {
-                left(&mut delta, other, &it.of);
+        for change in self.frontends_from.changes(&desired.frontends) {
+            delta.restricted |= change.values().any(|it| it.sources.is_some());
+            match change.new {
+                Some(new) => delta.changed.push((*change.key, Arc::clone(new))),
+                None => delta.gone.push(*change.key),
             }
-            let before = written.next_if(|(other, _)| *other == port);
-            let before = before.filter(|_| !self.partial.contains(port));
-            delta.compare(port, before.and_then(|(_, it)| it.of.as_mut()), frontend);
         }
-        written.for_each(|(port, it)| left(&mut delta, port, &it.of));
+        for port in &self.partial {
+            let same =
+                desired.frontends.get(port).filter(|it| self.frontends_from.get(port) == Some(it));
+            delta.changed.extend(same.map(|it| (*port, Arc::clone(it))));
+        }
+        if !sure {
+            let known = self.ports.keys().copied();
+            delta.gone = known.filter(|port| !desired.frontends.contains_key(port)).collect();
+        }
         delta
     }
 }

@@ -21,7 +21,7 @@ use super::super::sys::{self, Length};
 use super::super::tables::Recipe;
 use super::super::{clock, counters};
 use super::delta::Delta;
-use super::{Mirror, SyncError, Written, ignore_missing, map_error};
+use super::{Mirror, SyncError, ignore_missing, map_error};
 use crate::config::TransportAddr;
 
 /// So many tables are put in place with one call, which takes as long for one. Each is an open file until then.
@@ -204,8 +204,8 @@ impl Mirror {
     fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<Recipe>)>) {
         let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
         let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
-        let known = others
-            .filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.value.id)?))));
+        let known =
+            others.filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.id)?))));
         recipes.extend(known);
     }
 
@@ -252,7 +252,7 @@ impl Mirror {
             let (seed, slots) = (frontend.seed, frontend.size.slots());
             let interval = frontend.rate_limit.map_or(0, rate::interval);
             let value = Frontend { seed, id, slots, flags, interval };
-            let before = self.ports.get(port).map(|it| it.value);
+            let before = self.ports.get(port).copied();
             if before == Some(value) {
                 continue;
             }
@@ -268,16 +268,12 @@ impl Mirror {
         }
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
         for (key, value) in keys.iter().zip(&values) {
-            self.ports.insert(port(key), Written { value: *value, of: None });
-        }
-        for (port, frontend) in changed {
-            if let Some(it) = self.ports.get_mut(port) {
-                it.of = Some(Arc::clone(frontend));
-            }
+            self.ports.insert(port(key), *value);
         }
         for port in gone {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
-            let size = self.ports.remove(port).map(|it| it.value.slots);
+            self.partial.remove(port);
+            let size = self.ports.remove(port).map(|it| it.slots);
             old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
         }
         self.switch_places(maps, &keys, gone)?;
@@ -299,12 +295,9 @@ impl Mirror {
         gone: &[TransportAddr],
     ) -> Result<(), SyncError> {
         let changed: Vec<_> = if self.places.are_unknown() {
-            self.ports.iter().map(|(port, it)| (key(port), it.value)).collect()
+            self.ports.iter().map(|(port, it)| (key(port), *it)).collect()
         } else {
-            changed
-                .iter()
-                .filter_map(|key| Some((*key, self.ports.get(&port(key))?.value)))
-                .collect()
+            changed.iter().filter_map(|key| Some((*key, *self.ports.get(&port(key))?))).collect()
         };
         let gone: Vec<_> = gone.iter().map(key).collect();
         Ok(self.places.update(maps, &changed, &gone)?)

@@ -22,7 +22,7 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
 use aya::maps::MapError;
-use kube_vip_base::Symbol;
+use kube_vip_base::{CowMap, Symbol};
 use kube_vip_common::address::{Address, MacAddress};
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::frontend::{Frontend, Protocol};
@@ -49,6 +49,7 @@ use super::pins::TablePins;
 use super::places::Places;
 use super::sys::{Pattern, SysError, network_namespace};
 use super::tables::Recipe;
+use super::world::Balanced;
 use crate::config::{Limits, LocalClients, TransportAddr};
 use crate::host::memory::pack;
 use crate::plan::{self, DataPlane};
@@ -80,14 +81,6 @@ pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
     (address.ip(), address.port(), protocol)
 }
 
-/// A balanced port as the maps have it.
-struct Written {
-    /// In `FRONTENDS`.
-    value: Frontend,
-    /// What all that hangs on it was made from; nothing where somebody else wrote it, or where that failed.
-    of: Option<Arc<plan::Frontend>>,
-}
-
 /// What the maps hold, as far as it has been written.
 pub struct Mirror {
     nodes: Ids<String>,
@@ -105,7 +98,12 @@ pub struct Mirror {
     down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
     frontends: Ids<(TransportAddr, TableSize)>,
-    ports: BTreeMap<TransportAddr, Written>,
+    /// `FRONTENDS`.
+    ports: BTreeMap<TransportAddr, Frontend>,
+    /// What these and all that hangs on them were made from; empty where somebody else wrote them, or where that failed.
+    frontends_from: CowMap<TransportAddr, Arc<plan::Frontend>>,
+    /// The same with their tables, for others to read.
+    balanced: CowMap<TransportAddr, Balanced>,
     /// Those with a backend on a host that is not known yet.
     partial: BTreeSet<TransportAddr>,
     /// All of `ports` and `backends` is as the last call left it.
@@ -121,6 +119,8 @@ pub struct Mirror {
     vips: BTreeMap<IpAddr, Vip>,
     /// What these follow from, once they have been written.
     vips_from: Option<Origin>,
+    /// So many addresses have gone since `FILTER` was written whole, and have left their bits there.
+    stale_bits: usize,
     leases: Ids<IpAddr>,
     /// Of addresses in an earlier agent's maps.
     leftover_leases: BTreeMap<IpAddr, u32>,
@@ -182,6 +182,8 @@ impl Mirror {
             down: BTreeSet::new(),
             frontends: Ids::new(0, limits.frontends),
             ports: BTreeMap::new(),
+            frontends_from: CowMap::new(),
+            balanced: CowMap::new(),
             partial: BTreeSet::new(),
             is_sure: false,
             sources: BTreeSet::new(),
@@ -191,6 +193,7 @@ impl Mirror {
             leftover_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
             vips_from: None,
+            stale_bits: 0,
             leases: Ids::new(0, LEASES as u32),
             leftover_leases: BTreeMap::new(),
             served: BTreeSet::new(),
@@ -223,7 +226,7 @@ impl Mirror {
                 let port = port(&key);
                 self.frontends.adopt((port, size), frontend.id);
                 self.leftover_tables.insert(frontend.id);
-                self.ports.insert(port, Written { value: frontend, of: None });
+                self.ports.insert(port, frontend);
             }
         }
         self.sources = sources::recover(maps);
@@ -284,7 +287,7 @@ impl Mirror {
 
     /// The number of a frontend, for its counters.
     pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
-        self.ports.get(port).map(|it| it.value.id)
+        self.ports.get(port).map(|it| it.id)
     }
 
     /// The number of a backend, for its counters.
@@ -303,15 +306,17 @@ impl Mirror {
         desired: &DataPlane,
         closed: u16,
     ) -> Result<Changes, SyncError> {
+        let addresses = self.changed_vips(desired);
         let sure = std::mem::replace(&mut self.is_sure, false);
         if !sure {
             // Half of a change may be in the maps: everything is looked at.
-            self.ports.values_mut().for_each(|it| it.of = None);
+            (self.frontends_from, self.balanced) = Default::default();
             self.uses.clear();
             self.counted.clear();
             self.vips_from = None;
         }
-        let changes = self.change(maps, desired, closed, sure)?;
+        let changes = self.change(maps, desired, &addresses, closed, sure)?;
+        self.frontends_from = desired.frontends.clone();
         self.is_sure = true;
         if changes.frontends > MANY {
             self.pack();
@@ -333,53 +338,43 @@ impl Mirror {
         self.uses.shrink_to_fit();
     }
 
-    /// The same where others serve these ports now, and nothing else is different from what the last call was told.
-    ///
-    /// # Errors
-    ///
-    /// As [`apply`](Self::apply).
-    pub fn follow(
-        &mut self,
-        maps: &mut Maps,
-        desired: &DataPlane,
-        changed: &[TransportAddr],
-        closed: u16,
-    ) -> Result<Changes, SyncError> {
-        if !self.is_sure || self.has_lost_filters(maps) {
-            return self.apply(maps, desired, closed);
-        }
+    /// Has the next [`apply`](Self::apply) look at everything.
+    pub(super) fn distrust(&mut self) {
         self.is_sure = false;
-        let delta = self.delta_of(desired, changed);
-        let recipes = self.add_backends(maps, desired, &delta.changed)?;
-        let here = local_backends(&delta.changed);
-        let vips = self.serve(maps, here.iter().copied())?;
-        let changes = self.change_ports(maps, desired, &delta, &recipes, true)?;
-        self.is_sure = true;
-        Ok(Changes { vips, ..changes })
     }
 
+    /// Has the next [`apply`](Self::apply) write `FILTER` whole.
+    pub(super) fn audit(&mut self) {
+        self.stale_bits = usize::MAX;
+    }
+
+    /// `addresses` are those that may be planned differently.
     fn change(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
+        addresses: &[IpAddr],
         closed: u16,
         sure: bool,
     ) -> Result<Changes, SyncError> {
         let settings = self.settings(desired, closed);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
         self.add_nodes(maps, desired)?;
-        let delta = self.delta(desired);
+        let delta = self.delta(desired, sure);
         let recipes = self.add_backends(maps, desired, &delta.changed)?;
         let here = local_backends(&delta.changed);
-        self.number_leases(desired)?;
+        self.number_leases_of(addresses, desired)?;
         let served = here.into_iter().chain(closed_ports(desired, closed));
-        let vips = self.add_vips(maps, desired, served.collect())?;
+        let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
         let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
+        self.note_balanced(&delta);
         // From here on only what nothing points to any more.
-        let vips = vips + self.remove_vips(maps, desired)?;
+        self.remove_vips(maps, desired, &unwanted)?;
         self.release_nodes(maps, desired)?;
-        self.release_leases(desired);
-        Ok(Changes { vips, ..changes })
+        for (vip, _) in self.lost_leases(addresses, desired) {
+            self.leases.release(&vip);
+        }
+        Ok(Changes { vips: vips + unwanted.len(), ..changes })
     }
 
     /// Balanced ports, their tables by these recipes, and what is left of their backends.

@@ -1,5 +1,6 @@
 //! What the maps say, in one piece: see [`World`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube_vip_base::Symbol;
@@ -8,19 +9,23 @@ use kube_vip_common::frontend::Affinity;
 use super::super::records::Link;
 use super::super::world::{Balanced, World};
 use super::Mirror;
-use crate::config::{Config, TransportAddr};
+use super::delta::Delta;
+use crate::config::Config;
 use crate::plan::{DataPlane, NextHop};
 use crate::view::Mac;
 
 impl Mirror {
     /// What the maps say once `desired` has been applied, by this configuration.
     pub fn world(&self, desired: &DataPlane, config: &Config) -> World {
-        let uplink = |name| desired.uplinks.get(name).map(|uplink| (uplink.index, uplink.mac));
-        let further = config.vips.interfaces().map(|(vip, _)| vip);
-        let further = further.filter_map(|vip| Some((*vip, uplink(config.interface_of(vip)?)?)));
+        let uplinks = desired.uplinks.iter().map(|(name, it)| (name.clone(), (it.index, it.mac)));
+        let uplinks: BTreeMap<_, _> = uplinks.collect();
         let mut world = World {
-            uplink: uplink(&config.interface),
-            vip_uplinks: further.collect(),
+            frontends: self.balanced.clone(),
+            vips: desired.vips.clone(),
+            local: desired.local().map(|(name, _)| Symbol::from(name)),
+            uplink: uplinks.get(&config.interface).copied(),
+            records: config.vips.clone(),
+            uplinks,
             ..World::default()
         };
         for (name, node) in &desired.nodes {
@@ -34,14 +39,6 @@ impl Mirror {
                 world.names.insert(id as u8, (&detour.peer).into());
             }
         }
-        let local = desired.local().map(|(name, _)| Symbol::from(name));
-        let vips = || desired.vips.iter().filter(|(_, vip)| !vip.host_address);
-        let others = vips().filter_map(|(address, vip)| Some((*address, vip.owner?)));
-        world.owners = others.filter(|(_, owner)| Some(*owner) != local).collect();
-        let owned = vips()
-            .filter(|(address, vip)| vip.grant.is_some() && !world.owners.contains_key(*address));
-        world.owned = owned.map(|(address, _)| *address).collect();
-        world.frontends = self.balanced(desired, desired.frontends.keys()).collect();
         let link = |hop: &NextHop| {
             Some(Link { interface: hop.interface, there: hop.mac, own: source(desired, hop)? })
         };
@@ -57,23 +54,19 @@ impl Mirror {
         world
     }
 
-    /// What the maps say of these ports.
-    pub fn balanced<'a>(
-        &'a self,
-        desired: &'a DataPlane,
-        ports: impl Iterator<Item = &'a TransportAddr> + 'a,
-    ) -> impl Iterator<Item = (TransportAddr, Balanced)> + 'a {
-        ports.filter_map(|port| {
-            let frontend = desired.frontends.get(port)?;
-            let recipe = self.recipes.get(&self.ports.get(port)?.value.id)?;
-            let balanced = Balanced {
+    /// Notes what the maps say now of the ports that have changed.
+    pub(super) fn note_balanced(&mut self, delta: &Delta) {
+        for (port, frontend) in &delta.changed {
+            let recipe = self.ports.get(port).and_then(|it| self.recipes.get(&it.id));
+            let balanced = recipe.map(|recipe| Balanced {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,
                 frontend: Arc::clone(frontend),
                 recipe: Arc::clone(recipe),
-            };
-            Some((*port, balanced))
-        })
+            });
+            self.balanced.set(port, balanced);
+        }
+        delta.gone.iter().for_each(|port| self.balanced.remove(port));
     }
 }
 

@@ -1,11 +1,11 @@
 //! This host as a candidate for one Lease.
 
-use std::collections::HashSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kube_vip_base::CowSet;
 use kube_vip_kubernetes::lease::{self, Inspector, Said};
 use kube_vip_kubernetes::{Elector, Part, etcd};
 use tokio::sync::watch;
@@ -47,7 +47,7 @@ impl Candidate {
     pub(super) fn start(
         by: By,
         fence: Fence,
-        vips: Vec<IpAddr>,
+        vips: CowSet<IpAddr>,
         guard: Option<Guard>,
         carrier: Carrier,
         heartbeat: watch::Receiver<Instant>,
@@ -124,19 +124,18 @@ impl Candidate {
         }
     }
 
-    pub(super) fn take_up(&self, vips: Vec<IpAddr>) {
+    pub(super) fn take_up(&self, vips: CowSet<IpAddr>) {
         if let Err(error) = self.writer.set_vips(vips) {
             tracing::error!("{error}");
         }
     }
 
     /// Ends ownership of all other VIPs.
-    pub(super) fn keep_only(&self, vips: &[IpAddr]) {
+    pub(super) fn keep_only(&self, vips: &CowSet<IpAddr>) {
         let had = self.writer.lock().vips.clone();
-        if had != vips {
-            let kept: HashSet<&IpAddr> = vips.iter().collect();
-            self.take_up(had.into_iter().filter(|vip| kept.contains(vip)).collect());
-        }
+        let mut kept = had.clone();
+        had.difference(vips).for_each(|vip| kept.remove(vip));
+        self.take_up(kept);
     }
 
     pub(super) fn set_eligible(&self, eligible: bool) {
@@ -218,7 +217,7 @@ struct Writer {
 }
 
 struct Held {
-    vips: Vec<IpAddr>,
+    vips: CowSet<IpAddr>,
     term: Option<Term>,
 }
 
@@ -232,7 +231,7 @@ struct Tenure {
 }
 
 impl Writer {
-    fn new(fence: Fence, vips: Vec<IpAddr>, guarded: bool) -> Self {
+    fn new(fence: Fence, vips: CowSet<IpAddr>, guarded: bool) -> Self {
         let tenure = watch::Sender::new(Tenure { number: 0, begun: false, open: !guarded });
         Self { fence, held: Mutex::new(Held { vips, term: None }), guarded, tenure }
     }
@@ -241,24 +240,26 @@ impl Writer {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_vips(&self, vips: Vec<IpAddr>) -> io::Result<()> {
+    fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
         let mut held = self.lock();
-        if held.vips == vips {
-            return Ok(());
-        }
         let old = std::mem::replace(&mut held.vips, vips);
-        // There may be thousands.
-        let kept: HashSet<&IpAddr> = held.vips.iter().collect();
-        let gone = old.iter().filter(|vip| !kept.contains(vip));
-        all(gone.map(|vip| self.fence.withdraw(vip)))?;
-        self.tell(&held)
+        all(old.difference(&held.vips).map(|vip| self.fence.withdraw(vip)))?;
+        self.tell_of(held.term, held.vips.difference(&old))
     }
 
     /// Has the kernel know of the term, if it may answer.
     fn tell(&self, held: &Held) -> io::Result<()> {
-        match held.term {
+        self.tell_of(held.term, held.vips.iter())
+    }
+
+    fn tell_of<'a>(
+        &self,
+        term: Option<Term>,
+        vips: impl Iterator<Item = &'a IpAddr>,
+    ) -> io::Result<()> {
+        match term {
             Some(term) if self.tenure.borrow().open => {
-                all(held.vips.iter().map(|vip| self.fence.offer(vip, term)))
+                all(vips.map(|vip| self.fence.offer(vip, term)))
             }
             _ => Ok(()),
         }

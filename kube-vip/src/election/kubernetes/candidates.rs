@@ -1,11 +1,11 @@
 //! This host as a candidate for every Lease that VIPs hang on.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all, select_all};
+use kube_vip_base::CowSet;
 use kube_vip_kubernetes::Part;
 use kube_vip_kubernetes::lease::{Inspector, LeaseName, Many, Said};
 use tokio::sync::watch;
@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::candidate::{Candidate, Guard};
+use super::groups::{Groups, LastStandings};
 use super::sharing::Sharing;
 use super::succession::{Holder, Key, Successions};
 use super::{By, Candidacy, ForServices};
-use crate::config::{self, Config, ServicePorts};
+use crate::config::{self, Config, Owner, ServicePorts, Vip};
 use crate::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::LocalServer;
@@ -36,6 +37,8 @@ pub struct Candidates {
     fence: Fence,
     /// By the Lease's name; the one for all has none here.
     candidates: BTreeMap<Key, Candidate>,
+    groups: Groups,
+    standings: Mutex<LastStandings>,
     successions: Successions,
     /// What this host does about Leases that addresses have just come to hang on.
     parts: BTreeMap<Key, Part>,
@@ -87,6 +90,8 @@ impl Candidates {
             candidacy,
             fence,
             candidates: BTreeMap::new(),
+            groups: Groups::default(),
+            standings: Mutex::default(),
             successions,
             parts: BTreeMap::new(),
             many,
@@ -106,13 +111,8 @@ impl Candidates {
 
     /// Stands for each Lease that VIPs hang on, or are about to.
     fn stand(&mut self, config: &Config) {
-        let mut vips: BTreeMap<Key, Vec<IpAddr>> = BTreeMap::new();
-        for vip in config.vips.elected() {
-            vips.entry(config.vips.lease(vip).cloned()).or_default();
-            if let Some(lease) = self.successions.lease_of(vip, config) {
-                vips.entry(lease.cloned()).or_default().push(*vip);
-            }
-        }
+        self.groups.take_up(&config.vips);
+        let (mut vips, none) = (self.groups.now(config, &self.successions), CowSet::new());
         let mut wanted: BTreeSet<Key> =
             vips.keys().chain(self.successions.old()).cloned().collect();
         if self.candidacy.always {
@@ -127,7 +127,7 @@ impl Candidates {
         // What goes to another Lease ends by the old one before it begins by the new one.
         let done = self.successions.take_done();
         for (lease, gone) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease)) {
-            gone.keep_only(&[]);
+            gone.keep_only(&none);
             if done.contains(&lease) {
                 gone.abandon();
             } else {
@@ -135,7 +135,7 @@ impl Candidates {
             }
         }
         for (lease, candidate) in &self.candidates {
-            candidate.keep_only(vips.get(lease).map(Vec::as_slice).unwrap_or_default());
+            candidate.keep_only(vips.get(lease).unwrap_or(&none));
         }
         let mut services = None;
         for lease in wanted {
@@ -235,14 +235,9 @@ impl Election for Candidates {
     }
 
     fn standings(&self, config: &Config) -> Standings {
-        let by_lease = self.candidates.iter().map(|(lease, it)| (lease.as_ref(), it.standing()));
-        let by_lease: BTreeMap<Option<&LeaseName>, Standing> = by_lease.collect();
-        let of = |vip| {
-            let lease = self.successions.lease_of(vip, config);
-            let standing = lease.and_then(|lease| by_lease.get(&lease).copied());
-            standing.unwrap_or(Standing::Follower { owner: None })
-        };
-        config.vips.elected().map(|vip| (*vip, of(vip))).collect()
+        let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.standing()));
+        let mut last = self.standings.lock().unwrap_or_else(PoisonError::into_inner);
+        last.update(by_lease.collect(), config, &self.successions)
     }
 
     fn summary(&self) -> Summary {
@@ -266,9 +261,9 @@ impl Election for Candidates {
         let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.able = able;
         let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
-        for vip in config.vips.elected() {
-            let link = config.interface_of(vip).map(|name| eligibility.has_carrier(name));
-            let known = links.entry(config.vips.lease(vip)).or_default();
+        for vip in elected(config) {
+            let link = config.interface_for(vip).map(|name| eligibility.has_carrier(name));
+            let known = links.entry(vip.lease()).or_default();
             *known = link.max(*known);
         }
         let now = Instant::now();
@@ -287,7 +282,7 @@ impl Election for Candidates {
         self.candidates.values().for_each(|candidate| candidate.set_reserve(self.reserve));
         // Where all nodes answer, the check decides about each node's route instead.
         let is_elected =
-            || config.routing.is_none() || !config.vips.iter().any(|(_, it)| it.needs_local_server);
+            || config.routing.is_none() || !config.vips.records().any(|it| it.needs_local_server);
         let check = plan::local_server(config).filter(|_| is_elected());
         let Some((check, main)) = check.zip(self.candidates.get(&None)) else {
             return;
@@ -322,7 +317,7 @@ impl Election for Candidates {
 
 /// The Services that have a Lease to themselves: each by that, with its name and `uid`.
 fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
-    let services = config.services.iter();
+    let services = config.services.values();
     let of = |it: &Arc<config::Service>| {
         (LeaseName::of_service(&it.name), (Arc::clone(&it.name.name), Arc::clone(&it.uid)))
     };
@@ -340,6 +335,11 @@ fn holder(candidates: &BTreeMap<Key, Candidate>, lease: &Key) -> Holder {
 
 /// Whether this host has an interface for any VIP that hangs on a Lease, or none hangs there yet.
 fn is_here(config: &Config, lease: Option<&LeaseName>) -> bool {
-    let mut hang = config.vips.elected().filter(|vip| config.vips.lease(vip) == lease).peekable();
-    hang.peek().is_none() || hang.any(|vip| config.interface_of(vip).is_some())
+    let mut hang = elected(config).filter(|vip| vip.lease() == lease).peekable();
+    hang.peek().is_none() || hang.any(|vip| config.interface_for(vip).is_some())
+}
+
+/// The records of VIPs that have one owner at a time.
+fn elected(config: &Config) -> impl Iterator<Item = &Vip> {
+    config.vips.records().filter(|vip| vip.owner != Owner::Everyone)
 }

@@ -3,6 +3,7 @@
 mod candidacy;
 mod candidate;
 mod candidates;
+mod groups;
 mod sharing;
 mod succession;
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::ForServices;
-use crate::config::{Config, Protocol, ServicePorts};
+use crate::config::{Config, Protocol, ServicePorts, Vip};
 use crate::election::shares;
 use crate::peer_annotation;
 use crate::view::{Probe, Probes};
@@ -56,13 +56,12 @@ impl Sharing {
     /// The Services of a changed configuration.
     pub(super) fn take_up(&mut self, config: &Config) {
         let shared: BTreeSet<LeaseName> = self.leases().names().collect();
-        let own = config
-            .vips
-            .iter()
-            .filter_map(|(_, vip)| vip.lease())
-            .filter(|lease| !shared.contains(lease));
+        let own = config.vips.records().filter_map(Vip::lease).filter(|it| !shared.contains(it));
         self.own = own.map(|lease| (lease.clone(), Vec::new())).collect();
-        let local = config.services.iter().filter(|service| service.policy == "Local");
+        if self.own.is_empty() {
+            return;
+        }
+        let local = config.services.values().filter(|service| service.policy == "Local");
         for vip in local.flat_map(|service| &service.vips) {
             if let Some(near) = config.vips.lease(vip).and_then(|lease| self.own.get_mut(lease)) {
                 near.push(*vip);

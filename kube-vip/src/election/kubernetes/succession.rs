@@ -20,7 +20,7 @@ use kube_vip_kubernetes::Part;
 use kube_vip_kubernetes::lease::LeaseName;
 use tokio::time::Instant;
 
-use crate::config::{Config, Owner, Vips};
+use crate::config::{Config, Owner, Vip, Vips};
 
 /// A Lease's name; the one for all has none.
 pub(super) type Key = Option<LeaseName>;
@@ -207,6 +207,11 @@ impl Successions {
         }
     }
 
+    /// The addresses that may go by another Lease than their records name.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        self.by_vip.keys()
+    }
+
     /// The old Leases, which this host has to hear of.
     pub(super) fn old(&self) -> impl Iterator<Item = &Key> {
         let has_to = |it: &&Succession| !matches!(it.state, State::Ours { .. });
@@ -224,8 +229,7 @@ impl Successions {
             return parts;
         }
         let served = &config.vips;
-        let in_use: HashSet<Option<&LeaseName>> =
-            served.iter().map(|(_, vip)| vip.lease()).collect();
+        let in_use: HashSet<Option<&LeaseName>> = served.records().map(Vip::lease).collect();
         let mut note = |lease: Key, part: Part| {
             let known = parts.entry(lease).or_insert(part);
             if part == Part::Takes {

@@ -107,7 +107,7 @@ fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
         assert!(config.vips.contains(vip) && !of_nodes.contains(vip), "{vip}");
         assert!(balancer.vips.iter().flatten().any(|it| it == vip), "{vip}");
     }
-    for service in &config.services {
+    for service in config.services.values() {
         let is_said = service.troubles.iter().all(|it| !it.text.contains(char::is_control));
         assert!(is_said, "{:?}", service.troubles);
         assert!(!service.vips.is_empty() || !service.troubles.is_empty(), "{service:?}");

@@ -30,8 +30,8 @@ pub(super) struct Following {
     own_node: Followed<Option<OwnNode>>,
     /// The Secret that names BGP routers.
     secret: Followed<Option<Values>>,
-    /// How many changes of these have been looked at.
-    seen: u64,
+    /// The Services at the last look, and the number of changes of slices by then.
+    seen: Option<(Services, u64)>,
     names: watch::Receiver<Names>,
     wanted: watch::Sender<Wanted>,
     /// An API server may need what this agent holds.
@@ -52,6 +52,14 @@ pub(super) struct Snapshot<'a> {
     pub(super) own_node: Option<&'a OwnNode>,
     /// The Secret that names BGP routers, once it is known whether there is one.
     pub(super) secret: Option<Option<&'a Values>>,
+}
+
+/// What has changed since the last look, where that is only Services and slices.
+pub(super) struct Since<'a> {
+    /// The Services as they were then.
+    pub(super) services: Services,
+    /// Those whose slices are others.
+    pub(super) slices: Vec<&'a Name>,
 }
 
 impl<'a> Snapshot<'a> {
@@ -97,7 +105,7 @@ impl Following {
                 .is_routed()
                 .then(|| own_node::follow(server.clone(), &manager.node)),
             secret,
-            seen: 0,
+            seen: None,
             names: names::follow(manager.dns_mode, to_find),
             wanted,
             is_needed: manager.control_plane.is_some(),
@@ -169,53 +177,40 @@ impl Following {
         }
     }
 
-    /// Looks at the slices of these Services, where nothing else has changed since the last look.
-    pub(super) fn look_at_slices<T>(
-        &mut self,
-        look: impl FnOnce(&Slices, &[&Name]) -> T,
-    ) -> Option<T> {
-        let others = [
-            has_changed(&self.nodes),
-            has_changed(&self.services),
-            has_changed(&self.own_node),
-            has_changed(&self.secret),
-        ];
-        if others.contains(&true) || self.names.has_changed().unwrap_or(true) {
-            return None;
-        }
-        let slices = self.slices.as_mut()?.borrow_and_update();
-        let slices = slices.as_ref()?;
-        let changed: Vec<&Name> = slices.changed_since(self.seen)?.collect();
-        self.seen = slices.changes();
-        Some(look(slices, &changed))
-    }
-
     /// Looks at all that is known.
-    pub(super) fn look<T>(&mut self, look: impl FnOnce(&Snapshot<'_>) -> T) -> T {
+    pub(super) fn look<T>(
+        &mut self,
+        look: impl FnOnce(&Snapshot<'_>, Option<Since<'_>>) -> T,
+    ) -> T {
         static NONE: Nodes = Nodes::new();
         let nodes = self.nodes.as_mut().map(watch::Receiver::borrow_and_update);
         let services = self.services.as_mut().map(watch::Receiver::borrow_and_update);
         let slices = self.slices.as_mut().map(watch::Receiver::borrow_and_update);
         let names = self.names.borrow_and_update();
-        let services = services.as_ref().and_then(|services| services.as_ref());
-        let slices = slices.as_ref().and_then(|slices| slices.as_ref());
-        self.seen = slices.map_or(0, Slices::changes);
         let own_node = self.own_node.as_mut().map(watch::Receiver::borrow_and_update);
         let secret = self.secret.as_mut().map(watch::Receiver::borrow_and_update);
+        let has_same_rest = !names.has_changed()
+            && !nodes.as_ref().is_some_and(watch::Ref::has_changed)
+            && !own_node.as_ref().is_some_and(watch::Ref::has_changed)
+            && !secret.as_ref().is_some_and(watch::Ref::has_changed);
+        let services = services.as_ref().and_then(|services| services.as_ref());
+        let slices = slices.as_ref().and_then(|slices| slices.as_ref());
+        let now = services.zip(slices).map(|(all, slices)| (all.clone(), slices.changes()));
+        let before = std::mem::replace(&mut self.seen, now).filter(|_| has_same_rest);
+        let since = before.and_then(|(services, changes)| {
+            Some(Since { services, slices: slices?.changed_since(changes)?.collect() })
+        });
         let listed = nodes.as_ref().and_then(|nodes| nodes.as_ref());
-        look(&Snapshot {
+        let known = Snapshot {
             awaits_nodes: nodes.is_some() && listed.is_none()
                 // A drained node must not announce for a moment after each start.
                 || own_node.as_ref().is_some_and(|node| node.is_none()),
             own_node: own_node.as_ref().and_then(|node| node.as_ref()?.as_ref()),
             secret: secret.as_ref().and_then(|secret| Some(secret.as_ref()?.as_ref())),
             ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
-        })
+        };
+        look(&known, since)
     }
-}
-
-fn has_changed<T>(followed: &Followed<T>) -> bool {
-    followed.as_ref().is_some_and(|followed| followed.has_changed().unwrap_or(true))
 }
 
 async fn changed<T>(followed: &mut Followed<T>) {

@@ -62,6 +62,18 @@ impl Memory {
         self.spare = spare;
     }
 
+    /// Takes out what is remembered of these Services.
+    pub(super) fn split_off<'a>(&mut self, names: impl Iterator<Item = &'a Name>) -> Self {
+        let services = names.filter_map(|name| self.services.remove_entry(name)).collect();
+        Self { services, spare: None }
+    }
+
+    /// Takes it back; they have so many `backends` now at most.
+    pub(super) fn merge(&mut self, part: Self, backends: usize) {
+        self.services.extend(part.services);
+        self.spare = self.spare.and_then(|spare| spare.checked_sub(backends));
+    }
+
     /// What the ports of a Service come to with other slices. Nothing where more than that would change: one that
     /// nobody serves has no address, for one.
     pub(super) fn follow(

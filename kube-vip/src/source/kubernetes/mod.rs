@@ -3,6 +3,7 @@
 
 mod addresses;
 mod annotations;
+mod catalog;
 mod claims;
 mod control_plane;
 pub(crate) mod fuzzing;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::Access;
@@ -13,24 +13,21 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use super::catalog::{Catalog, Terms};
 use super::claims::{Claims, Grounds};
 use super::control_plane::{self, Host, NAME};
-use super::known::{Following, Snapshot};
+use super::known::{Following, Since, Snapshot};
 use super::link_addresses::{self, Told};
-use super::memory::Memory;
 use super::pace::Pace;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
 use super::uplink::{self, Uplinks};
 use super::{own_links, room, services};
-use crate::config::{
-    Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr, VipInterface,
-    is_link_local,
-};
+use crate::config::{Config, ConfigError, Limits, ServicePorts, VipInterface, is_link_local};
 use crate::preflight;
 use crate::settings::Manager;
 use crate::source::links::{self, Links};
-use crate::source::names::Wanted;
+use crate::source::names::{Names, Wanted};
 use crate::source::{Change, Source};
 use crate::view::{Link, Mac};
 
@@ -84,11 +81,11 @@ pub async fn follow(
         secret_routers: SecretRouters::default(),
         links,
         room: OnceLock::new(),
-        memory: Mutex::default(),
+        catalog: Mutex::default(),
     };
     // The Services that an earlier agent's data plane serves must be in the first configuration.
     node.claims.listed(server, &mut following).await;
-    let names = following.look(|known| node.names(known));
+    let names = following.look(|known, _| node.names(known));
     following.find(names);
     following.found().await;
     let (mut config, mut ports) = node.look(&mut following, &BTreeMap::new())?;
@@ -139,7 +136,7 @@ struct Node {
     /// Sizes of the maps, which stay as they were at the start.
     room: OnceLock<Limits>,
     /// What Services came to last time.
-    memory: Mutex<Memory>,
+    catalog: Mutex<Catalog>,
     /// What Services may ask for.
     claims: Claims,
     /// The way to the API server.
@@ -157,31 +154,32 @@ impl Node {
         let mut news = self.claims.news();
         let mut links = self.links.clone();
         loop {
-            let others = tokio::select! {
+            let concerns_all = tokio::select! {
                 () = changes.closed() => return,
                 () = following.changed() => false,
-                () = self.claims.changed(&mut news) => true,
+                all = self.claims.changed(&mut news) => all,
                 Ok(()) = links.changed() => true,
             };
             let begun = Instant::now();
-            let ports = if others { None } else { self.look_at_slices(&mut following) };
-            let change = match ports {
-                Some(ports) => {
+            let few = following.look(|known, since| {
+                self.look_at_few(known, &since.filter(|_| !concerns_all)?, &current)
+            });
+            let change = few.map(Ok).unwrap_or_else(|| {
+                let (config, ports) = self.look(&mut following, &current.0.link_addresses)?;
+                Ok(Change::All(Box::new(config), ports))
+            });
+            let is_news = match &change {
+                Ok(Change::Ports(ports)) => {
                     current.1.extend(ports.iter().cloned());
-                    (!ports.is_empty()).then_some(Ok(Change::Ports(ports)))
+                    !ports.is_empty()
                 }
-                None => match self.look(&mut following, &current.0.link_addresses) {
-                    Ok(new) if new == current => None,
-                    Ok(new) => {
-                        current.clone_from(&new);
-                        Some(Ok(Change::All(Box::new(new.0), new.1)))
-                    }
-                    Err(error) => Some(Err(error)),
-                },
+                Ok(Change::All(config, ports)) => {
+                    let new = (Config::clone(config), ports.clone());
+                    std::mem::replace(&mut current, new) != current
+                }
+                Err(_) => true,
             };
-            if let Some(change) = change
-                && changes.send(change).await.is_err()
-            {
+            if is_news && changes.send(change).await.is_err() {
                 return;
             }
             // Those that come meanwhile are taken up together.
@@ -198,25 +196,71 @@ impl Node {
         following: &mut Following,
         told: &Told,
     ) -> Result<(Config, ServicePorts), ConfigError> {
-        let (names, config) = following.look(|known| (self.names(known), self.config(known, told)));
+        self.catalog().invalidate();
+        let (names, config) =
+            following.look(|known, _| (self.names(known), self.config(known, told)));
         following.find(names);
         config
     }
 
-    /// The ports that are served by others now, where that is all that has changed.
-    fn look_at_slices(
+    /// What has become of `current`, where only some Services or their Pods have changed; nothing where all have to be
+    /// looked at.
+    fn look_at_few(
         &self,
-        following: &mut Following,
-    ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
-        following.look_at_slices(|slices, changed| {
-            let mut memory = self.memory();
-            let ports = changed.iter().map(|name| memory.follow(name, slices.of(name)));
-            ports.collect::<Option<Vec<_>>>().map(|all| all.into_iter().flatten().collect())
-        })?
+        known: &Snapshot<'_>,
+        since: &Since<'_>,
+        current: &(Config, ServicePorts),
+    ) -> Option<Change> {
+        let (services, slices) = known.services?;
+        let (mut catalog, unjudged) = (self.catalog(), self.claims.take_news());
+        if unjudged.is_empty()
+            && since.services == *services
+            && let Some(ports) = catalog.follow_pods(slices, &since.slices)
+        {
+            return Some(Change::Ports(ports));
+        }
+        let (links, vips) = (self.links.borrow().clone(), self.control_plane(known.names));
+        let told = link_addresses::told(known.nodes, &current.0.link_addresses);
+        let terms = self.terms(known, (&links, &told), &vips)?;
+        let (mut config, ports) =
+            catalog.revise(current, &terms, (services, slices), since, &unjudged)?;
+        config.limits.ipv6 = config.vips.has_ipv6();
+        Some(Change::All(Box::new(config), ports))
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What Services are evaluated by, where any are served.
+    fn terms<'a>(
+        &'a self,
+        known: &Snapshot<'a>,
+        (links, told): (&'a Links, &'a Told),
+        control_plane: &'a [IpAddr],
+    ) -> Option<Terms<'a>> {
+        let grounds = Grounds {
+            rules: self.manager.services.as_ref()?,
+            nodes: known.nodes,
+            told,
+            links,
+            interface: &self.interface,
+            control_plane,
+            server: self.server.server(),
+            names: known.names,
+        };
+        let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
+        Some(Terms { claims: &self.claims, grounds, holding, leases: &self.leases })
+    }
+
+    /// The virtual IPs of the control plane.
+    fn control_plane(&self, names: &Names) -> Vec<IpAddr> {
+        let plane = self.manager.control_plane.as_ref();
+        let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
+        let mut named = control_plane::named(&self.manager, names);
+        named.retain(|vip| !vips.contains(vip));
+        vips.extend(named);
+        vips
     }
 
     /// The DNS names that lead to virtual IPs.
@@ -234,12 +278,8 @@ impl Node {
         known: &Snapshot<'_>,
         told: &Told,
     ) -> Result<(Config, ServicePorts), ConfigError> {
-        let (nodes, plane) = (known.nodes, self.manager.control_plane.as_ref());
+        let (nodes, vips) = (known.nodes, self.control_plane(known.names));
         let links = &self.links.borrow().clone();
-        let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
-        let mut named = control_plane::named(&self.manager, known.names);
-        named.retain(|vip| !vips.contains(vip));
-        vips.extend(&named);
         let addresses = self.addresses(links, nodes, &vips);
         let host =
             Host { interface: self.interface.clone(), addresses, device: self.device.clone() };
@@ -251,32 +291,17 @@ impl Node {
         routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
         let mut ports = ServicePorts::default();
         let told = link_addresses::told(nodes, told);
-        if let Some(rules) = &self.manager.services {
+        if let Some(terms) = self.terms(known, (links, &told), &vips) {
             services::prepare(&mut config);
             let room = || room::of(&config.limits, known.services);
             config.limits = self.room.get_or_init(room).clone();
-            if let Some((services, slices)) = known.services {
-                let grounds = Grounds {
-                    rules,
-                    nodes,
-                    told: &told,
-                    links,
-                    interface: &self.interface,
-                    control_plane: &vips,
-                    server: self.server.server(),
-                    names: known.names,
-                };
-                let judged = self.claims.judge(services, slices, &grounds);
-                let known = &Snapshot { services: Some((judged.of(services), slices)), ..*known };
-                let rules = (rules, routing::holding_of_services(&self.manager, device));
-                ports = services::add(&mut config, rules, &self.leases, known, &mut self.memory());
-                judged.tell(&mut config);
-                self.claims.note(&config);
+            if let Some(services) = known.services {
+                ports = self.catalog().add_all(&mut config, &terms, services);
             }
         } else {
             config.limits = room::of_api_servers(&config.limits);
         }
-        config.limits.ipv6 = config.vips.addresses().any(IpAddr::is_ipv6);
+        config.limits.ipv6 = config.vips.has_ipv6();
         let uplinks = self.home(links, &config).into_iter().chain(self.of_services(links));
         let routed = uplink::towards_routers(&config, links).chain(self.default_route.clone());
         let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));

@@ -1,15 +1,25 @@
 //! This node's interfaces as they are without virtual IPs, now and whenever that changes: a node may get another
 //! address while its agent runs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use ipnet::IpNet;
 use tokio::sync::watch;
 
 use crate::source::links::Links;
+use crate::view::Link;
+
+/// The /32 and /128 addresses of each interface.
+type Singles = BTreeMap<String, BTreeSet<IpNet>>;
 
 /// Follows them, as `links` has all of it.
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
-    let first = links.borrow_and_update().clone();
-    let (sender, receiver) = watch::channel(own(&first, &first));
+    let all = links.borrow_and_update().clone();
+    let on = |(name, link): (&String, &Link)| {
+        (name.clone(), link.addresses.iter().copied().filter(is_single).collect())
+    };
+    let first: Singles = all.iter().map(on).collect();
+    let (sender, receiver) = watch::channel(own(&all, &first));
     tokio::spawn(async move {
         loop {
             tokio::select! {
@@ -28,16 +38,20 @@ pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links
 }
 
 /// Virtual IPs come and go as single addresses; one that was there at the start may be the node's own.
-fn own(links: &Links, first: &Links) -> Links {
+fn own(links: &Links, first: &Singles) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {
-        let before = first.get(name).map(|link| &link.addresses[..]).unwrap_or_default();
-        let is_single = |it: &IpNet| it.prefix_len() == it.max_prefix_len();
-        link.addresses.retain(|it| !is_single(it) || before.contains(it));
+        let before = first.get(name).filter(|it| !it.is_empty());
+        link.addresses.retain(|it| !is_single(it) || before.is_some_and(|all| all.contains(it)));
+        link.addresses.shrink_to_fit();
         // What becomes of a link's signal is not for Services to know.
         (link.up, link.carrier) = (true, true);
     }
     links
+}
+
+fn is_single(net: &IpNet) -> bool {
+    net.prefix_len() == net.max_prefix_len()
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits
     let limits = usual(limits);
     let Some((services, slices)) = known else { return limits };
     let mut all: HashMap<&str, (usize, usize)> = HashMap::new();
-    for (name, service) in services {
+    for (name, service) in services.iter() {
         let served = slices.of(name).iter().map(|slice| slice.ports.len() * slice.backends.len());
         let (ports, backends) = all.entry(&name.namespace).or_default();
         // Each may have an address of either IP version.

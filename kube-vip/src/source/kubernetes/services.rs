@@ -89,10 +89,11 @@ pub(super) fn add(
             since: HashMap::new(),
             nodes: &nodes,
             names,
-            config: &mut *config,
+            told: Vec::with_capacity(ours.len()),
+            config,
         };
         let changed = adding.all(&ours, slices, memory);
-        let Adding { taken, ports, backends, is_full, vips, .. } = adding;
+        let Adding { taken, ports, backends, is_full, vips, told, .. } = adding;
         if is_full && had.is_none() {
             // Somebody goes without, and that is not to be whoever came last.
             let need = |name: &Name, service: &Service| {
@@ -101,10 +102,10 @@ pub(super) fn add(
             };
             ours = shares::in_turn(&ours, need);
             had = Some(taken);
-            config.services.clear();
             continue;
         }
         config.vips = vips.into_iter().collect();
+        config.services = told.into_iter().map(|it| (it.name.clone(), it)).collect();
         let spare = backends.spare(config.limits.backends as usize);
         memory.learn(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();
@@ -162,7 +163,9 @@ struct Adding<'a, 'c> {
     /// Whose address is whose.
     nodes: &'c HashMap<IpAddr, &'c String>,
     names: &'c Names,
-    config: &'c mut Config,
+    /// What is said of each Service so far.
+    told: Vec<Arc<config::Service>>,
+    config: &'c Config,
 }
 
 impl<'a> Adding<'a, '_> {
@@ -222,7 +225,7 @@ impl<'a> Adding<'a, '_> {
                     },
                 ));
             }
-            self.config.services.push(told);
+            self.told.push(told);
         }
         changed
     }
@@ -253,7 +256,7 @@ impl<'a> Adding<'a, '_> {
         self.taken.extend(places().map(|place| (place, name)));
         self.open(&known.balancers);
         self.hold(name, &known.service, &told.vips);
-        self.config.services.push(Arc::clone(told));
+        self.told.push(Arc::clone(told));
         true
     }
 

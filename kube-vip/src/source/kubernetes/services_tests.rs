@@ -222,7 +222,7 @@ fn without_endpoints_there_is_no_address_unless_somebody_asks_for_it() {
         ["10.0.0.8".parse::<IpAddr>().unwrap()]
     );
     assert_eq!(shown(&ports), ["shop/b 10.0.0.8:80 > ".to_owned()].into());
-    let troubles = config.services.iter().map(|it| it.troubles.iter().map(|it| it.reason));
+    let troubles = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
     let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
     assert_eq!(troubles, [vec!["NoEndpoints"], vec![], vec!["NoAddress"]]);
     assert_eq!(config.warnings(), BTreeSet::new(), "they only wait");
@@ -259,7 +259,7 @@ fn one_that_is_wrong_disturbs_no_other() {
     }
     assert_eq!(warnings.len(), expected.len());
     // Nobody is told to look for the others there.
-    let served = config.services.iter().filter(|it| !it.vips.is_empty());
+    let served = config.services.values().filter(|it| !it.vips.is_empty());
     let served: Vec<_> = served.map(|it| it.name.to_string()).collect();
     assert_eq!(served, ["shop/a", "shop/f"]);
 }
@@ -283,7 +283,7 @@ fn a_slice_that_is_not_kept_is_its_services_trouble() {
     ];
     let (config, ports) = config(&manager(&[]), &services, &slices);
     assert_eq!(ports.len(), 2, "the others go on, and so does the rest of the same Service");
-    let troubles = config.services.iter().map(|it| it.troubles.iter().map(|it| it.reason));
+    let troubles = config.services.values().map(|it| it.troubles.iter().map(|it| it.reason));
     let troubles: Vec<Vec<_>> = troubles.map(Iterator::collect).collect();
     let odd = "EndpointSliceRefused";
     assert_eq!(
@@ -330,7 +330,7 @@ fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>
         let served = if it.vips.is_empty() { "-" } else { "+" };
         (format!("{}{served}", it.name), troubles)
     };
-    let mut told: Vec<_> = found.0.services.iter().map(told).collect();
+    let mut told: Vec<_> = found.0.services.values().map(told).collect();
     told.sort();
     told
 }

@@ -18,22 +18,33 @@ use crate::config::Limits;
 /// What a Service asks for of each kind of room, in millionths of what there is.
 pub(super) type Need = [u64; 5];
 
-/// What a Service with so many addresses asks for.
+/// Addresses, ports, backends, source ranges and slots of larger tables.
+pub(super) type Amounts = [usize; 5];
+
+/// The place of backends among those.
+pub(super) const BACKENDS: usize = 2;
+
+/// The room that there is.
+pub(super) fn room(limits: &Limits) -> Amounts {
+    [LEASES, limits.frontends as usize, limits.backends as usize, RANGES, SLOTS]
+}
+
+/// The share of it that a Service with so many addresses asks for.
 pub(super) fn need(service: &Service, vips: usize, slices: &[Arc<Slice>], limits: &Limits) -> Need {
+    let (asked, all) = (demand(service, vips, slices), room(limits));
+    std::array::from_fn(|kind| asked[kind] as u64 * 1_000_000 / all[kind].max(1) as u64)
+}
+
+/// The most that a Service with so many addresses takes.
+pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> Amounts {
     let ports = vips * service.ports.len();
     let serving = |slice: &Arc<Slice>| {
         let served = service.ports.iter().filter(|port| slice.has(port));
         served.count() * slice.backends.len()
     };
     let slots = room::larger(table_size(service).0);
-    [
-        (vips, LEASES),
-        (ports, limits.frontends as usize),
-        (slices.iter().map(serving).sum(), limits.backends as usize),
-        (ports * service.source_ranges.len(), RANGES),
-        (ports * slots, SLOTS),
-    ]
-    .map(|(asked, all)| asked as u64 * 1_000_000 / all.max(1) as u64)
+    let backends = slices.iter().map(serving).sum();
+    [vips, ports, backends, ports * service.source_ranges.len(), ports * slots]
 }
 
 /// The same Services in the order in which they get room: by how much their namespace has once they have theirs, of

@@ -159,7 +159,7 @@ fn addresses<'a>(estate: &Estate<'a>) -> HashMap<IpAddr, Holder<'a>> {
     for (name, addresses) in told {
         all.extend(addresses.iter().map(|it| (it.to_canonical(), Holder::Node(name))));
     }
-    for (name, service) in services {
+    for (name, service) in services.iter() {
         let places = service.ingress.iter().filter_map(Ingress::address);
         match &service.class {
             Some(other) if other != class => {

@@ -4,15 +4,16 @@
 //! edit Services may not write it. Only where nobody's status says anything the older Service comes first, which is up to
 //! [`services`](super::super::services).
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kube_vip_base::Change;
 use kube_vip_kubernetes::services::{IngressPort, Name, Port, Service};
 use tokio::time::Instant;
 
-use crate::config::{self, Trouble};
+use crate::config::{self, ServicesByName, Trouble};
 
 /// For so long a Service's ports stay its own after its last Pod has gone: it may have others soon, and somebody in
 /// another namespace may wait for just that.
@@ -125,25 +126,27 @@ fn serves(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
     { there }.any(|it| it.ports.is_empty() || it.ports.contains(port))
 }
 
-/// Notes which Services nobody serves any more that were `served`, and forgets those that are.
+/// Notes which Services nobody serves any more that were `served`, and forgets those that are. Returns the addresses
+/// that this concerns.
 pub(super) fn note(
     missed: &mut BTreeMap<Name, Missed>,
-    served: &[Arc<config::Service>],
-    now: &[Arc<config::Service>],
-) {
-    let waits = |it: &config::Service| it.troubles.iter().any(|it| it.reason == "NoEndpoints");
-    let without = now.iter().filter(|it| it.vips.is_empty() && waits(it));
-    let without: HashSet<&Name> = without.map(|it| &it.name).collect();
-    missed.retain(|name, _| without.contains(name));
-    if without.is_empty() {
-        return;
+    served: &ServicesByName,
+    now: &ServicesByName,
+) -> Vec<IpAddr> {
+    let waits = |it: &Arc<config::Service>| {
+        it.vips.is_empty() && it.troubles.iter().any(|it| it.reason == "NoEndpoints")
+    };
+    let (since, mut addresses) = (Instant::now(), Vec::new());
+    for Change { key: name, old, new } in served.changes(now) {
+        if !new.is_some_and(waits) {
+            addresses.extend(missed.remove(name).into_iter().flat_map(|it| it.vips));
+        } else if let Some(old) = old.filter(|it| !it.vips.is_empty()) {
+            let (uid, vips, ports) = (Arc::clone(&old.uid), old.vips.clone(), old.ports.clone());
+            addresses.extend(&vips);
+            missed.insert(name.clone(), Missed { uid, since, vips, ports });
+        }
     }
-    let before = served.iter().filter(|it| !it.vips.is_empty() && without.contains(&it.name));
-    let since = Instant::now();
-    missed.extend(before.map(|it| {
-        let (uid, vips, ports) = (Arc::clone(&it.uid), it.vips.clone(), it.ports.clone());
-        (it.name.clone(), Missed { uid, since, vips, ports })
-    }));
+    addresses
 }
 
 #[cfg(test)]

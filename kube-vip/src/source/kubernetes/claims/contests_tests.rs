@@ -65,7 +65,7 @@ fn who_serves_a_port_keeps_it() {
 #[test]
 fn who_has_lost_its_last_pod_is_waited_for_a_while() {
     let told = |uid: &str, vips: &[&str], troubles: &[&'static str]| {
-        Arc::new(config::Service {
+        let service = Arc::new(config::Service {
             name: name("shop/web"),
             uid: uid.into(),
             policy: "".into(),
@@ -74,10 +74,11 @@ fn who_has_lost_its_last_pod_is_waited_for_a_while() {
             last_owner: None,
             true_status: None,
             troubles: troubles.iter().map(|it| Trouble::new(it, String::new())).collect(),
-        })
+        });
+        ServicesByName::from([(name("shop/web"), service)])
     };
     let mut missed = BTreeMap::new();
-    note(&mut missed, &[told("", &[VIP], &[])], &[told("", &[], &["NoEndpoints"])]);
+    note(&mut missed, &told("", &[VIP], &[]), &told("", &[], &["NoEndpoints"]));
     let all = [("other/new", &[80][..], &[][..], true), ("shop/web", &[80], &[], false)];
     let taken = "other/new [] TCP port 80 of 10.0.0.9 is shop/web's";
     assert_eq!(lost(&all, &missed), [taken]);
@@ -92,6 +93,6 @@ fn who_has_lost_its_last_pod_is_waited_for_a_while() {
     )]);
     assert_eq!(lost(&all, &other), [] as [&str; 0]);
     let mut missed = other;
-    note(&mut missed, &[], &[told("", &[VIP], &[])]);
+    note(&mut missed, &ServicesByName::new(), &told("", &[VIP], &[]));
     assert!(missed.is_empty());
 }

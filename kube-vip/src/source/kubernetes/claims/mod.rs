@@ -37,7 +37,7 @@ use self::taken::Taken;
 use super::addresses;
 use super::known::Following;
 use super::link_addresses::Told;
-use crate::config::{self, Config, Trouble, VipInterface};
+use crate::config::{self, Config, ServicesByName, Trouble, VipInterface};
 use crate::settings::{Manager, Services};
 use crate::source::duplicates::{self, Answers, Questions};
 use crate::source::links::Links;
@@ -69,7 +69,11 @@ pub(super) struct News {
 #[derive(Default)]
 struct State {
     /// What was served last.
-    served: Vec<Arc<config::Service>>,
+    served: ServicesByName,
+    /// The answers that judgements go by.
+    answers: Answers,
+    /// Addresses at which `missed` has changed since they were judged.
+    unjudged: Vec<IpAddr>,
     /// Those that nobody serves for the moment.
     missed: BTreeMap<Name, Missed>,
 }
@@ -118,6 +122,16 @@ impl Claims {
         Self { facts, leases, answers, questions, state: Mutex::default() }
     }
 
+    /// Claims without an API server or a network: the test answers, and sees the questions.
+    #[cfg(test)]
+    pub(super) fn detached(
+        answers: watch::Receiver<Answers>,
+    ) -> (Self, watch::Receiver<Questions>) {
+        let (facts, leases) = (watch::channel(Facts::default()).1, watch::Sender::default());
+        let (questions, asked) = watch::channel(Questions::default());
+        (Self { facts, leases, answers, questions, state: Mutex::default() }, asked)
+    }
+
     pub(super) fn news(&self) -> News {
         News { facts: self.facts.clone(), answers: self.answers.clone() }
     }
@@ -156,23 +170,36 @@ impl Claims {
         self.facts.clone()
     }
 
-    /// Waits until another judgement may come out.
-    pub(super) async fn changed(&self, News { facts, answers }: &mut News) {
+    /// Waits until another judgement may come out. Says whether that concerns all Services; otherwise only those at
+    /// the addresses that [`Self::take_news`] returns.
+    pub(super) async fn changed(&self, News { facts, answers }: &mut News) -> bool {
         let due = self.state().missed.values().map(Missed::end).min();
         tokio::select! {
-            Ok(()) = facts.changed() => {}
-            Ok(()) = answers.changed() => {}
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            Ok(()) = facts.changed() => true,
+            Ok(()) = answers.changed() => false,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => true,
             else => std::future::pending().await,
         }
     }
 
-    /// Gives each of these Services what it may have.
+    /// Goes by the latest answers from now on. Returns the addresses that have to be judged again.
+    pub(super) fn take_news(&self) -> Vec<IpAddr> {
+        let (mut state, new) = (self.state(), self.answers.borrow().clone());
+        let old = std::mem::replace(&mut state.answers, new);
+        let mut addresses = std::mem::take(&mut state.unjudged);
+        let all = old.keys().chain(state.answers.keys());
+        addresses.extend(all.filter(|address| old.get(address) != state.answers.get(address)));
+        addresses
+    }
+
+    /// Gives each of these Services what it may have. They are all, or all at the addresses that are named `only`; then
+    /// none may name another Lease than last time.
     pub(super) fn judge(
         &self,
         services: &Objects,
         slices: &Slices,
         grounds: &Grounds<'_>,
+        only: Option<&BTreeSet<IpAddr>>,
     ) -> Judged {
         let Grounds { rules, nodes, told, links, control_plane, names, .. } = *grounds;
         let facts = self.facts.borrow();
@@ -189,7 +216,7 @@ impl Claims {
         };
         let admission = Admission::new(&estate, rules.networks.as_deref(), &facts.namespaces);
         let interfaces = interfaces::allowed(rules, grounds.interface);
-        let (mut leases, answers) = (BTreeSet::new(), self.answers.borrow().clone());
+        let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
         let mut taken = Taken::new(rules, services, &answers, (links, grounds.interface));
         let mut check = |name: &Name, service: &Arc<Service>, vips: &mut Vec<IpAddr>| {
             if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
@@ -212,9 +239,15 @@ impl Claims {
                 Err(trouble) => refused.push(left_out(name, service, trouble)),
             }
         }
-        let questions = taken.questions(nodes, told);
-        ask(&self.questions, questions);
-        ask(&self.leases, leases);
+        match only {
+            Some(only) => {
+                let asked = &self.questions.borrow().addresses;
+                let others = asked.iter().filter(|(address, _)| !only.contains(address));
+                taken.keep(others.map(|(address, segment)| (*address, *segment)));
+            }
+            None => ask(&self.leases, leases),
+        }
+        ask(&self.questions, taken.questions(nodes, told));
         wishes.sort_by(|one, other| {
             (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
         });
@@ -227,7 +260,7 @@ impl Claims {
         let changed: Vec<(Name, Arc<Service>)> = changed.collect();
         let services = (!refused.is_empty() || !changed.is_empty()).then(|| {
             let mut services = services.clone();
-            refused.iter().for_each(|it| drop(services.remove(&it.name)));
+            refused.iter().for_each(|it| services.remove(&it.name));
             services.extend(changed);
             services
         });
@@ -237,8 +270,8 @@ impl Claims {
     /// Notes what the judgement has come to: who has a port keeps it for a while after its last Pod has gone.
     pub(super) fn note(&self, config: &Config) {
         let mut state = self.state();
-        let State { served, missed } = &mut *state;
-        contests::note(missed, served, &config.services);
+        let State { served, missed, unjudged, .. } = &mut *state;
+        unjudged.extend(contests::note(missed, served, &config.services));
         served.clone_from(&config.services);
     }
 
@@ -254,15 +287,13 @@ impl Judged {
     }
 
     /// Tells what they may not have.
-    pub(super) fn tell(mut self, config: &mut Config) {
-        if !self.lost.is_empty() {
-            for service in &mut config.services {
-                if let Some(troubles) = self.lost.remove(&service.name) {
-                    Arc::make_mut(service).troubles.extend(troubles);
-                }
+    pub(super) fn tell(self, config: &mut Config) {
+        for (name, troubles) in self.lost {
+            if let Some(service) = config.services.get_mut(&name) {
+                Arc::make_mut(service).troubles.extend(troubles);
             }
         }
-        config.services.extend(self.refused.into_iter().map(Arc::new));
+        self.refused.into_iter().for_each(|service| config.add_service(service));
         if let Some(allowed) = &self.interfaces {
             config.vips.set_interfaces(|_, interface| match interface {
                 VipInterface::Auto => Some(VipInterface::OneOf(Arc::clone(allowed))),

@@ -78,6 +78,11 @@ impl<'a> Taken<'a> {
         Ok(rest.into())
     }
 
+    /// Goes on asking what is asked for other Services.
+    pub(super) fn keep(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
+        self.asked.extend(asked);
+    }
+
     /// What there is to ask. Nodes are known by their own addresses: an agent there may have been faster.
     pub(super) fn questions(self, nodes: &Nodes, told: &Told) -> Questions {
         let addresses = self.asked;

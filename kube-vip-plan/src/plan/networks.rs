@@ -1,0 +1,55 @@
+//! The networks that Services' backends are in. A new VIP outside them is no backend's address, which spares a look at a
+//! hundred thousand backends.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use kube_vip_base::CowMap;
+
+use crate::config::{LoadBalancer, ServicePorts};
+
+/// Each /16 or /64 with a backend in it, and how many backends of all ports are there.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BackendNetworks(CowMap<IpNet, usize>);
+
+impl BackendNetworks {
+    /// Those of the ports `now`, where these are of the ports `before`.
+    pub(super) fn after(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
+        let mut networks = self.clone();
+        before.changes(now).for_each(|change| networks.exchange(change.old, change.new));
+        networks
+    }
+
+    /// Counts the backends of one port in place of another's.
+    pub(super) fn exchange(
+        &mut self,
+        old: Option<&Arc<LoadBalancer>>,
+        new: Option<&Arc<LoadBalancer>>,
+    ) {
+        let counts = &mut self.0;
+        for (network, count) in new.into_iter().flat_map(|it| runs(it)) {
+            counts.insert(network, counts.get(&network).map_or(count, |it| it + count));
+        }
+        for (network, count) in old.into_iter().flat_map(|it| runs(it)) {
+            let left = counts.get(&network).map(|it| it.saturating_sub(count));
+            counts.set(&network, left.filter(|it| *it > 0));
+        }
+    }
+
+    /// Whether an address may be a backend's.
+    pub(super) fn may_have(&self, address: IpAddr) -> bool {
+        self.0.contains_key(&network(address))
+    }
+}
+
+/// Backends are in order, so neighbours are counted together.
+fn runs(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
+    let runs =
+        balancer.backends.chunk_by(|one, next| network(one.address) == network(next.address));
+    runs.map(|run| (network(run[0].address), run.len()))
+}
+
+fn network(address: IpAddr) -> IpNet {
+    IpNet::new_assert(address, if address.is_ipv4() { 16 } else { 64 }).trunc()
+}

@@ -1,0 +1,87 @@
+//! The status of one Service, and that of thousands part by part.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::stream::{self, StreamExt as _};
+use kube_vip_base::CowMap;
+use tokio::sync::Mutex;
+
+use super::services::{ports, services};
+use super::{frontends, head, vips};
+use crate::agent::state::State;
+use crate::config::Service;
+use crate::publish::{LongStatus, Parts, Status};
+use crate::text::{nearest, quote};
+
+/// So many entries of a list are put into words at a time, while the main loop waits.
+const PART: usize = 128;
+
+/// The status with only the Services of that name, `NAMESPACE/NAME` or `NAME` in any namespace, and their addresses and
+/// ports.
+///
+/// # Errors
+/// There is none, in words.
+pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status, String> {
+    let (all, planned) = (&state.config.services, &state.desired.dataplane);
+    let word = asked.trim().to_lowercase();
+    let (namespace, name) = word.split_once('/').map_or((None, &*word), |(a, b)| (Some(a), b));
+    let is_meant = |it: &&Arc<Service>| {
+        *it.name.name == *name && namespace.is_none_or(|namespace| *it.name.namespace == *namespace)
+    };
+    let found: Vec<&Arc<Service>> = all.values().filter(is_meant).collect();
+    if found.is_empty() {
+        let names: Vec<&str> = all.keys().map(|it| &*it.name).collect();
+        let near = nearest(name, &names).and_then(|near| all.keys().find(|it| *it.name == *near));
+        let way_out = near.map_or("`kube-vip status` lists them".to_owned(), |near| {
+            format!("did you mean {near}?")
+        });
+        return Err(format!("this agent knows no Service {}; {way_out}", quote(asked)));
+    }
+    let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
+    let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
+    Ok(Status {
+        vips: vips(state, addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?)))),
+        frontends: frontends(
+            state,
+            ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
+        ),
+        services: services(state, found.into_iter()),
+        ..head(state)
+    })
+}
+
+/// The status where its lists are too long to be built at once. They have the entries of this moment, `now`; counters are
+/// read when an entry is sent.
+pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Option<LongStatus> {
+    let (all, planned) = (&now.config.services, &now.desired.dataplane);
+    (all.len().max(planned.frontends.len()) > PART).then(|| LongStatus {
+        head: head(now),
+        vips: parts(state, &planned.vips, |state, part| vips(state, part.iter().copied())),
+        services: parts(state, all, |state, part| services(state, part.iter().map(|it| it.1))),
+        frontends: parts(state, &planned.frontends, |state, part| {
+            frontends(state, part.iter().copied())
+        }),
+    })
+}
+
+/// Puts some entries into words.
+type Tell<K, V, T> = fn(&State, &[(&K, &V)]) -> Vec<T>;
+
+fn parts<K, V, T>(state: &Arc<Mutex<State>>, all: &CowMap<K, V>, tell: Tell<K, V, T>) -> Parts<T>
+where
+    K: Clone + Send + Sync + 'static,
+    V: Clone + Send + Sync + 'static,
+    T: 'static,
+{
+    let (state, all) = (Arc::clone(state), all.clone());
+    let starts = stream::iter((0..all.len()).step_by(PART));
+    let part = move |start| {
+        let (state, all) = (Arc::clone(&state), all.clone());
+        async move {
+            let state = state.lock().await;
+            tell(&state, &all.iter().skip(start).take(PART).collect::<Vec<_>>())
+        }
+    };
+    starts.then(part).boxed()
+}

@@ -1,0 +1,80 @@
+//! One Service among hundreds, where agents go by what has changed and send their status in parts.
+
+use super::*;
+
+/// More than fit into one part of a status, or than `FILTER` is written whole for.
+const OTHERS: usize = 260;
+
+fn other(number: usize) -> String {
+    format!(
+        "{{apiVersion: v1, kind: Service, metadata: {{name: s{number}, namespace: default, annotations: \
+         {{kube-vip.io/loadbalancerIPs: 10.78.{}.{}, kube-vip.io/allow-reconcile-without-endpoints: 'true'}}}}, \
+         spec: {{type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{{port: 80}}]}}}}",
+        number / 250,
+        number % 250 + 1
+    )
+}
+
+fn has(host: &Host, address: &str) -> Result<bool> {
+    Ok(host.run(&["ip", "-o", "address"])?.contains(&format!(" {address}/")))
+}
+
+#[test]
+fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
+    Services::start(&[])?.explain(|cluster| {
+        cluster.admin.apply(&(0..OTHERS).map(other).collect::<Vec<_>>().join("\n---\n"))?;
+        for node in NODES {
+            cluster.run_pod(node, "web")?;
+        }
+        let count = |list: &serde_json::Value| list.as_array().map_or(0, Vec::len);
+        for node in NODES {
+            eventually(PATIENCE, "all Services in the status", || {
+                let status = cluster.status_of(node)?;
+                let counts = ["services", "frontends"].map(|list| count(&status[list]));
+                ensure!(counts == [OTHERS; 2] && count(&status["vips"]) >= OTHERS, "{counts:?}");
+                Ok(())
+            })?;
+        }
+
+        let (first, second) = (WEB[0], "10.77.0.111");
+        cluster.serve("web", "web", &annotated(&[first]))?;
+        cluster.expect_all_pods(first.parse()?)?;
+        let name = cluster.lab.owner_of(first.parse()?)?;
+        let owner = cluster.lab.host(&name).clone();
+        let expect_held = |address: &str, wanted: bool| {
+            eventually(PATIENCE, "the owner's addresses", || {
+                ensure!(has(&owner, address)? == wanted, "{address} held: {}", !wanted);
+                Ok(())
+            })
+        };
+        expect_held(first, true)?;
+        owner.run(&["ip", "address", "del", &format!("{first}/32"), "dev", "eth0"])?;
+        expect_held(first, true).context("after somebody has removed it")?;
+
+        let agent = cluster.agent(&name);
+        let one = agent.cli(&["status", "--service", "default/web", "-o", "json"])?;
+        let one: serde_json::Value = serde_json::from_str(&one)?;
+        ensure!(
+            ["services", "vips", "frontends"].map(|it| count(&one[it])) == [1, 1, 2],
+            "{one:#}"
+        );
+        let table = agent.cli(&["status", "--service", "Web"])?;
+        ensure!(table.contains(first) && !table.contains("10.78."), "{table}");
+        let unknown = agent.cli(&["status", "--service", "wep", "-o", "json"]);
+        let unknown = format!("{:#}", unknown.err().context("a Service that is not there")?);
+        ensure!(unknown.contains("did you mean default/web?"), "{unknown}");
+        ensure!(agent.cli(&["status"])?.contains("default/s259"));
+
+        cluster.serve("web", "web", &annotated(&[second]))?;
+        cluster.expect_all_pods(second.parse()?)?;
+        cluster.expect_told("web", &[second])?;
+        expect_held(second, true)?;
+        expect_held(first, false)?;
+        ensure!(cluster.lab.owner_of(first.parse()?).is_err(), "{first} is still answered for");
+
+        cluster.admin.delete("/api/v1/namespaces/default/services/web")?;
+        expect_held(second, false)?;
+        ensure!(cluster.lab.owner_of(second.parse()?).is_err(), "{second} is still answered for");
+        expect_held("10.78.0.1", true)
+    })
+}
