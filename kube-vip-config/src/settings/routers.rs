@@ -71,8 +71,8 @@ impl OtherFamily {
 /// # Errors
 /// A line for each entry that is wrong, which names the field.
 pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
-    let lines =
-        text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().starts_with('#'));
+    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
+    let lines = lines.filter(|line| !line.trim().starts_with('#'));
     let (mut found, mut problems) = (Vec::<Router>::new(), Vec::new());
     for (index, entry) in lines.flat_map(words::list).enumerate() {
         let is_twice = |new: &Router| found.iter().any(|it| it.is_at(new) && it.nodes == new.nodes);
@@ -327,7 +327,10 @@ mod tests {
     #[test]
     fn a_list_as_saved_in_a_file_is_the_same_list() {
         let saved = "\u{feff}# rack a\r\n 10.0.0.1:65000 \r\n\r\n[fd00::1]:65000,\r\n";
-        assert_eq!(routers(saved, OtherFamily::default()), Ok(vec![at("10.0.0.1"), at("fd00::1")]));
+        for line_end in ["\r\n", "\n", "\r"] {
+            let read = routers(&saved.replace("\r\n", line_end), OtherFamily::default());
+            assert_eq!(read, Ok(vec![at("10.0.0.1"), at("fd00::1")]), "{line_end:?}");
+        }
     }
 
     #[test]
