@@ -140,9 +140,9 @@ fn deny(advisories: bool) -> Result<&'static str> {
     }
     for manifest in ["Cargo.toml", "kube-vip-ebpf/Cargo.toml"] {
         let mut cargo: Command = child::cargo();
+        // It finds deny.toml in the manifest's directory or above; its versions disagree on the place of `--config`.
         cargo
-            .args(["deny", "--all-features", "--manifest-path", manifest, "--config"])
-            .arg(paths::root().join("deny.toml"))
+            .args(["deny", "--all-features", "--manifest-path", manifest])
             .args(["check", "--hide-inclusion-graph"])
             .args(&checks);
         child::stream(&mut cargo, &format!("cargo deny for {manifest}"))?;
