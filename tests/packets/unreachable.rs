@@ -102,5 +102,6 @@ fn a_flood_is_told_no_more_than_linux_would() {
     let outcomes: Vec<_> = (0..5000).map(|_| kernel.xdp(&request)).collect();
     let limited = outcomes.iter().filter(|it| it.counted.contains_key(&Reason::ErrorLimited));
     let (limited, most) = (limited.count(), 1001 + began.elapsed().as_millis() as usize);
-    assert!((5000 - most..4000).contains(&limited), "{limited} of 5000 were not answered");
+    let least = 5000_usize.saturating_sub(most);
+    assert!((least..4000).contains(&limited), "{limited} of 5000 were not answered");
 }
