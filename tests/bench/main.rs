@@ -289,7 +289,7 @@ fn beside_kube_proxy(quick: bool) -> Section {
 fn behind_routers(Arguments { quick, only, peer, .. }: &Arguments) -> Section {
     Section {
         key: "routers",
-        title: "Four nodes that announce by BGP, behind FRR".to_owned(),
+        title: "Four nodes that announce by BGP".to_owned(),
         rows: reason(routers::measure(*quick, only.as_deref(), peer.as_deref())),
     }
 }

@@ -1,11 +1,11 @@
-//! BGP: how soon FRR follows the nodes, and what a reshuffle costs open connections.
+//! BGP: how soon routers follow the nodes, and what a reshuffle costs open connections.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::{Disturbance, Launch, ROUTED_VIPS, Routed, Services, eventually};
+use lab::{Disturbance, Launch, ROUTED_VIPS, Routed, Services, bird_for_nodes, eventually};
 
 use crate::measure::Samples;
 use crate::report::Row;
@@ -22,8 +22,13 @@ pub(crate) fn measure(quick: bool, only: Option<&str>, peer: Option<&Path>) -> R
         Some(program) => launch.program(program),
         None => launch.without_programs(),
     };
-    let parts: [(&str, Part<'_>); 4] = [
-        ("withdrawal", &|| withdrawal(if quick { 3 } else { 7 })),
+    let samples = if quick { 3 } else { 7 };
+    let parts: [(&str, Part<'_>); 5] = [
+        ("withdrawal, FRR", &|| withdrawal("FRR", Routed::start(NODES.len(), &[])?, samples)),
+        // FRR holds changed routes for 50 ms (bgpd/bgp_route.c), which hides the agent's own share.
+        ("withdrawal, BIRD", &|| {
+            withdrawal("BIRD", Routed::behind(bird_for_nodes, NODES.len(), &[])?, samples)
+        }),
         ("many Services", &|| many_services(1000)),
         ("reshuffle", &|| {
             let mut rows =
@@ -67,8 +72,8 @@ fn reshuffle(
 }
 
 /// Until the router's kernel has one path less.
-fn withdrawal(samples: usize) -> Result<Vec<Row>> {
-    let (mut routed, vip) = (Routed::start(NODES.len(), &[])?, ROUTED_VIPS[0]);
+fn withdrawal(daemon: &str, mut routed: Routed, samples: usize) -> Result<Vec<Row>> {
+    let vip = ROUTED_VIPS[0];
     routed.cluster.run_pod("n1", "web")?;
     routed.cluster.serve(
         "web",
@@ -97,7 +102,9 @@ fn withdrawal(samples: usize) -> Result<Vec<Row>> {
             times.add(began.elapsed().as_secs_f64() * 1000.0);
             routed.undo("n4", what)?;
         }
-        rows.push(Row::of(format!("path gone after {name}"), "ms", &times).at_most(target));
+        rows.push(
+            Row::of(format!("{daemon}: path gone after {name}"), "ms", &times).at_most(target),
+        );
     }
     Ok(rows)
 }

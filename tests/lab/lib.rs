@@ -111,7 +111,9 @@ pub use questions::{Question, Questions, expect_one_answer, outage};
 pub use reader::{Reader, commands};
 pub use refusal::Refusal;
 pub use report::{Failure, Progress, Report};
-pub use routed::{BY_BGP, Disturbance, ROUTED_VIPS, Routed, Survival, frr_for_nodes};
+pub use routed::{
+    BY_BGP, Disturbance, ROUTED_VIPS, Routed, Survival, bird_for_nodes, frr_for_nodes,
+};
 pub use router::Router;
 pub use server::Server;
 pub use services::Services;

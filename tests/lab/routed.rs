@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 
 use crate::{
-    Burst, Connection, Dice, Lab, Launch, Process, Router, Services, Topology, Who, eventually,
-    kube_proxy,
+    Burst, Connection, Dice, Host, Lab, Launch, Process, Router, Services, Topology, Who,
+    eventually, kube_proxy,
 };
 
 /// Addresses that are in none of the lab's networks.
@@ -53,10 +53,25 @@ pub fn frr_for_nodes(lab: &Lab, more: &str) -> Result<Router> {
     Router::frr(lab.host("core"), "", &config)
 }
 
+/// BIRD on `core`, with a session for each node; its filter honours `GRACEFUL_SHUTDOWN` (RFC 8326).
+pub fn bird_for_nodes(lab: &Lab) -> Result<Router> {
+    let common = "protocol bfd { }
+        protocol kernel { merge paths; ipv4 { export all; }; }
+        filter nodes { if (65535, 0) ~ bgp_community then bgp_local_pref = 0; accept; }
+        template bgp node { local as 65100; password \"s3cret\"; passive; bfd; error wait time 1, 1;
+                            ipv4 { import filter nodes; export none; }; }"
+        .to_owned();
+    let session = |node: &Host| {
+        format!("protocol bgp {} from node {{ neighbor {} as 65001; }}", node.name(), node.v4())
+    };
+    let config: Vec<String> = [common].into_iter().chain(lab.nodes().map(session)).collect();
+    Router::bird(lab.host("core"), &config.join("\n"))
+}
+
 /// Nodes and their API server on one side of the router, and the client c1 on the other.
 #[derive(Debug)]
 pub struct Routed {
-    /// FRR.
+    /// FRR, unless another daemon was asked for.
     pub router: Router,
     proxies: Vec<Process>,
     /// The rest.
@@ -92,8 +107,17 @@ pub struct Survival {
 impl Routed {
     /// So many nodes whose agents serve Services by BGP; `more` is in their environment.
     pub fn start(nodes: usize, more: &[(&str, &str)]) -> Result<Self> {
+        Self::behind(|lab| frr_for_nodes(lab, ""), nodes, more)
+    }
+
+    /// The same with another router.
+    pub fn behind(
+        router: impl FnOnce(&Lab) -> Result<Router>,
+        nodes: usize,
+        more: &[(&str, &str)],
+    ) -> Result<Self> {
         let lab = Self::lab(nodes)?;
-        let router = frr_for_nodes(&lab, "")?;
+        let router = router(&lab)?;
         Ok(Self {
             router,
             proxies: Vec::new(),
@@ -124,7 +148,7 @@ impl Routed {
     /// Runs a test, and adds what agents and router know to what it fails with.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| {
-            anyhow!("{:#}\n== FRR ==\n{}", self.cluster.explanation(&error), self.router.log())
+            anyhow!("{:#}\n== router ==\n{}", self.cluster.explanation(&error), self.router.log())
         })
     }
 

@@ -100,6 +100,27 @@ fn gobgp_gets_an_internal_multihop_session_from_a_source_address_with_a_fixed_ne
     })
 }
 
+/// The Go program's speaker is GoBGP, to which it gives a next hop and origin IGP.
+#[test]
+fn gobgp_and_an_agent_share_a_multipath_route() -> Result<()> {
+    let lab = Routed::lab(2)?;
+    let [n1, n2] = ["n1", "n2"].map(|it| lab.host(it));
+    let router = frr_for_nodes(&lab, "")?;
+    let config = "[global.config]\nas = 65001\nrouter-id = '10.77.1.12'\nport = -1\n[[neighbors]]\n\
+        config = { neighbor-address = '10.77.1.1', peer-as = 65100, auth-password = 's3cret' }\n\
+        timers = { config = { connect-retry = 1 } }\n";
+    let other = Router::gobgp(n2, config)?;
+    let announce =
+        |origin| other.gobgp_says(&format!("global rib add {}/32 origin {origin}", VIPS[0]));
+    explain([Node::start(n1, &[])?], |_| {
+        announce("igp")?;
+        router.expect_paths(VIPS[0], [n1, n2])?;
+        // The router does tell announcements apart.
+        announce("incomplete")?;
+        router.expect_paths(VIPS[0], [n1])
+    })
+}
+
 #[test]
 fn an_unnumbered_link_carries_both_families_to_frr() -> Result<()> {
     let lab = Routed::lab(1)?;
