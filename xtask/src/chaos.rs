@@ -50,7 +50,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let tools = setup::ensure(&[Need::Toolchain, Need::Linker, Need::Lab], args.toolchain)?;
     let objects = build_ebpf::ensure(args.toolchain)?;
     let agent = match &args.sabotage {
-        None => build::agent(Profile::Debug, &["--workspace"])?,
+        None => build::agent(Profile::Debug, &build::AS_TESTS)?,
         Some(name) => {
             let all = mutation::all(SABOTAGE)?;
             let names: Vec<_> = all.iter().map(|mutation| mutation.name.as_str()).collect();

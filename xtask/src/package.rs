@@ -114,7 +114,7 @@ fn native_agent(targets: &[Target]) -> Result<PathBuf> {
             return target.build();
         }
     }
-    build::agent(Profile::Debug, &["--package", "kube-vip"])
+    build::agent(Profile::Debug, &build::AS_TESTS)
 }
 
 fn write(path: &Path, content: &[u8], is_program: bool) -> Result<()> {
