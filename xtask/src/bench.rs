@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 
+use crate::build::Profile;
 use crate::progress::note;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
@@ -55,7 +56,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
         }
     }
     show::become_program(
-        "bench",
+        ("bench", Profile::Release),
         &[Need::Toolchain, Need::Linker, Need::Peer],
         args.toolchain,
         &arguments,

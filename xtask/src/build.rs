@@ -48,6 +48,8 @@ pub(crate) const AS_TESTS: [&str; 3] = ["--workspace", "--test", "layers"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
     Debug,
+    /// Unoptimised, with all its dependencies: the soonest to build from nothing.
+    Demo,
     Release,
 }
 
@@ -55,6 +57,7 @@ impl Profile {
     fn directory(self) -> &'static str {
         match self {
             Self::Debug => "debug",
+            Self::Demo => "demo",
             Self::Release => "release",
         }
     }
@@ -86,6 +89,9 @@ pub(crate) fn program(
     let path = paths::target().join(profile.directory()).join(name);
     match profile {
         Profile::Debug => child::stream(&mut cargo, &format!("building {name}"))?,
+        Profile::Demo => {
+            child::stream(cargo.args(["--profile", "demo"]), &format!("building {name}"))?;
+        }
         Profile::Release => {
             let host = toolchain::host()?;
             set_for_use(&mut cargo, &host, None);

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 
+use crate::build::Profile;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{kubernetes, show};
@@ -31,6 +32,9 @@ pub(crate) struct Args {
     /// Compiles Kubernetes' own programs first, which takes about ten minutes the first time.
     #[arg(long, conflicts_with = "keep")]
     kubernetes: bool,
+    /// Use optimised programs, which take several times as long to build
+    #[arg(long)]
+    release: bool,
     /// More arguments for the demo itself
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<String>,
@@ -44,5 +48,6 @@ pub(crate) fn run(args: Args) -> Result<()> {
         setup::ensure(&[Need::Go], args.toolchain)?;
         kubernetes::ensure()?;
     }
-    show::become_program("demo", &[], args.toolchain, &arguments, &[])
+    let profile = if args.release { Profile::Release } else { Profile::Demo };
+    show::become_program(("demo", profile), &[], args.toolchain, &arguments, &[])
 }

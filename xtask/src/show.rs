@@ -1,5 +1,4 @@
-//! What `demo` and `bench` share: both build everything for use and become a program of the tests
-//! crate.
+//! What `demo` and `bench` share: both build the agent and become a program of the tests crate.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -11,11 +10,10 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{build_ebpf, child, paths, privilege};
 
-/// Builds the kernel programs, the agent and the program `name`, which needs `needs` besides, then becomes that
-/// program: it
-/// gets signals and returns exit codes itself.
+/// Builds the kernel programs, the agent and the program `name`, which needs `needs` besides. Then becomes that
+/// program, which gets signals and returns exit codes itself.
 pub(crate) fn become_program(
-    name: &str,
+    (name, profile): (&str, Profile),
     needs: &[Need],
     toolchain: ToolchainArgs,
     arguments: &[String],
@@ -30,9 +28,13 @@ pub(crate) fn become_program(
         build_ebpf::ensure_agents(toolchain)?;
     }
     let objects = paths::bpf_objects();
-    let agent = build::agent(Profile::Release, &["--package", "kube-vip"])?;
     let why = "it makes the lab and runs the agents in it";
-    let program = build::program(name, Profile::Release, &["--package", "kube-vip-tests"], why)?;
+    // With one selection the two share their dependencies. A measured agent has to be the one that users get.
+    let both = ["--package", "kube-vip", "--package", "kube-vip-tests"];
+    let (of_agent, of_program) =
+        if profile == Profile::Release { both.split_at(2) } else { (&both[..], &both[..]) };
+    let agent = build::agent(profile, of_agent)?;
+    let program = build::program(name, profile, of_program, why)?;
 
     let by_hand = format!(
         "KUBE_VIP_BIN={} KUBE_VIP_BPF_DIR={} {} {}",
