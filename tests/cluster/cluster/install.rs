@@ -67,6 +67,10 @@ fn chart_and_kustomize_bases_with_the_image() -> Result<()> {
         bring_release(&site)?;
         site.apply("n1", &web())?;
         site.kubectl("n1", &format!("annotate service web kube-vip.io/loadbalancerIPs={ADDRESS}"))?;
+        // kube-proxy sets route_localnet when it starts.
+        eventually(PATIENCE, "kube-proxy", || {
+            shell(&site, "grep -q 1 /proc/sys/net/ipv4/conf/all/route_localnet")
+        })?;
         for form in [CHART, KUSTOMIZE] {
             life_cycle(&site, &form).with_context(|| {
                 form.agents.iter().map(|name| site.state("service/web", name)).collect::<String>()
