@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use crate::build::Profile;
+use crate::progress::note;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{kubernetes, show};
@@ -49,5 +50,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
         kubernetes::ensure()?;
     }
     let profile = if args.release { Profile::Release } else { Profile::Demo };
+    if !args.release {
+        note("agents and client are unoptimised and slow; --release shows their real speed");
+    }
     show::become_program(("demo", profile), &[], args.toolchain, &arguments, &[])
 }
