@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,7 +55,10 @@ pub(crate) fn rows(swaps: u32) -> Result<Vec<Row>> {
     let done = AtomicBool::new(false);
     let capture = Capture::start(maker, "make")?;
     let traffic = thread::scope(|scope| -> Result<_> {
-        let making = scope.spawn(|| maker.in_net(|| make(&done)));
+        let (flowing, flows) = mpsc::channel::<()>();
+        let making = scope.spawn(|| maker.in_net(|| make(flowing, &done)));
+        // The generator takes longer to load than all swaps do.
+        let _ = flows.recv();
         let mut changes = (0..swaps).map(|change| &tables[(change % 2) as usize]);
         let swapped = changes.try_for_each(|table| {
             mirror.apply(&mut object.maps, table, 0)?;
@@ -62,8 +66,8 @@ pub(crate) fn rows(swaps: u32) -> Result<Vec<Row>> {
             Ok(())
         });
         done.store(true, Ordering::Relaxed);
-        let traffic = making.join().map_err(|_| anyhow!("the generator panicked"))?;
-        swapped.and(traffic)
+        let traffic = making.join().map_err(|_| anyhow!("the generator panicked"))??;
+        swapped.map(|()| traffic)
     })?;
     let found = expected.judge(&capture.finish()?);
     found.examples.iter().for_each(|wrong| eprintln!("    wrong: {wrong}"));
@@ -85,12 +89,13 @@ struct Traffic {
     arrived: u64,
 }
 
-/// Sends until it is over, and waits for what is under way.
-fn make(done: &AtomicBool) -> Result<Traffic> {
+/// Sends until it is over, and waits for what is under way. Drops `flowing` when it begins.
+fn make(flowing: Sender<()>, done: &AtomicBool) -> Result<Traffic> {
     let mut generator = Generator::new("seen_xdp", &["make"])?;
     let frame = forwarded_frame()?;
     generator.set(&frame, FLOWS)?;
     let ifindex = if_nametoindex("make")?;
+    drop(flowing);
     let mut sent = 0;
     while !done.load(Ordering::Relaxed) {
         generator.send(ifindex, &frame, BURST)?;
