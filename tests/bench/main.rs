@@ -3,6 +3,7 @@
 mod agent;
 mod changes;
 mod churn;
+mod emulated;
 mod failover;
 mod figures;
 mod frames;
@@ -12,6 +13,7 @@ mod lease;
 mod live;
 mod measure;
 mod plan;
+mod profile;
 mod report;
 mod routers;
 mod services;
@@ -57,6 +59,10 @@ struct Arguments {
     /// With `services` or `routers`: the same for another program that takes kube-vip's settings
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
+    /// With `packets`, `profile`, `live` or `swaps`: in a virtual machine with this kernel (5.10, 6.1, 6.12), where
+    /// an instruction takes a nanosecond
+    #[arg(long, value_name = "VERSION", requires = "section")]
+    kernel: Option<String>,
     /// With `failover`: nodes of a Kubernetes control plane, which elect by a Lease
     #[arg(long)]
     kubernetes: bool,
@@ -66,8 +72,9 @@ struct Arguments {
 }
 
 /// Their names, in the order in which they are measured.
-const SECTIONS: [&str; 12] = [
+const SECTIONS: [&str; 13] = [
     "packets",
+    "profile",
     "verifier",
     "live",
     "tcp",
@@ -86,22 +93,41 @@ const LONG: [&str; 5] = ["failover", "services", "changes", "kubeProxy", "router
 
 fn main() -> ExitCode {
     if std::process::id() == 1 {
-        // In a virtual machine that `verifier` has started.
-        lab::verifier::first_process();
+        emulated::first_process();
     }
     if lab::Worker::role().is_some() {
         return lab::Worker::be_servers().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     let arguments = Arguments::parse();
-    if let Some(file) = &arguments.figures {
-        return match show_in_page(file) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                eprintln!("error: {error:#}");
-                ExitCode::FAILURE
-            }
-        };
+    let done = match (&arguments.figures, &arguments.kernel, arguments.section.as_deref()) {
+        (Some(file), ..) => show_in_page(file),
+        (None, Some(kernel), Some(section)) if section != "profile" => {
+            emulated::section(kernel, section, &arguments.for_guest())
+        }
+        _ => {
+            measure(&arguments);
+            Ok(())
+        }
+    };
+    done.map_or_else(
+        |error| {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}
+
+impl Arguments {
+    /// The options as the kernel's command line takes them.
+    fn for_guest(&self) -> Vec<String> {
+        let flags = [(self.json, "--json"), (self.quick, "--quick")];
+        let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, it)| it.to_owned());
+        flags.chain(self.only.iter().map(|text| format!("\"--only={text}\""))).collect()
     }
+}
+
+fn measure(arguments: &Arguments) {
     let mut report = Report::default();
     let mut add = |section: Section| {
         let text = report.add(section);
@@ -110,8 +136,9 @@ fn main() -> ExitCode {
         }
     };
     let quick = arguments.quick;
-    let sections: [(&str, &dyn Fn() -> Section); 12] = [
+    let sections: [(&str, &dyn Fn() -> Section); 13] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref())),
+        ("profile", &|| profile(arguments)),
         ("verifier", &verifier),
         ("live", &|| live(quick)),
         ("tcp", &|| tcp(quick)),
@@ -122,7 +149,7 @@ fn main() -> ExitCode {
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
         ("kubeProxy", &|| beside_kube_proxy(quick)),
-        ("routers", &|| behind_routers(&arguments)),
+        ("routers", &|| behind_routers(arguments)),
     ];
     let wanted = arguments.section.as_deref().or(arguments.only.as_ref().map(|_| "packets"));
     let is_wanted = |key: &str| wanted.map_or(!LONG.contains(&key), |only| only == key);
@@ -131,7 +158,7 @@ fn main() -> ExitCode {
     }
     if arguments.json {
         println!("{:#}", report.json());
-        return ExitCode::SUCCESS;
+        return;
     }
     for title in report.missing() {
         println!("\nnot measured: {title}");
@@ -142,7 +169,6 @@ fn main() -> ExitCode {
     } else {
         println!("\ntargets missed:\n{}", misses.join("\n"));
     }
-    ExitCode::SUCCESS
 }
 
 /// Writes the figures of an earlier measurement into the page for them, from the repository's root.
@@ -164,6 +190,15 @@ fn ways(plan: &ways::Plan, only: Option<&str>) -> Section {
             plan.samples, plan.repeat
         ),
         rows: reason(measured),
+    }
+}
+
+fn profile(Arguments { kernel, only, .. }: &Arguments) -> Section {
+    let kernel = kernel.as_deref().unwrap_or(profile::KERNEL);
+    Section {
+        key: "profile",
+        title: format!("One packet through the programs, by single steps on Linux {kernel}"),
+        rows: reason(profile::measure(kernel, only.as_deref())),
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) fn rows() -> Result<Vec<Row>> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.join("boot").is_dir())
         .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
+        // `6.12-arm64` cannot run this program.
+        .filter(|name| !name.contains('-'))
         .collect();
     // 5.10 before 6.1, 6.1 before 6.12.
     kernels.sort_by_key(|name| {

@@ -91,6 +91,21 @@ pub(crate) fn measure(plan: &Plan, only: Option<&str>) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Runs a frame of each way of a single flow once, through the program that the agent loads. `before` gets the
+/// way's title and the program's name right before.
+pub(crate) fn run_each_once(
+    kernel: &mut Kernel,
+    only: &str,
+    mut before: impl FnMut(&str, &str),
+) -> Result<()> {
+    for way in all().iter().filter(|way| way.flows == FEW && way.title().contains(only)) {
+        way.check(kernel).with_context(|| way.title())?;
+        before(&way.title(), program(way.hook, Variant::Plain));
+        kernel.once(way.hook, Variant::Plain, &way.frame)?;
+    }
+    Ok(())
+}
+
 /// How much dearer IPv6 is, for the ways that have a target.
 fn families(ways: &[Way]) -> Vec<Row> {
     let is_v6 = |way: &&Way| way.family == "IPv6" && way.target.is_some();

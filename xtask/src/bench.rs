@@ -21,6 +21,8 @@ use crate::{kernels, kubernetes, show};
   cargo xtask bench
   cargo xtask bench --json > bench.json
   cargo xtask bench verifier                 the programs on all kernels' verifiers
+  cargo xtask bench profile --only reply     instructions and calls of a packet, by function
+  cargo xtask bench live --kernel 6.12       in a virtual machine whose clock counts instructions
   cargo xtask bench failover                 losses and handovers, next to keepalived
   cargo xtask bench failover --kubernetes    the same for a control plane, with a real API server
   cargo xtask bench services                 a thousand Services of Kubernetes, and more")]
@@ -49,10 +51,10 @@ pub(crate) fn run(args: Args) -> Result<()> {
     if arguments.iter().any(|argument| argument == "routers") {
         variables.push(kernels::routers()?);
     }
-    if measures_verifiers(&arguments) {
+    if needs_kernels(&arguments) {
         match kernels::ensure(args.toolchain) {
             Ok(kernels) => variables.push((kernels::VARIABLE, kernels)),
-            Err(error) => note(&format!("only this machine's verifier is asked: {error:#}")),
+            Err(error) => note(&format!("nothing is measured in virtual machines: {error:#}")),
         }
     }
     show::become_program(
@@ -64,23 +66,26 @@ pub(crate) fn run(args: Args) -> Result<()> {
     )
 }
 
-/// Whether programs are shown to the verifiers of all kernels: asked for by name, or by naming nothing.
-fn measures_verifiers(arguments: &[String]) -> bool {
+/// Whether virtual machines run: for sections that are named, or by naming none.
+fn needs_kernels(arguments: &[String]) -> bool {
     let named = arguments.iter().any(|word| !word.starts_with('-') || word.starts_with("--only"));
-    !named || arguments.iter().any(|word| word == "verifier")
+    let asks =
+        |word: &String| word == "verifier" || word == "profile" || word.starts_with("--kernel");
+    !named || arguments.iter().any(asks)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::measures_verifiers;
+    use super::needs_kernels;
 
     #[test]
-    fn kernels_are_fetched_for_the_verifiers_alone() {
+    fn kernels_are_fetched_for_virtual_machines_alone() {
         let measures = |words: &str| {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
-            measures_verifiers(&words)
+            needs_kernels(&words)
         };
         assert!(measures("") && measures("--json --quick") && measures("verifier --json"));
+        assert!(measures("profile --only IPv6") && measures("live --kernel 6.12"));
         assert!(!measures("tcp") && !measures("--only IPv6") && !measures("--only=IPv6"));
     }
 }

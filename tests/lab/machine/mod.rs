@@ -6,6 +6,7 @@
 
 mod architecture;
 mod archive;
+mod debugger;
 mod guest;
 mod inside;
 mod modules;
@@ -14,13 +15,16 @@ use std::env;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 
 use self::architecture::Architecture;
 use self::archive::Archive;
+pub use self::debugger::{Debugger, Registers};
 pub use self::guest::Guest;
 pub use self::inside::{end, first_process, is_here, run_to_end};
 use self::modules::Modules;
@@ -204,6 +208,23 @@ impl Machine {
 
     /// Starts it and waits for its end; what it has written. Its first process gets these arguments.
     pub fn run(self, arguments: &[impl AsRef<str>], patience: Duration) -> Result<String> {
+        let mut all = String::new();
+        self.watch(arguments, patience, |line| {
+            // Shown as it comes: a machine takes its time.
+            println!("{line}");
+            all.extend([line, "\n"]);
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// The same, with each line of its console handed to `read`. An error of that ends the machine.
+    pub fn watch(
+        self,
+        arguments: &[impl AsRef<str>],
+        patience: Duration,
+        mut read: impl FnMut(&str) -> Result<()> + Send,
+    ) -> Result<()> {
         let arguments: Vec<&str> = arguments.iter().map(AsRef::as_ref).collect();
         let name = self.kernel.name.clone();
         let (output, input) = std::io::pipe().context("making a pipe")?;
@@ -214,37 +235,41 @@ impl Machine {
         command.stdin(Stdio::null()).stdout(input).stderr(File::create(&log)?);
         let mut child = command.spawn().context("starting a virtual machine (nice, qemu)")?;
         drop(command);
-        // Shown as it comes: a machine takes its time.
-        let reader = std::thread::spawn(move || {
-            let mut all = String::new();
-            for line in BufReader::new(output).split(b'\n') {
-                let line = String::from_utf8_lossy(&line?).replace('\r', "");
-                println!("{line}");
-                all = all + &line + "\n";
-            }
-            Ok::<_, std::io::Error>(all)
+        let has_failed = AtomicBool::new(false);
+        let (status, result) = thread::scope(|scope| {
+            let reader = scope.spawn(|| {
+                let mut lines = BufReader::new(output).split(b'\n');
+                let result = lines
+                    .try_for_each(|line| read(&String::from_utf8_lossy(&line?).replace('\r', "")));
+                has_failed.store(result.is_err(), Ordering::Relaxed);
+                result
+            });
+            let deadline = Instant::now() + patience;
+            let is_over = || has_failed.load(Ordering::Relaxed) || Instant::now() >= deadline;
+            (wait_or_kill(&mut child, is_over), reader.join())
         });
-        let deadline = Instant::now() + patience;
-        let status = loop {
-            if let Some(status) = child.try_wait()? {
-                break Some(status);
-            }
-            if Instant::now() >= deadline {
-                child.kill()?;
-                child.wait()?;
-                break None;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        };
-        let said = reader.join().map_err(|_| anyhow::anyhow!("the reader panicked"))??;
         let errors = fs::read_to_string(&log).unwrap_or_default();
         let _ = fs::remove_dir_all(&directory);
-        match status {
-            Some(status) if status.success() => Ok(said),
+        result.map_err(|_| anyhow!("the reader panicked"))??;
+        match status? {
+            Some(status) if status.success() => Ok(()),
             Some(status) => bail!("qemu ended with {status}: {errors}"),
             None => bail!("Linux {name} was not done within {patience:?}, see above"),
         }
     }
+}
+
+/// Its exit status; nothing where it had to be killed.
+fn wait_or_kill(child: &mut Child, is_over: impl Fn() -> bool) -> Result<Option<ExitStatus>> {
+    while !is_over() {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        thread::sleep(Duration::from_millis(50));
+    }
+    child.kill()?;
+    child.wait()?;
+    Ok(None)
 }
 
 /// The shared libraries of a program, with their loader.
