@@ -137,6 +137,27 @@ fn programs_of(pid: u32) -> Result<std::collections::BTreeSet<u32>> {
     Ok(found)
 }
 
+/// From Linux 6.8 on the agent then loads the form of its programs that needs no BTF.
+#[test]
+fn where_the_kernel_shows_no_btf_xdp_balances() -> Result<()> {
+    let lab = Lab::bridge(2, 1)?;
+    for node in lab.nodes() {
+        node.shell("[ ! -d /sys/kernel/btf ] || mount -t tmpfs none /sys/kernel/btf")?;
+    }
+    let balancers = web(&lab);
+    Cluster::start(lab, &balancers)?.explain(|cluster| {
+        for node in ["n1", "n2"] {
+            ensure!(cluster.host(node).xdp_program("eth0")?.is_some(), "{node} has no XDP program");
+        }
+        for vip in VIPS {
+            let report = cluster.client.connect(Burst::new((vip, 80), 500))?;
+            report.expect_all(500)?;
+            report.expect_even(&["n1", "n2"], 0.3)?;
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn without_bpffs_everything_works_and_ends_with_the_agent() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;

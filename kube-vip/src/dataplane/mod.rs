@@ -3,10 +3,12 @@
 mod affinity;
 mod arp_announce;
 mod attach;
+mod btf;
 pub(crate) mod cgroup;
 mod claims;
 mod clock;
 mod closed;
+mod context_tags;
 pub mod counters;
 mod driver;
 mod dry_run;

@@ -1,5 +1,6 @@
 //! The kernel programs this agent carries inside, and how they are loaded.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use aya::{Ebpf, EbpfLoader};
 use kube_vip_common::event::Event;
 use tracing::debug;
 
+use super::context_tags;
 use super::layout::{Elements, Layout, Types};
 use super::maps::{self, COUNTED_FIRST, MAP_NAMES, Maps, map_fd};
 use super::sys::{self, MapInfo, map_info};
@@ -20,7 +22,7 @@ use crate::config::Limits;
 use crate::host::memory;
 
 /// The ELF object, aligned as its parser needs.
-static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));
+pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));
 
 /// Name of the XDP program.
 pub(super) const XDP: &str = "kube_vip_xdp";
@@ -54,6 +56,12 @@ pub enum LoadError {
     /// The kernel lets no program with functions end in another one.
     #[error("loading program {XDP}: the kernel knows no tail calls in programs with functions")]
     TailCalls,
+    /// The kernel cannot verify global functions.
+    #[error(
+        "loading program {0}: the kernel has no BTF; use one with CONFIG_DEBUG_INFO_BTF=y, or a 64-bit \
+         Linux 6.8 or later"
+    )]
+    NoBtf(&'static str),
     /// The object has no such program or map: it is of another version.
     #[error("the kernel programs have no {0}")]
     Missing(&'static str),
@@ -91,7 +99,7 @@ impl Object {
     ///
     /// Whatever the kernel refuses; nothing stays behind but pins, which the caller removes.
     pub fn load(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
-        match Self::load_from(object()?, limits, pins) {
+        match Self::load_from(&object()?, limits, pins) {
             Err(LoadError::Frames) => Self::load_without_frags(limits, pins),
             result => result,
         }
@@ -103,7 +111,7 @@ impl Object {
     ///
     /// As [`load`](Self::load).
     pub fn load_without_frags(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
-        Self::load_from(&without_frags(object()?), limits, pins)
+        Self::load_from(&without_frags(&object()?), limits, pins)
     }
 
     /// As [`load`](Self::load), out of another ELF object that has the same programs and maps.
@@ -128,7 +136,7 @@ impl Object {
     ///
     /// As [`load`](Self::load), and where the kernel asks for other programs.
     pub(super) fn load_first(limits: &Limits, pins: &PathBuf) -> Result<Self, LoadError> {
-        Self::load_as(object()?, limits, Some(pins), FIRST, true)
+        Self::load_as(&object()?, limits, Some(pins), FIRST, true)
     }
 
     fn load_as(
@@ -183,6 +191,9 @@ impl Object {
 /// What the verifier says where it knows no tail calls in programs with functions.
 const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
 
+/// What it says where the kernel has no BTF (kernel/bpf/btf.c, `btf_is_prog_ctx_type`).
+const NO_BTF: &str = "btf_vmlinux is malformed";
+
 /// Loads the programs for interfaces; the kernel looks at each on a processor of its own.
 fn load_both(programs: &mut Ebpf, name: &'static str) -> Result<(), LoadError> {
     let (mut xdp, mut egress) = (None, None);
@@ -224,7 +235,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
 
 /// Loads the XDP program alone, for frames in one buffer, with the maps that the loader gives it.
 pub(super) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
-    let mut programs = loader.load(&without_frags(object()?))?;
+    let mut programs = loader.load(&without_frags(&object()?))?;
     let program = xdp(&mut programs)?;
     undisturbed(|| load_xdp(program))?;
     Ok(programs)
@@ -242,8 +253,12 @@ fn without_frags(object: &[u8]) -> Vec<u8> {
     object
 }
 
-fn object() -> Result<&'static [u8], LoadError> {
-    if OBJECT.is_empty() { Err(LoadError::Empty) } else { Ok(OBJECT) }
+fn object() -> Result<Cow<'static, [u8]>, LoadError> {
+    if OBJECT.is_empty() {
+        return Err(LoadError::Empty);
+    }
+    let tagged = context_tags::are_needed().then(|| context_tags::add(OBJECT)).flatten();
+    Ok(tagged.map_or(Cow::Borrowed(OBJECT), Cow::Owned))
 }
 
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
@@ -286,7 +301,7 @@ impl Unloaded {
         for name in sizes.keys() {
             loader.map_max_entries(name, 1);
         }
-        Ok(Self { maps: loader.load(object()?)?, sizes })
+        Ok(Self { maps: loader.load(&object()?)?, sizes })
     }
 
     /// What the kernel would say of the map of that name.
@@ -309,6 +324,9 @@ pub(super) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
             debug!("the verifier on {name}: {log}");
+            if log.contains(NO_BTF) && !context_tags::are_needed() {
+                return LoadError::NoBtf(name);
+            }
             let statistics = ["verification time", "stack depth", "subprog ", "processed "];
             let conclusion = log
                 .lines()

@@ -8,14 +8,14 @@
 //! FLOWS4 value 4 2 port
 //! ```
 
-mod btf;
 mod convert;
+mod types;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-pub(super) use self::btf::Types;
 pub(super) use self::convert::{Conversion, Misfit};
+pub(super) use self::types::Types;
 
 /// A field of a key or value; parts of a structure within have a dot in their names.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,15 +1,15 @@
-//! The fields of the maps' types, out of the object that declares them (BTF, Linux
-//! Documentation/bpf/btf.rst).
+//! The fields of the maps' types, out of the object that declares them.
 //!
 //! The kernel has them too, but opens them by number only for who may do everything.
 
+use super::super::btf::{Btf, Record, kind};
 use super::Field;
 
 /// The types of an object.
 pub(in crate::dataplane) struct Types<'a> {
     /// By number, less one.
     types: Vec<Type>,
-    names: &'a [u8],
+    btf: Btf<'a>,
 }
 
 enum Type {
@@ -21,28 +21,11 @@ enum Type {
 
 /// Of a structure or union.
 struct Member {
-    name: usize,
+    name: u32,
     of: u32,
     /// In bytes.
     at: usize,
 }
-
-/// Kinds of types (`BTF_KIND_*`, include/uapi/linux/btf.h).
-mod kind {
-    pub(super) const INT: u32 = 1;
-    pub(super) const ARRAY: u32 = 3;
-    pub(super) const STRUCT: u32 = 4;
-    pub(super) const UNION: u32 = 5;
-    pub(super) const ENUM: u32 = 6;
-    pub(super) const FUNC_PROTO: u32 = 13;
-    pub(super) const VAR: u32 = 14;
-    pub(super) const DATASEC: u32 = 15;
-    pub(super) const DECL_TAG: u32 = 17;
-    pub(super) const ENUM64: u32 = 19;
-}
-
-/// `struct btf_header`: magic, version and flags, its own length, then where types and names are.
-const MAGIC: u32 = 0x0001_eb9f;
 
 /// Structures within each other; a type that has itself inside would go on for ever.
 const DEPTH: usize = 16;
@@ -50,51 +33,33 @@ const DEPTH: usize = 16;
 impl<'a> Types<'a> {
     /// Those of an ELF object with 64 bits and this host's byte order; nothing where it has none.
     pub(in crate::dataplane) fn of(object: &'a [u8]) -> Option<Self> {
-        Self::read(section(object, b".BTF")?)
+        Self::read(Btf::of(object)?)
     }
 
-    fn read(btf: &'a [u8]) -> Option<Self> {
-        let header = |n: usize| word(btf, 4 * n);
-        if header(0)? & 0x00ff_ffff != MAGIC & 0x00ff_ffff {
-            return None;
-        }
-        let part = |at: u32, length: u32| slice(btf.get(header(1)? as usize..)?, at, length);
-        let (all, names) = (part(header(2)?, header(3)?)?, part(header(4)?, header(5)?)?);
-        let (mut types, mut at) = (Vec::new(), 0);
-        while at < all.len() {
-            let (info, size) = (word(all, at + 4)?, word(all, at + 8)?);
-            let (count, kind) = ((info & 0xffff) as usize, info >> 24 & 0x1f);
-            at += 12;
+    fn read(btf: Btf<'a>) -> Option<Self> {
+        let read = |record: &Record| {
+            let size = record.size_or_type as usize;
             let member = |n: usize| {
-                let at = at + 12 * n;
+                let at = record.data + 12 * n;
                 // With the flag the upper byte is the width of a field of bits, of which we have none.
-                let place = word(all, at + 8)? & if info >> 31 == 1 { 0x00ff_ffff } else { !0 };
-                Some(Member {
-                    name: word(all, at)? as usize,
-                    of: word(all, at + 4)?,
-                    at: place as usize / 8,
-                })
+                let place = btf.word(at + 8)? & if record.kind_flag { 0x00ff_ffff } else { !0 };
+                Some(Member { name: btf.word(at)?, of: btf.word(at + 4)?, at: place as usize / 8 })
             };
-            types.push(match kind {
-                kind::INT | kind::ENUM | kind::ENUM64 => Type::Number { size: size as usize },
-                kind::ARRAY => {
-                    Type::Array { element: word(all, at)?, length: word(all, at + 8)? as usize }
-                }
+            Some(match record.kind {
+                kind::INT | kind::ENUM | kind::ENUM64 => Type::Number { size },
+                kind::ARRAY => Type::Array {
+                    element: btf.word(record.data)?,
+                    length: btf.word(record.data + 8)? as usize,
+                },
                 kind::STRUCT | kind::UNION => Type::Composite {
-                    size: size as usize,
-                    members: (0..count).map(member).collect::<Option<_>>()?,
+                    size,
+                    members: (0..record.count).map(member).collect::<Option<_>>()?,
                 },
                 _ => Type::Other,
-            });
-            at += match kind {
-                kind::INT | kind::VAR | kind::DECL_TAG => 4,
-                kind::ARRAY => 12,
-                kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 12 * count,
-                kind::ENUM | kind::FUNC_PROTO => 8 * count,
-                _ => 0,
-            };
-        }
-        Some(Self { types, names })
+            })
+        };
+        let types = btf.records.iter().map(read).collect::<Option<_>>()?;
+        Some(Self { types, btf })
     }
 
     /// The fields of the type with that number; nothing where it has something else than numbers.
@@ -115,7 +80,7 @@ impl<'a> Types<'a> {
         };
         let depth = depth.checked_sub(1)?;
         members.iter().try_for_each(|member| {
-            let own = self.name(member.name)?;
+            let own = self.btf.name(member.name)?;
             let name = if name.is_empty() { own.to_owned() } else { format!("{name}.{own}") };
             self.add(member.of, &name, at + member.at, depth, to)
         })
@@ -130,46 +95,13 @@ impl<'a> Types<'a> {
             Type::Other => None,
         }
     }
-
-    fn name(&self, at: usize) -> Option<&str> {
-        let name = self.names.get(at..)?;
-        std::str::from_utf8(name.split(|byte| *byte == 0).next()?).ok()
-    }
-}
-
-/// A section of an object (`Elf64_Ehdr`, `Elf64_Shdr`, elf(5)).
-fn section<'a>(object: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    let half = |at| Some(u16::from_ne_bytes(*object.get(at..)?.first_chunk()?));
-    let long = |at| Some(u64::from_ne_bytes(*object.get(at..)?.first_chunk()?) as usize);
-    let (first, size) = (long(0x28)?, usize::from(half(0x3a)?));
-    let (count, names) = (usize::from(half(0x3c)?), usize::from(half(0x3e)?));
-    let header = |n: usize| first.checked_add(n * size);
-    let content = |n: usize| {
-        let at = header(n)?;
-        object.get(long(at + 0x18)?..)?.get(..long(at + 0x20)?)
-    };
-    let names = content(names)?;
-    let is_it = |n: &usize| {
-        let found = header(*n).and_then(|at| names.get(word(object, at)? as usize..));
-        found.is_some_and(|found| {
-            found.strip_prefix(name).is_some_and(|rest| rest.first() == Some(&0))
-        })
-    };
-    content((1..count).find(is_it)?)
-}
-
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-fn slice(bytes: &[u8], at: u32, length: u32) -> Option<&[u8]> {
-    bytes.get(at as usize..)?.get(..length as usize)
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::super::btf::MAGIC;
     use super::*;
 
     /// `struct { a: u16, b: struct { c: u8, d: [u32; 3] } }` and what it is made of, by hand.
@@ -226,7 +158,7 @@ mod tests {
     #[test]
     fn structures_within_are_taken_apart() {
         let bytes = example();
-        let types = Types::read(&bytes).expect("types");
+        let types = Btf::read(&bytes).and_then(Types::read).expect("types");
         let field = |name: &str, at, size| Field { name: name.to_owned(), at, size };
         assert_eq!(
             types.fields(6),
@@ -245,10 +177,10 @@ mod tests {
             let at = at.min(bytes.len() - 4);
             bytes[at..at + 4].copy_from_slice(&word.to_ne_bytes());
             bytes.truncate(length.max(4));
-            if let Some(types) = Types::read(&bytes) {
+            if let Some(types) = Btf::read(&bytes).and_then(Types::read) {
                 let _ = types.fields(of);
             }
-            let _ = section(&bytes, b".BTF");
+            let _ = Btf::of(&bytes);
         }
     }
 }
