@@ -1,4 +1,4 @@
-//! The release programs for ARM, on Debian's kernels and with the memory of a small board.
+//! The release programs for ARM, on kernels from Debian and with the memory of a small board.
 //!
 //! Clients and backends are outside the guest, so another architecture checks byte order and checksums.
 
@@ -36,11 +36,19 @@ fn arm64_serves_by_xdp_with_pages_of_16_kib() -> Result<()> {
 }
 
 #[test]
+#[ignore = "compiles a kernel, and needs a release build"]
+fn pages_of_64_kib_and_no_btf_serve_by_xdp() -> Result<()> {
+    on_board("6.12-arm64-64k", "arm64", |board| serves_by_xdp(board, 64))
+}
+
+#[test]
 #[ignore = "takes minutes, and needs a release build"]
 fn armv7_serves_by_nftables() -> Result<()> {
     on_board("6.12-armv7", "armv7", |board| {
         let status = board.json("status")?;
         ensure!(status["data_plane"]["kind"] == "nftables", "{status:#}");
+        let reason = status["uplinks"][0]["reason"].as_str().unwrap_or_default();
+        ensure!(reason.contains("CONFIG_DEBUG_INFO_BTF"), "the cause is not named: {reason}");
         board.stop()?;
         board.start()?;
         board.balances()

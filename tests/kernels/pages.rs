@@ -1,4 +1,4 @@
-//! Pages of 64 KiB. Debian has no such kernel for arm64, so the map definitions are checked instead.
+//! Pages of 64 KiB. The test on such a kernel (`arm.rs`) runs on request only, this one always.
 
 use anyhow::{Result, ensure};
 use aya_obj::Object;

@@ -1,6 +1,7 @@
 //! The kernels that tests run in virtual machines: Debian's own, fetched once for all checkouts on this
 //! machine.
 
+mod compile;
 mod debian;
 pub(crate) mod release;
 
@@ -29,7 +30,7 @@ struct Kernel {
     /// The release of Debian that has it.
     release: &'static str,
     architecture: &'static str,
-    /// The package that depends on the newest one of the release.
+    /// The package that depends on the newest one of the release, or that has its source.
     package: &'static str,
 }
 
@@ -41,6 +42,10 @@ impl Kernel {
         package: &'static str,
     ) -> Self {
         Self { name, release, architecture, package }
+    }
+
+    fn is_compiled(&self) -> bool {
+        self.package.starts_with("linux-source")
     }
 
     /// One for this machine, without drivers of real hardware.
@@ -153,6 +158,9 @@ impl Store {
 
     fn kernel(&self, kernel: &Kernel) -> Result<()> {
         self.ensure(kernel.name, &format!("Linux {}", kernel.name), |new| {
+            if kernel.is_compiled() {
+                return compile::kernel(new, kernel.release, kernel.package);
+            }
             Debian::fetch(new, kernel.release, kernel.architecture)?.unpack_kernel(kernel.package)
         })
     }

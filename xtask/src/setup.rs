@@ -47,6 +47,14 @@ const ARM_PROGRAMS: &[Program] = &[Program {
     why: "runs programs for ARM in virtual machines",
 }];
 
+/// What Linux's build system needs besides a compiler.
+const KBUILD_PROGRAMS: &[Program] = &[
+    Program { name: "make", package: "make", why: "compiles a kernel with pages of 64 KiB" },
+    Program { name: "flex", package: "flex", why: "builds Kconfig's parser" },
+    Program { name: "bison", package: "bison", why: "builds Kconfig's parser" },
+    Program { name: "bc", package: "bc", why: "computes the kernel's time constants" },
+];
+
 /// What compiles Kubernetes' own programs; it fetches a version of itself that fits.
 const GO: Program =
     Program { name: "go", package: "golang-go", why: "compiles the API server of the tests" };
@@ -103,6 +111,8 @@ pub(crate) enum Need {
     Machines,
     /// What runs those with ARM processors.
     Arm,
+    /// What compiles a kernel.
+    Kbuild,
     /// Any Go.
     Go,
     /// What the benchmark compares with.
@@ -240,6 +250,9 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
     }
     if needs.contains(&Need::Arm) {
         survey.programs(ARM_PROGRAMS);
+    }
+    if needs.contains(&Need::Kbuild) {
+        survey.programs(KBUILD_PROGRAMS);
     }
     if needs.contains(&Need::Go) {
         match go::any() {

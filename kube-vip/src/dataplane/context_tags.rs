@@ -18,7 +18,7 @@ const GLOBAL: usize = 1;
 
 /// Whether this kernel needs the tags and knows them. They do no harm where its BTF is only hidden.
 ///
-/// Not on 32-bit machines, where the fence's deadline is not read in one piece.
+/// Not on 32-bit machines: the programs, and with them the fence, are untested there.
 pub(super) fn are_needed() -> bool {
     cfg!(target_pointer_width = "64")
         && !Path::new("/sys/kernel/btf/vmlinux").exists()

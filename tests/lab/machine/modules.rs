@@ -23,7 +23,11 @@ impl Modules {
     pub(super) fn of(directory: &Path) -> Result<Self> {
         let mut modules = BTreeMap::new();
         collect(directory, &mut modules)?;
-        ensure!(!modules.is_empty(), "there are no modules in {}", directory.display());
+        ensure!(
+            !modules.is_empty() || directory.join("modules.builtin").is_file(),
+            "there are no modules in {}",
+            directory.display()
+        );
         Ok(Self(modules))
     }
 

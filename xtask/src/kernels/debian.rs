@@ -44,10 +44,7 @@ impl<'a> Debian<'a> {
         let found = child::output(self.apt("apt-cache").args(["depends", package]))?;
         let name = found.lines().find_map(|line| line.trim().strip_prefix("Depends: linux-image"));
         let name = format!("linux-image{}", name.context("its package depends on no kernel")?);
-        let mut download = self.apt("apt-get");
-        download.args(["download", &name]).current_dir(self.directory.join("archives"));
-        child::hidden(&mut download, &format!("downloading {name}"), "kernel")?;
-        self.unpack()?;
+        self.unpack_alone(&name)?;
         let root = self.directory.join(ROOT);
         // Newer releases have one directory for both.
         let [old, new] = ["lib/modules", "usr/lib/modules"].map(|modules| root.join(modules));
@@ -57,6 +54,14 @@ impl<'a> Debian<'a> {
         }
         fs::remove_dir_all(root.join("usr"))?;
         Ok(name)
+    }
+
+    /// Unpacks a package without its dependencies.
+    pub(super) fn unpack_alone(&self, package: &str) -> Result<()> {
+        let mut download = self.apt("apt-get");
+        download.args(["download", package]).current_dir(self.directory.join("archives"));
+        child::hidden(&mut download, &format!("downloading {package}"), "kernel")?;
+        self.unpack()
     }
 
     /// Unpacks these packages with all that they need.

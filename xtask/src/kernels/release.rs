@@ -24,7 +24,7 @@ struct Group {
     tools: &'static [Tools],
 }
 
-const GROUPS: [Group; 4] = [
+const GROUPS: [Group; 5] = [
     Group {
         program: "install",
         prefix: "install::",
@@ -56,6 +56,13 @@ const GROUPS: [Group; 4] = [
     },
     Group {
         program: PROGRAM,
+        prefix: "kernels::arm::pages_of_64_kib",
+        target: Target::Arm64,
+        kernels: &[Kernel::of("6.12-arm64-64k", RELEASE, "arm64", "linux-source-6.12")],
+        tools: &[busybox("busybox-arm64", "arm64")],
+    },
+    Group {
+        program: PROGRAM,
         prefix: "kernels::arm::armv7",
         target: Target::Armv7,
         kernels: &[Kernel::of("6.12-armv7", RELEASE, "armhf", "linux-image-armmp")],
@@ -76,6 +83,10 @@ pub(crate) fn ensure_for(
     for group in selected(arguments) {
         if !group.kernels.is_empty() {
             super::setup(&[Need::Machines, Need::Arm], toolchain)?;
+        }
+        if group.kernels.iter().any(Kernel::is_compiled) {
+            super::setup(&[Need::Kbuild], toolchain)?;
+            package::target::prepare(&[group.target])?;
         }
         variables.push((super::VARIABLE, Store::with(group.kernels, group.tools)?.into()));
         targets.push(group.target);
@@ -105,7 +116,10 @@ mod tests {
     #[test]
     fn only_selected_tests_are_prepared() {
         for (words, expected) in [
-            ("kernels::arm -- --ignored", "kernels::arm::arm64 kernels::arm::armv7"),
+            (
+                "kernels::arm -- --ignored",
+                "kernels::arm::arm64 kernels::arm::pages_of_64_kib kernels::arm::armv7",
+            ),
             ("kernels::arm::armv7_serves -- --include-ignored", "kernels::arm::armv7"),
             ("install:: -- --ignored", "install::"),
             ("--test install -- --ignored", "install::"),
