@@ -59,9 +59,9 @@ struct Arguments {
     /// With `services` or `routers`: the same for another program that takes kube-vip's settings
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
-    /// With `packets`, `profile`, `live` or `swaps`: in a virtual machine with this kernel (5.10, 6.1, 6.12), where
-    /// an instruction takes a nanosecond
-    #[arg(long, value_name = "VERSION", requires = "section")]
+    /// With `packets`, `profile`, `live` or `swaps`: in a virtual machine with this kernel, where an instruction
+    /// takes a nanosecond
+    #[arg(long, value_name = "VERSION", requires = "section", value_parser = ["5.10", "6.1", "6.12"])]
     kernel: Option<String>,
     /// With `failover`: nodes of a Kubernetes control plane, which elect by a Lease
     #[arg(long)]
