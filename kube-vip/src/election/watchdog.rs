@@ -15,15 +15,15 @@ pub(super) async fn watch_over(
     mut able: watch::Receiver<bool>,
     heartbeat: watch::Receiver<Instant>,
 ) {
-    let mut told = false;
+    let mut told = None;
     loop {
         let eligible = *able.borrow_and_update();
         let hangs = heartbeat.borrow().elapsed() > PATIENCE;
-        if hangs && told {
+        if hangs && told == Some(true) {
             tracing::error!("the agent has not come round for {PATIENCE:?}: other hosts take over");
         }
         let now = eligible && !hangs;
-        if std::mem::replace(&mut told, now) != now {
+        if told.replace(now) != Some(now) {
             tell(now);
         }
         tokio::select! {

@@ -49,7 +49,7 @@ impl Candidate {
         fence: Fence,
         vips: CowSet<IpAddr>,
         guard: Option<Guard>,
-        carrier: Carrier,
+        (carrier, is_eligible): (Carrier, bool),
         heartbeat: watch::Receiver<Instant>,
     ) -> Self {
         let writer = Arc::new(Writer::new(fence, vips, guard.is_some()));
@@ -62,8 +62,9 @@ impl Candidate {
                 (settings.name.clone(), etcd::stand(clients, settings, fence))
             }
         };
+        elector.set_eligible(is_eligible);
         let elector = Arc::new(elector);
-        let eligible = watch::Sender::new(false);
+        let eligible = watch::Sender::new(is_eligible);
         let told = Arc::clone(&elector);
         let watch = watch_over(
             move |eligible| told.set_eligible(eligible),

@@ -154,8 +154,8 @@ impl Candidates {
                     let carrier = Carrier::new(self.unlinked);
                     let fence = self.fence.clone();
                     let heartbeat = self.heartbeat.clone();
-                    let candidate = Candidate::start(by, fence, vips, guard, carrier, heartbeat);
-                    candidate.set_eligible(self.able && is_here(config, lease.as_ref()));
+                    let fitness = (carrier, self.able && is_here(config, lease.as_ref()));
+                    let candidate = Candidate::start(by, fence, vips, guard, fitness, heartbeat);
                     candidate.set_reserve(self.reserve);
                     self.candidates.insert(lease, candidate);
                 }
