@@ -7,7 +7,7 @@ use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
 };
 
-use crate::host::netlink::local_address;
+use crate::host::netlink::{LOOPBACK, local_address};
 
 /// `IFA_PROTO` (Linux 5.18): who put it there. The kernel's own numbers end at 3.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
@@ -47,8 +47,6 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
 
 /// Gives an IPv4 address on `lo` the host's scope, so that an interface without an address does not borrow it as its source.
 pub(super) fn confine(message: &mut AddressMessage) {
-    /// `LOOPBACK_IFINDEX` (include/net/flow.h).
-    const LOOPBACK: u32 = 1;
     if message.header.index == LOOPBACK && message.header.family == AddressFamily::Inet {
         message.header.scope = AddressScope::Host;
     }

@@ -16,6 +16,7 @@ use super::sharing::Seat;
 use super::sys::update_link;
 use super::takeover::remove_clsact;
 use crate::config::XdpMode;
+use crate::host::netlink::lacks_egress_filter;
 use crate::plan::Uplink;
 
 /// How arriving packets are handled.
@@ -145,7 +146,8 @@ impl Attachment {
                 .and_then(|program| attach_egress(program, place.name, pin.as_deref(), place.tag));
             match egress {
                 Ok((egress, hold, added)) => {
-                    (self.egress, self.added_clsact) = (egress, added);
+                    self.egress = egress;
+                    self.added_clsact |= added;
                     if let Some(pins) = place.pins.filter(|_| added) {
                         pins.note_qdisc(self.uplink.index);
                     }
@@ -183,12 +185,12 @@ impl Attachment {
     }
 
     /// What somebody else has detached, in words.
-    pub(super) fn lost(&self, pins: &Pins) -> Option<&'static str> {
+    pub(super) fn lost(&self, place: &AttachOptions<'_>) -> Option<&'static str> {
         let sides = [(Side::In, "XDP program"), (Side::Out, "egress program")];
-        sides.into_iter().find(|(side, _)| self.is_lost(pins, *side)).map(|(_, what)| what)
+        sides.into_iter().find(|(side, _)| self.is_lost(place, *side)).map(|(_, what)| what)
     }
 
-    fn is_lost(&self, pins: &Pins, side: Side) -> bool {
+    fn is_lost(&self, place: &AttachOptions<'_>, side: Side) -> bool {
         if let (Side::In, Some(seat)) = (side, self.behind()) {
             return !seat.is_held();
         }
@@ -196,9 +198,12 @@ impl Attachment {
             (Side::In, Ingress::Native, _) => NATIVE.pin,
             (Side::In, Ingress::Generic, _) => GENERIC.pin,
             (Side::Out, _, Egress::Tcx) => TCX,
+            (Side::Out, _, Egress::Clsact) => {
+                return lacks_egress_filter(self.uplink.index, PRIORITY, place.tag);
+            }
             _ => return false,
         };
-        pins.is_detached(hook, self.uplink.index)
+        place.pins.is_some_and(|pins| pins.is_detached(hook, self.uplink.index))
     }
 
     /// The place that was behind another instance's program when it was taken, if that is what there is.
@@ -211,8 +216,8 @@ impl Attachment {
 
     /// Takes note of what somebody else has detached, so that it can be attached again; the rest
     /// stays as it is. True if there was anything.
-    pub(super) fn notice(&mut self, pins: &Pins) -> bool {
-        let lost = [Side::In, Side::Out].map(|side| (side, self.is_lost(pins, side)));
+    pub(super) fn notice(&mut self, place: &AttachOptions<'_>) -> bool {
+        let lost = [Side::In, Side::Out].map(|side| (side, self.is_lost(place, side)));
         for (side, _) in lost.into_iter().filter(|(_, lost)| *lost) {
             match side {
                 Side::In => self.ingress = Ingress::None,
@@ -290,7 +295,9 @@ fn attach_xdp(
                     return Ok((first.ingress, Some(Hold::Shared(seat, None)), None));
                 }
                 return Err("another XDP program is attached (`bpftool net` shows it) and stays; \
-                            the kernel answers for the VIPs, and nothing is balanced"
+                            the kernel answers for the VIPs, and nothing is balanced; if that is \
+                            kube_vip_xdp, a second mount at /sys/fs/bpf may hide its pins: \
+                            unmount that and restart the agent"
                     .into());
             }
             Err(error) => notes.push(format!("{}: {}", mode.pin, chain(&error))),

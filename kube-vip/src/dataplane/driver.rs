@@ -11,7 +11,7 @@ use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{info, warn};
 
 use super::affinity::Sessions;
-use super::attach::{Attachment, Egress, Ingress, chain};
+use super::attach::{AttachOptions, Attachment, Egress, Ingress, chain};
 use super::cgroup::Sockets;
 use super::claims::{self, FenceHook, OwnClients};
 use super::clock::ClockWriter;
@@ -260,6 +260,7 @@ impl Driver {
 
     /// Has the next [`apply`](Self::apply) tidy up what single changes leave behind.
     pub fn audit(&mut self) {
+        self.interfaces.audit();
         if let Some(kernel) = &mut self.kernel {
             kernel.mirror.audit();
         }
@@ -313,9 +314,9 @@ impl Driver {
 
     /// What is not attached as it should be, in a line; the kernel is asked.
     pub fn trouble(&self) -> Option<String> {
-        let pins = self.kernel.as_ref()?.pins.as_ref();
+        let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
         self.attachments().find_map(|(name, at)| {
-            if let Some(lost) = pins.and_then(|pins| at.lost(pins)) {
+            if let Some(lost) = at.lost(&AttachOptions { pins: pins.as_ref(), tag: *tag, name }) {
                 return Some(format!("{name}: somebody has detached the {lost}"));
             }
             let reason = || at.reason.as_deref().unwrap_or("programs are missing");

@@ -27,6 +27,8 @@ pub(super) struct Interfaces {
     generic: Option<String>,
     /// What an earlier agent left on other interfaces is gone.
     swept: bool,
+    /// Nothing is looked for that others have detached: asking for a filter waits for the RTNL lock.
+    is_trusted: bool,
 }
 
 /// What is needed to attach.
@@ -68,7 +70,13 @@ impl Interfaces {
                 self.attach(&mut means, name, uplink, *role)?;
             }
         }
+        self.is_trusted = true;
         Ok(())
+    }
+
+    /// Has the next [`apply`](Self::apply) attach again what others have detached.
+    pub(super) fn audit(&mut self) {
+        self.is_trusted = false;
     }
 
     /// The next [`apply`](Self::apply) leads everything to new programs; until then the old ones stay
@@ -131,7 +139,7 @@ impl Interfaces {
         let place = AttachOptions { pins: means.pins, tag: means.tag, name };
         let attachment = match old {
             Some(mut old) => {
-                let lost = means.pins.is_some_and(|pins| old.notice(pins));
+                let lost = !self.is_trusted && old.notice(&place);
                 if lost {
                     warn!("{name}: somebody has detached our programs; they are attached again");
                 }

@@ -16,6 +16,7 @@ use rtnetlink::packet_core::{
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr};
 use rtnetlink::{Handle, MulticastGroup};
@@ -27,6 +28,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Events that fit while the agent is not scheduled. Memory is taken only while they wait.
 pub(crate) const EVENT_BUFFER: usize = 4 << 20;
+
+/// The number of `lo` (`LOOPBACK_IFINDEX`, include/net/flow.h).
+pub(crate) const LOOPBACK: u32 = 1;
 
 /// A request the kernel refused, or that never got to it.
 #[derive(Debug, thiserror::Error)]
@@ -139,7 +143,6 @@ impl Requests {
 /// # Errors
 /// What the kernel said.
 pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
-    use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
     let requests = Requests::open()?;
     let at = |parent| {
         let mut message = TcMessage::with_index(ifindex.cast_signed());
@@ -176,7 +179,23 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
     let mut link = LinkMessage::default();
     link.header.index = interface;
     link.attributes = vec![LinkAttribute::AfSpecUnspec(vec![of_ipv4])];
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::SetLink(link));
+    ask_now(RouteNetlinkMessage::SetLink(link))
+}
+
+/// Whether the kernel says that an interface's clsact has no such filter on egress, or is gone itself.
+pub(crate) fn lacks_egress_filter(ifindex: u32, priority: u16, handle: u32) -> bool {
+    let mut filter = TcMessage::with_index(ifindex.cast_signed());
+    filter.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: TcHandle::MIN_EGRESS };
+    filter.header.handle = handle.into();
+    // The lower half is the protocol, 0 for any (`tc_get_tfilter`, net/sched/cls_api.c).
+    filter.header.info = u32::from(priority) << 16;
+    let refusal = ask_now(RouteNetlinkMessage::GetTrafficFilter(filter)).err();
+    matches!(refusal.and_then(|error| error.raw_os_error()), Some(libc::ENOENT | libc::EINVAL))
+}
+
+/// One request, for callers that are not async: the kernel answers within the system call.
+fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
+    let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
     request.finalize();
     let mut bytes = vec![0; request.buffer_len()];
@@ -190,6 +209,7 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
         NetlinkPayload::Error(error) => error
             .code
             .map_or(Ok(()), |code| Err(io::Error::from_raw_os_error(code.get().saturating_abs()))),
+        NetlinkPayload::InnerMessage(_) => Ok(()),
         _ => Err(io::Error::other("the kernel has not answered")),
     }
 }
