@@ -124,8 +124,12 @@ pub(crate) fn unfit_vip(
     let Some(interface) = config.interface_of(&vip) else {
         return vip_elsewhere(vip, "", links);
     };
-    let on_interface = || vip_on_interface(vip, interface, config, links.get(interface)?);
-    on_interface().or_else(|| vip_elsewhere(vip, interface, links))
+    let on_interface = links.get(interface).and_then(|link| match *interface == config.interface {
+        true => vip_on_interface(vip, interface, config, link),
+        // An interface for Services alone often has no address; replies leave by the host's routes.
+        false => ordinary_on(vip, interface, link),
+    });
+    on_interface.or_else(|| vip_elsewhere(vip, interface, links))
 }
 
 /// A VIP needs a neighbour of its own family on the interface, and must not be one.

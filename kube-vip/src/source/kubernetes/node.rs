@@ -66,8 +66,12 @@ pub async fn follow(
     {
         first.clone_into(name);
     }
-    if let Some(services) = manager.services.as_mut().filter(|_| manager.mode.is_routed()) {
-        services.interface.take_if(|it| uplink::only_holds(it, &links.borrow()));
+    if let Some(services) = &mut manager.services {
+        services.interface.take_if(|it| match it {
+            _ if manager.mode.is_routed() => uplink::only_holds(it, &links.borrow()),
+            VipInterface::Named(name) => uplink::is_local_device(name, &links.borrow()),
+            _ => false,
+        });
     }
     let mut following = Following::start(server, &manager);
     let node = Node {

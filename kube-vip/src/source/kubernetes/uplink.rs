@@ -7,9 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::config::{Config, Router, RouterAddress, VipInterface, is_link_local, is_network};
+use crate::host::netlink::LOOPBACK;
 use crate::preflight;
 use crate::settings::Manager;
 use crate::source::default_route;
@@ -31,7 +32,7 @@ pub(super) struct Uplinks {
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {
-            first: interface(manager, links).await?,
+            first: on_a_link(manager, links).await?,
             device: None,
             default_route: None,
         });
@@ -90,6 +91,37 @@ fn leads_to(name: &str, link: &Link, router: &Router) -> bool {
         }
         RouterAddress::Unnumbered(interface) => interface == name,
     }
+}
+
+/// Whether a setting names `lo` or a dummy.
+pub(super) fn is_local_device(name: &str, links: &Links) -> bool {
+    links.get(name).is_some_and(|link| link.index == LOOPBACK || link.kind == "dummy")
+}
+
+/// The interface that ARP is answered on. The Go program works with `lo` there, since Linux answers for its addresses
+/// on every link; the link with the control plane's network, else the default route's, stands in for it.
+async fn on_a_link(manager: &Manager, links: &Links) -> anyhow::Result<String> {
+    let named = interface(manager, links).await?;
+    if !is_local_device(&named, links) {
+        return Ok(named);
+    }
+    let fit = || links.iter().filter(|(_, link)| carries(link));
+    let has_a_vip = |net: &ipnet::IpNet| {
+        let mut vips = manager.control_plane.iter().flat_map(|plane| &plane.vips);
+        is_network(net) && vips.any(|vip| net.contains(vip))
+    };
+    let index = default_route::interface().await?;
+    let (name, _) = fit()
+        .find(|(_, link)| link.addresses.iter().any(has_a_vip))
+        .or_else(|| fit().find(|(_, link)| Some(link.index) == index))
+        .with_context(|| {
+            format!(
+                "vip_interface: no client is on {named}, and no Ethernet interface has the network of \
+                 the virtual IP or the default route; name the one that clients are on"
+            )
+        })?;
+    warn!("vip_interface: no client is on {named}; virtual IPs are held and announced on {name}");
+    Ok(name.clone())
 }
 
 /// The interface that the settings name, else the default route's.
