@@ -8,7 +8,7 @@ use crate::nat::PortRange;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Any of [`LOG`], [`ALL_CLIENTS`], [`TRANSLATES`], [`REPLICATES`], [`TAKES_OVER`], [`LEADS_ALONE`],
-    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`].
+    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`CUT_OFF`], [`LEAVES_UDP`].
     pub flags: u32,
     /// A TCP port of this host that is taken and never answers but with RST, host order; 0 while
     /// there is none.
@@ -61,5 +61,8 @@ pub const ADDRESSES_EXPIRE: u32 = 256;
 
 /// This host has lost the way to all others, or had a moment ago, while routers may still send it their connections.
 pub const CUT_OFF: u32 = 512;
+
+/// UDP sockets of this host are not led to backends: kube-proxy serves them.
+pub const LEAVES_UDP: u32 = 1024;
 
 assert_size!(Settings: 40);

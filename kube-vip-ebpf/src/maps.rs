@@ -22,7 +22,7 @@ use kube_vip_common::lease::{self, Lease};
 use kube_vip_common::nat::{Nat4, Nat6};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
 use kube_vip_common::rate::{Allowance, Client};
-use kube_vip_common::settings::{CUT_OFF, HAS_AFFINITIES, Settings, TAKES_OVER};
+use kube_vip_common::settings::{CUT_OFF, HAS_AFFINITIES, LEAVES_UDP, Settings, TAKES_OVER};
 use kube_vip_common::source::{RANGES, Source};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 use kube_vip_common::stray::Stray;
@@ -352,6 +352,12 @@ pub fn takes_over() -> bool {
 #[inline(always)]
 pub fn is_cut_off() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & CUT_OFF != 0)
+}
+
+/// Whether UDP sockets are left to kube-proxy.
+#[inline(always)]
+pub fn leaves_udp() -> bool {
+    SETTINGS.get(0).is_some_and(|settings| settings.flags & LEAVES_UDP != 0)
 }
 
 /// Takes all bits out of `FILTER`.

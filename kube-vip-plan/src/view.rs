@@ -42,6 +42,8 @@ pub struct View {
     pub converged: bool,
     /// This host has no way to the others, or had none a moment ago: it resets no connection that routers send it.
     pub cut_off: bool,
+    /// kube-proxy runs on this node, and knows the addresses of Services.
+    pub has_kube_proxy: bool,
     /// This host is to attract no routed VIP.
     pub drained: bool,
     /// Where rules of the packet filter balance instead of kernel programs: what they can do.
@@ -69,6 +71,7 @@ impl View {
             fenced: false,
             converged: false,
             cut_off: false,
+            has_kube_proxy: false,
             drained: false,
             forwards: None,
         }
@@ -164,6 +167,8 @@ pub struct Link {
     pub addresses: Vec<ipnet::IpNet>,
     /// What it is called besides (`ip link property`, Linux 5.5).
     pub other_names: Vec<String>,
+    /// The number of the interface that it stands on, where that is in the same network namespace.
+    pub parent: Option<u32>,
 }
 
 /// The way to an address, as routes and neighbours have it now.

@@ -87,6 +87,8 @@ impl Lab {
         let link = format!("pod{number}");
         let mut batch = String::new();
         join(&mut batch, BRIDGE, &link, "eth0", host.holder(), own.mac)?;
+        // kube-proxy may lead a Pod to itself.
+        writeln!(batch, "link set {link} type bridge_slave hairpin on")?;
         node.feed(&["ip", "-batch", "-"], &batch)?;
         node.in_net(|| plain_frames(&link))?;
         let Addresses { v4, v6, .. } = own;

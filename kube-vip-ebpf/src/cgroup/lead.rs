@@ -52,7 +52,7 @@ fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
     }
     let protocol = match call.protocol() {
         6 => protocol::TCP,
-        17 => protocol::UDP,
+        17 if !maps::leaves_udp() => protocol::UDP,
         _ => return Verdict::Proceed,
     };
     let [high, low] = vip.address;

@@ -91,6 +91,11 @@ impl Agent {
     fn set_parameters(&mut self, state: &State, outcome: &mut Outcome) -> Option<Forwards> {
         let uplinks: Vec<_> = state.config.interfaces().collect();
         outcome.failures.extend(self.parameters.ask_by_the_links_address(&uplinks));
+        if state.config.vips.records().any(|vip| !vip.is_routed()) {
+            self.sources.look_for_arp_flux(&uplinks);
+        }
+        let answering = self.sources.arp_flux.borrow_and_update().clone();
+        outcome.failures.extend(self.parameters.answer_only_for_their_own(&answering));
         let has_rules = state.drivers.dataplane.has_rules();
         has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
     }
@@ -135,6 +140,7 @@ impl Agent {
             fenced: state.is_fenced(),
             converged: false,
             cut_off: false,
+            has_kube_proxy: *self.sources.has_kube_proxy.borrow(),
             drained: state
                 .config
                 .routing

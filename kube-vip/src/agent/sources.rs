@@ -10,7 +10,9 @@ use tokio::time::timeout;
 use crate::config::{Config, Peer, ServicePorts};
 use crate::peers::Said;
 use crate::plan;
+use crate::source::arp_flux::{self, Question};
 use crate::source::health::{self, Healths};
+use crate::source::kube_proxy;
 use crate::source::links::{self, Links};
 use crate::source::neighbours::{self, Hops};
 use crate::source::probes::{self, Notifier};
@@ -31,6 +33,10 @@ pub(super) struct Sources {
     checks: watch::Sender<BTreeSet<Check>>,
     /// The backends that the owner leaves out, where hosts elect by a Lease.
     pub(super) said: watch::Receiver<Said>,
+    /// The other interfaces that answer ARP on an uplink's segment.
+    pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
+    arp_question: watch::Sender<Question>,
+    pub(super) has_kube_proxy: watch::Receiver<bool>,
 }
 
 impl Sources {
@@ -39,7 +45,7 @@ impl Sources {
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = watch::Sender::new(plan::checks(config));
-        let targets = watch::Sender::default();
+        let (targets, arp_question) = (watch::Sender::default(), watch::Sender::default());
         let (probes, notifier) = probes::follow(targets.subscribe());
         Ok(Self {
             links: links::follow().await?,
@@ -51,12 +57,25 @@ impl Sources {
             health: health::follow(checks.subscribe()),
             checks,
             said: watch::Sender::default().subscribe(),
+            arp_flux: arp_flux::follow(arp_question.subscribe()),
+            arp_question,
+            has_kube_proxy: watch::Sender::default().subscribe(),
         })
     }
 
     /// Has the next hops found to all hosts and backends that need one.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
         update(&self.destinations, plan::wanted(config, ports));
+    }
+
+    /// Has kube-proxy looked for from now on.
+    pub(super) fn look_for_kube_proxy(&mut self) {
+        self.has_kube_proxy = kube_proxy::follow();
+    }
+
+    /// Has the segments of these uplinks probed for other interfaces of this host.
+    pub(super) fn look_for_arp_flux(&self, uplinks: &[&String]) {
+        update(&self.arp_question, Question::of(uplinks, &self.links.borrow()));
     }
 
     /// Has these data planes probed.
@@ -91,6 +110,8 @@ impl Sources {
             Ok(()) = self.hops.changed() => {}
             Ok(()) = self.probes.changed() => {}
             Ok(()) = self.health.changed() => {}
+            Ok(()) = self.arp_flux.changed() => {}
+            Ok(()) = self.has_kube_proxy.changed() => {}
             else => std::future::pending().await,
         }
     }
@@ -102,6 +123,7 @@ impl Sources {
         self.hops.mark_unchanged();
         self.probes.mark_unchanged();
         self.health.mark_unchanged();
+        self.has_kube_proxy.mark_unchanged();
     }
 }
 

@@ -108,6 +108,10 @@ pub(super) async fn run(
     });
 
     let mut sources = Sources::start(&config, &ports).await?;
+    // kube-proxy learns a Service's address from its status.
+    if cluster.as_ref().and_then(|it| it.manager.services.as_ref()).is_some_and(|it| it.writes) {
+        sources.look_for_kube_proxy();
+    }
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
     let mut election =
         election(&config, candidacy, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;

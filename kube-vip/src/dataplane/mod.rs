@@ -2,6 +2,7 @@
 
 mod affinity;
 mod arp_announce;
+mod arp_ignore;
 mod attach;
 mod btf;
 pub(crate) mod cgroup;

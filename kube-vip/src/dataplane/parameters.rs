@@ -23,7 +23,7 @@ pub(super) const IPV4: &str = "/proc/sys/net/ipv4/conf";
 
 /// Those that the kernel takes by netlink too, with their numbers (`IPV4_DEVCONF_FORWARDING` and so on,
 /// include/uapi/linux/ip.h).
-const BY_NETLINK: [(&str, u16); 2] = [("forwarding", 1), ("arp_announce", 18)];
+const BY_NETLINK: [(&str, u16); 3] = [("forwarding", 1), ("arp_announce", 18), ("arp_ignore", 19)];
 
 impl Parameters {
     /// Takes up what an earlier agent of the instance has changed.

@@ -189,10 +189,13 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         carrier: flags.contains(LinkFlags::LowerUp),
         addresses,
         other_names: Vec::new(),
+        parent: None,
     };
     let mut name = None;
+    let is_abroad = message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
     for attribute in &message.attributes {
         match attribute {
+            LinkAttribute::Link(parent) if !is_abroad => link.parent = Some(*parent),
             LinkAttribute::IfName(found) => name = Some(found.clone()),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::PropList(found) => {

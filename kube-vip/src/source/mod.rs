@@ -1,10 +1,12 @@
 //! What is learnt from outside. No source changes the host.
 
+pub mod arp_flux;
 mod change;
 pub mod default_route;
 pub mod duplicates;
 pub mod file;
 pub mod health;
+pub mod kube_proxy;
 pub mod kubernetes;
 pub mod links;
 pub mod names;

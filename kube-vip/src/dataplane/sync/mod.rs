@@ -29,8 +29,8 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, CUT_OFF, LEADS_ALONE, LIMITS_ERRORS, LOG, REPLICATES, Settings,
-    TRANSLATES,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, CUT_OFF, LEADS_ALONE, LEAVES_UDP, LIMITS_ERRORS, LOG,
+    REPLICATES, Settings, TRANSLATES,
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
@@ -413,6 +413,7 @@ impl Mirror {
         let owns = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         let mut flags = LIMITS_ERRORS | if desired.logging { LOG } else { 0 };
         flags |= if desired.clients.whose == LocalClients::All { ALL_CLIENTS } else { 0 };
+        flags |= if desired.clients.leaves_udp { LEAVES_UDP } else { 0 };
         // What comes to a host that has just lost its VIPs is as good as to the next one.
         flags |= if owns || desired.replicates { TRANSLATES } else { 0 };
         flags |= if desired.replicates { REPLICATES } else { 0 };
