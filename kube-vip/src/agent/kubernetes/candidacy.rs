@@ -1,6 +1,6 @@
 //! How this node stands for Leases, by the settings.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{anyhow, ensure};
 use kube_vip_kubernetes::client::{Access, ConnectError};
 use kube_vip_kubernetes::lease::{self, Settings, Several, Timing};
 use kube_vip_kubernetes::{Client, etcd};
@@ -50,7 +50,14 @@ pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Resu
     match server.look().await {
         Ok(way) => {
             let client = lease::client(server, way, &settings.timing);
-            client.context("no client for the API server")
+            // kube's errors repeat their cause in their own text.
+            client.map_err(|error| {
+                let why = error.to_string();
+                anyhow!(
+                    "no client for the API server: {}",
+                    why.trim_start_matches("ServiceError: ")
+                )
+            })
         }
         // kubeadm may write the kubeconfig while this runs already. Whoever has the client looks again.
         Err(error @ ConnectError::NoWay(_)) => Ok(server.nobody(&error)),
