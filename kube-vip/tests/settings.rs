@@ -67,3 +67,32 @@ fn a_manifest_comes_alone_on_standard_output() {
     assert!(text(&output.stdout).starts_with("apiVersion: v1\nkind: Pod\n"));
     assert!(text(&output.stderr).contains("warning: kube-vip would not start so: --bgp"));
 }
+
+#[test]
+fn nothing_is_dropped_without_a_word() {
+    let (arp, address) = (WELL[0], WELL[2]);
+    let old = [arp, ("vip_address", "192.168.0.40"), ("vip_leaderelection", "true")];
+    let unknown = [&WELL[..], &[("vip_leaderelectaliveduration", "30")]].concat();
+    for (line, variables, expected) in [
+        ("check", &unknown[..], "vip_leaderelectaliveduration: there is no such variable"),
+        ("check --port=6443 --port=9345", &WELL, "--port: is there 2 times"),
+        ("check", &[arp, address, ("svc_enable", "true")], "no effect without cp_enable"),
+        ("check", &old, "as in manifests with `start`"),
+    ] {
+        let output = run(line, variables);
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert!(output.status.success() && said.contains(expected), "{expected}\n{said}");
+    }
+}
+
+#[test]
+fn a_file_may_have_the_names_of_variables_as_keys() {
+    let file = std::env::temp_dir().join(format!("kube-vip-keys-{}.yaml", std::process::id()));
+    std::fs::write(&file, "vip_arp: true\ncp_enable: true\naddress: 192.168.0.40\n")
+        .expect("a file");
+    let output = run(&format!("check -o json --config-file {}", file.display()), &[]);
+    std::fs::remove_file(&file).expect("the file");
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(shown["settings"]["vip_arp"]["value"], true);
+}

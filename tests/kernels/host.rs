@@ -59,6 +59,8 @@ pub(super) const TOOLS: [&str; 12] =
 pub(super) const MOST_TAKEN: u64 = 256;
 
 pub(super) const AGENT: &str = "/kube-vip";
+/// The variable that names another test to run inside the machine.
+pub(super) const INSIDE: &str = "KUBE_VIP_INSIDE";
 const DONE: &str = "everything works";
 
 /// What a card is like whose driver refuses programs: without these the frame has no room for what one
@@ -86,7 +88,7 @@ fn everything_works_on(kernel: &str) -> Result<()> {
         ]);
     }
     let began = Instant::now();
-    let said = machine.run(&arguments("first_process"), WHOLE)?;
+    let said = machine.run(&arguments("host::first_process"), WHOLE)?;
     println!("Linux {kernel}: {:?}", began.elapsed());
     ensure!(
         said.lines().any(|line| line == DONE),
@@ -95,8 +97,8 @@ fn everything_works_on(kernel: &str) -> Result<()> {
     Ok(())
 }
 
-fn arguments(test: &str) -> [String; 4] {
-    ["--ignored", "--exact", &format!("kernels::host::{test}"), "--nocapture"].map(str::to_owned)
+pub(super) fn arguments(test: &str) -> [String; 4] {
+    ["--ignored", "--exact", &format!("kernels::{test}"), "--nocapture"].map(str::to_owned)
 }
 
 #[test]
@@ -127,7 +129,8 @@ fn first_process() {
     let run = || {
         machine::first_process()?;
         let mut command = Command::new(PROGRAM);
-        command.args(arguments("inside")).env("PATH", "/bin").env("KUBE_VIP_BIN", AGENT);
+        let inside = std::env::var(INSIDE).unwrap_or_else(|_| "host::inside".to_owned());
+        command.args(arguments(&inside)).env("PATH", "/bin").env("KUBE_VIP_BIN", AGENT);
         machine::run_to_end(&mut command)
     };
     println!("\n{:?}", run());

@@ -6,5 +6,6 @@ mod kernels {
     mod confined;
     mod host;
     mod pages;
+    mod stacked;
     mod verifier;
 }

@@ -61,10 +61,10 @@ impl Agents {
             // Whoever started before the others has found them silent, and its tables change once
             // more when they answer.
             agent.wait_until("all other hosts have answered", |status| {
-                let peers = status["peers"].as_array().into_iter().flatten();
-                peers
-                    .into_iter()
-                    .all(|peer| peer["answered_ms"].is_u64() && peer["reason"].is_null())
+                let mut peers = status["peers"].as_array().into_iter().flatten();
+                // Only kernel programs answer.
+                status["data_plane"]["kind"] == "nftables"
+                    || peers.all(|peer| peer["answered_ms"].is_u64() && peer["reason"].is_null())
             })?;
             agent.wait_for(balancers)?;
         }

@@ -116,7 +116,7 @@ pub use routed::{
 };
 pub use router::Router;
 pub use server::Server;
-pub use services::Services;
+pub use services::{Case, Services};
 pub use site::Site;
 pub use stream::{Passed, Stream};
 pub use sweep::{Sweep, first_answers, sweep};

@@ -36,6 +36,9 @@ const SETTINGS: [(&str, &str); 3] = [
     ("vip_cgrouproot", "/sys/fs/cgroup"),
 ];
 
+/// A part of a test.
+pub type Case = fn(&mut Services) -> Result<()>;
+
 /// Nodes n1 to n3 with agents that serve Services alone, the API server on x1, and a client c1.
 #[derive(Debug)]
 pub struct Services {
@@ -103,6 +106,32 @@ impl Services {
     /// Runs a test and adds what the agents know to what it fails with.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| self.explanation(&error))
+    }
+
+    /// Runs named cases one after the other, which spares each the start of a cluster. Pods and the Services of
+    /// the namespace `default` are deleted between them. The error names every case that failed.
+    pub fn cases(mut self, cases: &[(&str, Case)]) -> Result<()> {
+        let mut failures = Vec::new();
+        for (name, case) in cases {
+            let result = case(&mut self);
+            println!("{name}: {}", if result.is_ok() { "ok" } else { "FAILED" });
+            failures.extend(result.err().map(|it| format!("{name}: {}", self.explanation(&it))));
+            self.delete_services()?;
+            let pods: Vec<String> = self.pods.iter().map(|pod| pod.name().to_owned()).collect();
+            pods.iter().try_for_each(|pod| self.end_pod(pod))?;
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+        Ok(())
+    }
+
+    fn delete_services(&self) -> Result<()> {
+        const ALL: &str = "/api/v1/namespaces/default/services";
+        let services = self.admin.get(ALL)?;
+        let services = services["items"].as_array().into_iter().flatten();
+        services
+            .filter(|it| it["spec"]["type"] == "LoadBalancer")
+            .filter_map(|it| it["metadata"]["name"].as_str())
+            .try_for_each(|name| self.admin.delete(&format!("{ALL}/{name}")))
     }
 
     /// An error with what the agents know.

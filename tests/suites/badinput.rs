@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Config, Connection, Lab, Launch, PATIENCE, Refusal, STATE_DIR, Server, VIPS, by_quorum,
-    eventually, owner, web,
+    Agent, Balancer, Config, Connection, Credentials, Lab, Launch, PATIENCE, Refusal, STATE_DIR,
+    Server, Transport, User, VIPS, backends, by_quorum, eventually, managing, owner, web,
 };
 
 /// What is put in place of what, and what the message has to name.
@@ -229,6 +229,35 @@ fn what_is_no_file_is_refused() -> Result<()> {
     fs::write(&path, Config::of(&lab, node, &web(&lab)).to_string())?;
     let line = ["start", "-c", &path, "--log-level", "loud"];
     Refusal::of(node, &line, &Launch::default())?.expect(&["loud", "debug"])
+}
+
+#[test]
+fn a_file_that_would_never_end_or_fit_is_refused() -> Result<()> {
+    let lab = Lab::bridge(1, 0)?;
+    refuse(&lab, "vip: &a [*a]\n", &["line 1", "alias", "write it out"])?;
+    let node = lab.host("n1");
+    let port =
+        |port| Balancer::new(&format!("p{port}"), Transport::Udp, port, backends([node], 53));
+    let mut config = Config::of(&lab, node, &(20_000..30_000).map(port).collect::<Vec<_>>());
+    config.vips = (100..210).map(|last| [10, 77, 0, last].into()).collect();
+    refuse(&lab, &config.to_string(), &["1100000 frontends", "at most 1048576"])
+}
+
+#[test]
+fn a_client_certificate_of_version_1_is_refused_with_the_way_to_another() -> Result<()> {
+    let lab = Lab::bridge(1, 0)?;
+    let node = lab.host("n1");
+    let credentials = Credentials::new(node.directory(), &[node])?;
+    let kubeconfig = credentials.kubeconfig("old.conf", (node.v4(), 6443).into(), &User::Admin)?;
+    // From OpenSSL 3.2 on this takes `req -x509v1`.
+    node.shell(&format!(
+        "cd {}; openssl req -new -key admin.key -subj /CN=old -x509v1 -out admin.crt || \
+         openssl req -new -key admin.key -subj /CN=old | openssl x509 -req -signkey admin.key -out admin.crt",
+        node.directory().display()
+    ))?;
+    let launch = managing(node, &kubeconfig, &[("RUST_LOG", "error")]);
+    let refusal = Refusal::of(node, &["manager"], &launch)?;
+    refusal.expect(&["X.509 of version 1", "openssl x509"])
 }
 
 /// The file of one of two instances, on a host of its own.

@@ -180,7 +180,7 @@ fn services_of_another_class_and_ignored_ones_are_left_alone() -> Result<()> {
     explained(|cluster| {
         let (other, ignored, ours) = (at(126), at(127), at(128));
         serve_with(cluster, "other", other, "", "loadBalancerClass: example.com/other")?;
-        serve(cluster, "ignored", ignored, ", kube-vip.io/ignore: 'true'")?;
+        serve(cluster, "ignored", ignored, ", kube-vip.io/ignore: 'True'")?;
         serve_with(cluster, "ours", ours, "", "loadBalancerClass: kube-vip.io/kube-vip-class")?;
         served(cluster, ours)?;
         std::thread::sleep(STAYS);

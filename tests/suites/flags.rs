@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Config, Connection, Lab, Launch, PATIENCE, Refusal, Server, VIPS,
-    eventually, owner, web,
+    Agent, BACKEND_PORT, Balancer, Config, Connection, Lab, Launch, PATIENCE, Refusal, Server,
+    VIPS, eventually, owner, web,
 };
 
 #[test]
@@ -75,5 +75,20 @@ fn a_wrong_flag_is_named() -> Result<()> {
     let flags = ["start", "--vip=10.77.0.100", "--interface=eth0", "--localPeer=n1:10.77.0.11:1"];
     refuse(&flags, peers, &["error: vip_peers: remotePeers[0].port", "99999"])?;
     refuse(&flags, ("vip_peers", "n2:10.77.0.12:1"), &["secret", "vip_secret"])?;
+    Ok(())
+}
+
+#[test]
+fn an_old_file_whose_ports_are_not_on_the_vip_is_served_with_a_warning() -> Result<()> {
+    let lab = Lab::bridge(1, 1)?;
+    let node = lab.host("n1");
+    let _server = Server::on_port(node, BACKEND_PORT)?;
+    let balancers: Vec<_> = web(&lab).into_iter().map(Balancer::on_own_addresses).collect();
+    // As programs write it that know only floats.
+    let file = Config::of(&lab, node, &balancers).to_string().replace("port: 80\n", "port: 80.0\n");
+    let mut agent = Agent::start_with(node, &file)?;
+    agent.wait_for(&balancers)?;
+    ensure!(Connection::open(lab.host("c1"), (node.v4(), 80).into())?.who()?.host == "n1");
+    ensure!(agent.log().contains("write `bindToVip: true`"), "{}", agent.log());
     Ok(())
 }

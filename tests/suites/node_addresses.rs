@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::{
     Admin, Agent, ApiServer, Burst, Cluster, Host, Lab, SIDE_VIP, Setup, Topology, VIPS, by_quorum,
-    eventually, managing, who_has,
+    container, eventually, managing, program, who_has,
 };
 use serde_json::json;
 
@@ -261,4 +261,57 @@ fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
     })?;
     agent.cli(&["status", "--alive"])?;
     Ok(())
+}
+
+#[test]
+fn an_agent_that_may_not_list_endpoint_slices_says_what_it_waits_for() -> Result<()> {
+    let lab = Lab::bridge(1, 0)?;
+    let (node, program) = (lab.host("n1"), program()?.display().to_string());
+    let server = ApiServer::start(node)?;
+    server.register(node, true)?;
+    let admin = Admin::new(&server, node)?;
+    let print = |words: &str| node.shell(&format!("{program} manifest {words}"));
+    admin.apply(&print("rbac")?.replace("endpointslices", "nothing"))?;
+    let manifest = print("daemonset --services --inCluster --arp --interface eth0")?;
+    let agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
+    eventually(PATIENCE, "word of what is awaited", || {
+        let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
+        ensure!(said.contains("waits for the API server: its log says"), "{said}");
+        ensure!(
+            agent.log().contains("cannot list resource \"endpointslices\""),
+            "its log does not"
+        );
+        Ok(())
+    })
+    .with_context(|| agent.log())
+}
+
+#[test]
+fn lo_as_the_interface_for_arp_stands_for_the_link_with_the_address() -> Result<()> {
+    let settings = [("vip_interface", "lo"), ("lb_enable", "true")];
+    Nodes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {
+        nodes.expect_answers("c1", VIPS[0])?;
+        let log = nodes.agent("n1").log();
+        ensure!(log.matches("held and announced on eth0").count() == 1, "it is not said once");
+        Ok(())
+    })
+}
+
+#[test]
+fn nodes_without_ipv6_hold_an_ipv4_address() -> Result<()> {
+    let lab = Lab::bridge(2, 1)?;
+    lab.nodes().try_for_each(|node| node.sysctl(&[("net.ipv6.conf.all.disable_ipv6", "1")]))?;
+    let server = ApiServer::start(lab.host("n1"))?;
+    lab.nodes().try_for_each(|node| server.register_at(node, &[node.v4().into()], true))?;
+    let (kubeconfig, settings) = (server.kubeconfig(), [("address", "10.77.0.100")]);
+    let start = |node| Agent::start_as(node, "", &managing(node, &kubeconfig, &settings));
+    let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
+    Nodes { agents, server, lab }.explain(|nodes| {
+        eventually(PATIENCE, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
+        for name in ["n1", "n2"] {
+            nodes.agent(name).wait_ready()?;
+            ensure!(!nodes.agent(name).log().contains("ERROR"), "{name} logs an error");
+        }
+        Ok(())
+    })
 }

@@ -3,13 +3,17 @@
 mod affinity;
 mod claims;
 mod contest;
+mod datagrams;
 mod life;
 mod links;
 mod many;
+mod namespaces;
+mod networks;
 mod rights;
 mod slices;
 mod successors;
 mod switches;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -2,8 +2,9 @@
 //!
 //! The lab's other clients are threads of the test, which is in none of the hosts' cgroups. For
 //! each visit a line says `ok HOST PEER`, the host that answered and the peer the socket shows, or
-//! `error KIND`. KIND is `tcp`, `udp` (connected), `sendto` (not connected), or `hold`: TCP, and the
-//! same lines again after each line that is read.
+//! `error KIND`. KIND is `tcp`, `udp` (connected), `sendto` (not connected), `hold`: TCP, and the
+//! same lines again after each line that is read, or `stay`: one connected UDP socket, and a visit
+//! for each line that is read.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -25,6 +26,7 @@ fn main() -> io::Result<()> {
         "udp" => connected,
         "sendto" => unconnected,
         "hold" => return hold(target, count),
+        "stay" => return stay(target),
         _ => return Err(wrong()),
     };
     (0..count).try_for_each(|_| say(visit(target)))
@@ -62,6 +64,12 @@ fn hold(target: SocketAddr, count: usize) -> io::Result<()> {
         streams.iter_mut().try_for_each(|stream| say(ask(stream)))?;
     }
     Ok(())
+}
+
+fn stay(target: SocketAddr) -> io::Result<()> {
+    let socket = socket(target)?;
+    socket.connect(target)?;
+    io::stdin().lines().try_for_each(|_| say(socket.send(b"who").and_then(|_| receive(&socket))))
 }
 
 /// The name that a server's answer begins with.

@@ -20,6 +20,8 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "tcpdump", package: "tcpdump", why: "captures on lab links" },
     Program { name: "nft", package: "nftables", why: "masquerade rules in lab hosts" },
     Program { name: "ping", package: "iputils-ping", why: "echo requests to a VIP" },
+    Program { name: "curl", package: "curl", why: "requests through the HTTP proxy" },
+    Program { name: "openssl", package: "openssl", why: "makes a certificate of version 1" },
     Program { name: "sysctl", package: "procps", why: "kernel settings of lab hosts" },
     Program { name: "nsenter", package: "util-linux", why: "enters lab hosts" },
     Program { name: "unshare", package: "util-linux", why: "makes lab hosts" },

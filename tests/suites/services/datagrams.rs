@@ -1,0 +1,120 @@
+//! UDP clients that keep their port while Pods and owners change.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use lab::{Services, ask_by_datagram, eventually, kube_proxy};
+
+use super::workloads::{By, at, expect_hosts};
+use super::{NODES, PATIENCE, VISITOR, annotated};
+
+#[test]
+fn flows_follow_their_pods_and_outlive_their_owner() -> Result<()> {
+    Services::start(&[])?.cases(&[
+        ("a Pod replaced on its node", replaced_pod),
+        ("a terminating Pod", terminating_pod),
+        ("another owner", another_owner),
+        ("a connected socket in a Pod", connected_socket),
+    ])
+}
+
+/// Who answers each of the same flows.
+fn flows(cluster: &Services, target: SocketAddr) -> Result<Vec<String>> {
+    let ask = |port| Ok(ask_by_datagram(cluster.lab.host("c1"), target, port)?.host);
+    (5000..5030).map(ask).collect()
+}
+
+fn expect_flows_at(cluster: &Services, target: SocketAddr, pods: &[&str]) -> Result<()> {
+    eventually(PATIENCE / 4, &format!("all flows at {pods:?}"), || {
+        let hosts: BTreeSet<String> = flows(cluster, target)?.into_iter().collect();
+        ensure!(hosts.iter().eq(pods), "{hosts:?}");
+        Ok(())
+    })
+}
+
+fn replaced_pod(cluster: &mut Services) -> Result<()> {
+    let target = at("10.77.0.110", 80);
+    cluster.serve("dns", "dns", &annotated(&["10.77.0.110"]))?;
+    for node in NODES.into_iter().flat_map(|node| [node; 2]) {
+        let pod = cluster.run_pod(node, "dns")?;
+        expect_hosts(cluster, By::Tcp, target, &[&pod])?;
+        expect_flows_at(cluster, target, &[&pod])?;
+        cluster.end_pod(&pod)?;
+    }
+    Ok(())
+}
+
+/// Its process may have closed the socket long before the Pod is gone.
+fn terminating_pod(cluster: &mut Services) -> Result<()> {
+    let target = at("10.77.0.111", 80);
+    let pods = [
+        cluster.run_pod("n1", "dns")?,
+        cluster.run_pod("n1", "dns")?,
+        cluster.run_pod("n2", "dns")?,
+    ];
+    cluster.serve("dns", "dns", &annotated(&["10.77.0.111"]))?;
+    expect_hosts(cluster, By::Udp, target, &[&pods[0], &pods[1], &pods[2]])?;
+    expect_flows_at(cluster, target, &[&pods[0], &pods[1], &pods[2]])?;
+    stop_serving(cluster, &pods[2])?;
+    expect_flows_at(cluster, target, &[&pods[0], &pods[1]])?;
+    stop_serving(cluster, &pods[1])?;
+    expect_flows_at(cluster, target, &[&pods[0]])
+}
+
+fn stop_serving(cluster: &Services, pod: &str) -> Result<()> {
+    cluster.drain_pod(pod)?;
+    cluster.set_ready(pod, false)
+}
+
+/// As clients of tracing and metrics daemons have it, which never connect again.
+fn connected_socket(cluster: &mut Services) -> Result<()> {
+    let target = at("10.77.0.112", 80);
+    let _proxy = kube_proxy(&cluster.server, cluster.lab.host("n1"))?;
+    eventually(PATIENCE, "word of kube-proxy", || {
+        ensure!(cluster.agent("n1").log().contains("kube-proxy runs here"), "none in the log");
+        Ok(())
+    })?;
+    cluster.run_pod("n1", "client")?;
+    let first = cluster.run_pod("n2", "collector")?;
+    cluster.serve("collector", "collector", &annotated(&["10.77.0.112"]))?;
+    expect_hosts(cluster, By::Udp, target, &[&first])?;
+    let mut command = cluster.pods().first().context("no Pod")?.host().command(VISITOR);
+    command.args(["stay", &target.to_string(), "1"]);
+    let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    let mut questions = client.stdin.take().context("no input")?;
+    let mut answers = BufReader::new(client.stdout.take().context("no output")?).lines();
+    let mut expect_answer = |pod: &str| {
+        eventually(PATIENCE / 3, &format!("an answer of {pod}"), || {
+            questions.write_all(b"\n")?;
+            let answer = answers.next().context("the client has ended")??;
+            ensure!(answer == format!("ok {pod} {target}"), "{answer}");
+            Ok(())
+        })
+    };
+    let followed = expect_answer(&first).and_then(|()| {
+        let second = cluster.run_pod("n3", "collector")?;
+        cluster.end_pod(&first)?;
+        expect_answer(&second)
+    });
+    client.kill()?;
+    client.wait()?;
+    followed
+}
+
+fn another_owner(cluster: &mut Services) -> Result<()> {
+    let target = at("10.77.0.113", 80);
+    NODES.iter().try_for_each(|node| cluster.run_pod(node, "sip").map(drop))?;
+    cluster.serve("sip", "sip", &annotated(&["10.77.0.113"]))?;
+    cluster.expect_all_pods(target.ip())?;
+    let before = flows(cluster, target)?;
+    let owner = cluster.lab.owner_of(target.ip())?;
+    ensure!(cluster.agent(&owner).stop()?.success());
+    cluster.lab.owner_other_than(&owner, target.ip())?;
+    let after = flows(cluster, target)?;
+    ensure!(after == before, "{before:?} became {after:?}");
+    cluster.agent(&owner).restart()?;
+    cluster.agent(&owner).wait_ready().map(drop)
+}
