@@ -20,7 +20,7 @@ fn a_removed_egress_filter_is_attached_again() -> Result<()> {
     })
 }
 
-/// The hidden pins hold the old programs, and only CAP_SYS_ADMIN could find them.
+/// The hidden pins hold the old programs, and only `CAP_SYS_ADMIN` could find them.
 #[test]
 fn a_mount_over_bpffs_is_named_and_its_removal_brings_balancing_back() -> Result<()> {
     start(Lab::bridge(2, 1)?, Launch::default())?.explain(|cluster| {
