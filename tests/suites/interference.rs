@@ -1,7 +1,7 @@
 //! Other programs on the host that undo what the agent has set up.
 
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, Launch, Setup, web};
+use lab::{Cluster, Lab, Launch, PATIENCE, Setup, VIPS, eventually, owner, web};
 
 use crate::devices::expect_served;
 
@@ -28,6 +28,7 @@ fn a_mount_over_bpffs_is_named_and_its_removal_brings_balancing_back() -> Result
         cluster.agents.on("n1").restart()?;
         let uplink = cluster.agents.on("n1").wait_ready()?["uplinks"][0].take();
         ensure!(uplink.to_string().contains("a second mount at /sys/fs/bpf"), "{uplink}");
+        eventually(PATIENCE, "the kernel's answer", || owner(cluster.host("c1"), VIPS[0]))?;
         ensure!(cluster.agents.on("n1").stop()?.success());
         cluster.host("n1").shell("umount /sys/fs/bpf")?;
         cluster.agents.on("n1").restart()?;

@@ -1,20 +1,22 @@
 //! Nodes and addresses that are not on one plain network.
 
 use anyhow::{Result, ensure};
-use lab::{Burst, Client, Lab, Services, Topology, eventually, who_has};
+use lab::{Burst, Client, Lab, Server, Services, Topology, eventually, who_has};
 use serde_json::json;
 
-use super::workloads::{By, at, expect_hosts};
+use super::workloads::{By, apply, at, expect_hosts};
 use super::{NODES, PATIENCE, annotated};
 
 #[test]
 fn services_are_served_in_unusual_networks() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(3, 2)?.and("x1")?)?;
     lab.side_network(&["n1", "n2", "n3", "c2"])?;
+    lab.nodes().try_for_each(|node| node.run(&["hostname", "localhost"]).map(drop))?;
     Services::start_in(lab, &[("svc_election", "true")])?.cases(&[
         ("an address outside the nodes' subnet", other_subnet),
         ("a subnet that only one node is in", subnet_of_one_node),
         ("an interface without an address", unnumbered_interface),
+        ("Pods in the network of hosts not named as their Nodes", host_network),
         ("the address on kube-ipvs0 of every node", ipvs_device),
         ("a Node that registers again, with an ExternalIP", returning_node),
         ("a Pod on a node without an agent", node_without_agent),
@@ -69,6 +71,30 @@ fn unnumbered_interface(cluster: &mut Services) -> Result<()> {
     let pod = cluster.run_pod("n2", "web")?;
     cluster.serve("unnumbered", "web", &on_interface("10.77.200.111", "eth1"))?;
     expect_from_side(cluster, "10.77.200.111", &pod)
+}
+
+fn host_network(cluster: &mut Services) -> Result<()> {
+    let mut servers = Vec::new();
+    let mut endpoints = Vec::new();
+    for node in cluster.lab.nodes() {
+        servers.push(Server::on_port(node, 8443)?);
+        endpoints.push(json!({ "addresses": [node.v4()], "nodeName": node.name() }));
+    }
+    apply(
+        cluster,
+        "ingress",
+        "10.77.0.115",
+        "externalTrafficPolicy: Local, ports: [{port: 8443}]",
+    )?;
+    cluster.admin.apply(&format!(
+        "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, metadata: \
+         {{name: ingress, namespace: default, labels: {{kubernetes.io/service-name: ingress}}}}, \
+         endpoints: {}, ports: [{{name: \"\", port: 8443}}]}}",
+        json!(endpoints)
+    ))?;
+    let target = at("10.77.0.115", 8443);
+    expect_hosts(cluster, By::Tcp, target, &NODES)?;
+    cluster.client.connect(Burst::new(target, 30))?.expect_client(cluster.lab.host("c1").v4())
 }
 
 /// What kube-proxy's ipvs mode does to a node, without `strictARP`.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Burst, Server, Services, eventually};
+use lab::{Burst, Services, eventually};
 use serde_json::json;
 
 use super::{NODES, PATIENCE, annotated, visit};
@@ -56,7 +56,6 @@ fn services_of_every_shape_are_served() -> Result<()> {
         ("two ports with one target port", one_target_port),
         ("a Service each for TCP and UDP", one_service_per_protocol),
         ("a Pod that calls its own Service", hairpin),
-        ("Pods in the host's network", host_network),
         ("a pool of single addresses", single_addresses),
         ("an IPv6 address asked for by loadBalancerIP", requested_ipv6),
         ("all nodes excluded from load balancers", excluded_nodes),
@@ -121,30 +120,6 @@ fn hairpin(cluster: &mut Services) -> Result<()> {
     expect_hosts(cluster, By::Tcp, (address, 80).into(), &[&pod])?;
     let inside = cluster.pods().first().context("no Pod")?.host();
     ["tcp", "udp"].into_iter().try_for_each(|kind| visit(inside, kind, address, 10))
-}
-
-fn host_network(cluster: &mut Services) -> Result<()> {
-    let mut servers = Vec::new();
-    let mut endpoints = Vec::new();
-    for node in cluster.lab.nodes() {
-        servers.push(Server::on_port(node, 8443)?);
-        endpoints.push(json!({ "addresses": [node.v4()], "nodeName": node.name() }));
-    }
-    apply(
-        cluster,
-        "ingress",
-        "10.77.0.115",
-        "externalTrafficPolicy: Local, ports: [{port: 8443}]",
-    )?;
-    cluster.admin.apply(&format!(
-        "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, metadata: \
-         {{name: ingress, namespace: default, labels: {{kubernetes.io/service-name: ingress}}}}, \
-         endpoints: {}, ports: [{{name: \"\", port: 8443}}]}}",
-        json!(endpoints)
-    ))?;
-    let target = at("10.77.0.115", 8443);
-    expect_hosts(cluster, By::Tcp, target, &NODES)?;
-    cluster.client.connect(Burst::new(target, 30))?.expect_client(cluster.lab.host("c1").v4())
 }
 
 fn set_pool(cluster: &Services, addresses: &str) -> Result<()> {
