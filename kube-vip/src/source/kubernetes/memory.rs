@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use kube_vip_kubernetes::services::{Name, Service, Slice};
+use kube_vip_kubernetes::services::{Lack, Name, Service, Slice};
 
 use super::ports::backends;
 use crate::config::{self, LoadBalancer, Protocol, TransportAddr};
@@ -86,6 +86,10 @@ impl Memory {
         let told = known.told.as_ref()?;
         let is_balanced = |it: &Arc<LoadBalancer>| it.protocol != Protocol::Sctp;
         if !slices.iter().any(|it| it.serves()) || !known.balancers.iter().all(is_balanced) {
+            return None;
+        }
+        // A slice that is left out is a trouble of its Service.
+        if slices.iter().any(|it| matches!(it.lacks, Some(Lack::Sense(_) | Lack::Room))) {
             return None;
         }
         let (mut changed, mut balancers) = (Vec::new(), known.balancers.clone());
