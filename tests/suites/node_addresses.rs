@@ -288,11 +288,13 @@ fn an_agent_that_may_not_list_endpoint_slices_says_what_it_waits_for() -> Result
 
 #[test]
 fn lo_as_the_interface_for_arp_stands_for_the_link_with_the_address() -> Result<()> {
-    let settings = [("vip_interface", "lo"), ("lb_enable", "true")];
+    let settings =
+        [("vip_interface", "lo"), ("vip_servicesinterface", "lo"), ("lb_enable", "true")];
     Nodes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {
         nodes.expect_answers("c1", VIPS[0])?;
         let log = nodes.agent("n1").log();
         ensure!(log.matches("held and announced on eth0").count() == 1, "it is not said once");
+        ensure!(log.contains("Services are on eth0"), "nothing is said of Services");
         Ok(())
     })
 }

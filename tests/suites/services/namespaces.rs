@@ -72,7 +72,7 @@ fn same_address(cluster: &mut Services) -> Result<()> {
     expect_one_answer(&questions.finish()?)
 }
 
-/// The restarted server has no history, so all watches end with 410 Gone.
+/// All watches end with the server.
 fn restarted_server(cluster: &mut Services) -> Result<()> {
     let first = cluster.run_pod("n1", "web")?;
     serve(cluster, ["a", "old"], 80, &annotated(&["10.77.0.113"]))?;

@@ -67,11 +67,14 @@ pub async fn follow(
         first.clone_into(name);
     }
     if let Some(services) = &mut manager.services {
-        services.interface.take_if(|it| match it {
-            _ if manager.mode.is_routed() => uplink::only_holds(it, &links.borrow()),
-            VipInterface::Named(name) => uplink::is_local_device(name, &links.borrow()),
-            _ => false,
-        });
+        if manager.mode.is_routed() {
+            services.interface.take_if(|it| uplink::only_holds(it, &links.borrow()));
+        } else if let Some(VipInterface::Named(name)) = &services.interface
+            && uplink::is_local_device(name, &links.borrow())
+        {
+            warn!("vip_servicesinterface: no client is on {name}; Services are on {interface}");
+            services.interface = None;
+        }
     }
     let mut following = Following::start(server, &manager);
     let node = Node {
