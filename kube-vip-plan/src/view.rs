@@ -42,8 +42,8 @@ pub struct View {
     pub converged: bool,
     /// This host has no way to the others, or had none a moment ago: it resets no connection that routers send it.
     pub cut_off: bool,
-    /// kube-proxy runs on this node, and knows the addresses of Services.
-    pub has_kube_proxy: bool,
+    /// kube-proxy or a replacement runs on this node, and knows the addresses of Services.
+    pub has_service_proxy: bool,
     /// This host is to attract no routed VIP.
     pub drained: bool,
     /// Where rules of the packet filter balance instead of kernel programs: what they can do.
@@ -71,7 +71,7 @@ impl View {
             fenced: false,
             converged: false,
             cut_off: false,
-            has_kube_proxy: false,
+            has_service_proxy: false,
             drained: false,
             forwards: None,
         }

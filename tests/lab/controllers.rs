@@ -28,7 +28,13 @@ pub fn controllers(server: &ApiServer) -> Result<Process> {
 
 /// Starts kube-proxy on a node, and waits for its rules.
 pub fn kube_proxy(server: &ApiServer, node: &Host) -> Result<Process> {
+    kube_proxy_with(server, node, &[])
+}
+
+/// The same with more flags.
+pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Result<Process> {
     let mut command = node.command(kubernetes_program("kube-proxy")?);
+    command.args(flags);
     command.arg("--kubeconfig").arg(server.kubeconfig());
     command.arg(format!("--hostname-override={}", node.name()));
     command.args(["--proxy-mode=nftables", "--cluster-cidr=10.244.0.0/16"]);

@@ -1,7 +1,7 @@
 //! Other programs on the host that undo what the agent has set up.
 
 use anyhow::{Context, Result, ensure};
-use lab::{Cluster, Lab, Launch, PATIENCE, Setup, VIPS, eventually, owner, web};
+use lab::{Cluster, Config, Lab, Launch, Setup, web};
 
 use crate::devices::expect_served;
 
@@ -20,18 +20,30 @@ fn a_removed_egress_filter_is_attached_again() -> Result<()> {
     })
 }
 
-/// The hidden pins hold the old programs, and only `CAP_SYS_ADMIN` could find them.
+/// The hidden pins hold the old programs, whose tables have a backend too few.
 #[test]
-fn a_mount_over_bpffs_is_named_and_its_removal_brings_balancing_back() -> Result<()> {
-    start(Lab::bridge(2, 1)?, Launch::default())?.explain(|cluster| {
-        cluster.host("n1").shell("mount -t bpf -o mode=0700 bpf /sys/fs/bpf")?;
+fn rules_balance_while_a_mount_over_bpffs_hides_the_programs() -> Result<()> {
+    let launch = Launch::default().through(&["setpriv", "--bounding-set=-sys_admin"]);
+    let lab = Lab::bridge(2, 1)?;
+    let (all, mut few) = (web(&lab), web(&lab));
+    few[0].backends.truncate(1);
+    Cluster::start_as(lab, &few, Setup { launch, ..Setup::default() })?.explain(|cluster| {
+        let n1 = cluster.host("n1").clone();
+        n1.shell("mount -t bpf -o mode=0700 bpf /sys/fs/bpf")?;
+        cluster.agents.on("n1").process().kill()?;
+        for node in cluster.lab.nodes() {
+            cluster.agents.on(node.name()).rewrite(&Config::of(&cluster.lab, node, &all))?;
+        }
         cluster.agents.on("n1").restart()?;
-        let uplink = cluster.agents.on("n1").wait_ready()?["uplinks"][0].take();
-        ensure!(uplink.to_string().contains("a second mount at /sys/fs/bpf"), "{uplink}");
-        eventually(PATIENCE, "the kernel's answer", || owner(cluster.host("c1"), VIPS[0]))?;
+        let plane = cluster.agents.on("n1").wait_ready()?["data_plane"].take();
+        let is_named = plane.to_string().contains("a second mount at /sys/fs/bpf");
+        ensure!(is_named && plane["kind"] == "nftables", "{plane}");
+        expect_served(cluster).context("beside the hidden programs")?;
         ensure!(cluster.agents.on("n1").stop()?.success());
-        cluster.host("n1").shell("umount /sys/fs/bpf")?;
+        n1.shell("umount /sys/fs/bpf")?;
         cluster.agents.on("n1").restart()?;
+        let plane = cluster.agents.on("n1").wait_ready()?["data_plane"].take();
+        ensure!(plane["kind"] == "programs", "{plane}");
         expect_served(cluster)
     })
 }

@@ -5,10 +5,12 @@
 //!  service     a Service               endpoints   an EndpointSlice
 //!  slices      all of them, by the Service that they are of
 //!  asked       follows those that Services ask for
+//!  cluster_ip  the address of the API server's own
 //!  statuses    writes the addresses into the status of Services that this host owns
 //! ```
 
 mod asked;
+mod cluster_ip;
 mod endpoints;
 pub(crate) mod fuzzing;
 mod service;
@@ -27,6 +29,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 pub use self::asked::follow_slices;
+pub use self::cluster_ip::api_cluster_ip;
 pub use self::endpoints::{Backend, Lack, Slice};
 pub use self::service::{Annotations, Ingress, IngressPort, Port, Service, boolean};
 pub use self::slices::Slices;

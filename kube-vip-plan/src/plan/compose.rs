@@ -60,7 +60,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             frontends,
             clients: Clients {
                 whose: config.local_clients,
-                leaves_udp: view.has_kube_proxy,
+                leaves_udp: view.has_service_proxy,
                 cgroup: config.cgroup_root.clone(),
                 ports: unheard,
             },

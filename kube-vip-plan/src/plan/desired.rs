@@ -161,7 +161,7 @@ pub struct Mss {
 pub struct Clients {
     /// Whose sockets are led to backends.
     pub whose: LocalClients,
-    /// UDP sockets are not led. A connected one would stay with a Pod that is gone, while kube-proxy moves its flow.
+    /// UDP sockets are not led. A connected one would stay with a Pod that is gone, while a service proxy moves its flow.
     pub leaves_udp: bool,
     /// The cgroup whose processes those are; looked for where it is not given.
     pub cgroup: Option<PathBuf>,

@@ -75,7 +75,7 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
         forwards: None,
         converged: true,
         cut_off: false,
-        has_kube_proxy: false,
+        has_service_proxy: false,
         drained: false,
         leads: None,
         fenced: true,

@@ -140,7 +140,7 @@ impl Agent {
             fenced: state.is_fenced(),
             converged: false,
             cut_off: false,
-            has_kube_proxy: *self.sources.has_kube_proxy.borrow(),
+            has_service_proxy: *self.sources.has_service_proxy.borrow(),
             drained: state
                 .config
                 .routing

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use kube_vip_kubernetes::client::Access;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -12,10 +13,10 @@ use crate::peers::Said;
 use crate::plan;
 use crate::source::arp_flux::{self, Question};
 use crate::source::health::{self, Healths};
-use crate::source::kube_proxy;
 use crate::source::links::{self, Links};
 use crate::source::neighbours::{self, Hops};
 use crate::source::probes::{self, Notifier};
+use crate::source::service_proxy;
 use crate::view::{Check, Hop, Probes, Targets};
 
 /// The kernel resolves the peers that are there within this time.
@@ -36,7 +37,7 @@ pub(super) struct Sources {
     /// The other interfaces that answer ARP on an uplink's segment.
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
     arp_question: watch::Sender<Question>,
-    pub(super) has_kube_proxy: watch::Receiver<bool>,
+    pub(super) has_service_proxy: watch::Receiver<bool>,
 }
 
 impl Sources {
@@ -59,7 +60,7 @@ impl Sources {
             said: watch::Sender::default().subscribe(),
             arp_flux: arp_flux::follow(arp_question.subscribe()),
             arp_question,
-            has_kube_proxy: watch::Sender::default().subscribe(),
+            has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
 
@@ -68,9 +69,9 @@ impl Sources {
         update(&self.destinations, plan::wanted(config, ports));
     }
 
-    /// Has kube-proxy looked for from now on.
-    pub(super) fn look_for_kube_proxy(&mut self) {
-        self.has_kube_proxy = kube_proxy::follow();
+    /// Has a service proxy looked for from now on.
+    pub(super) fn look_for_service_proxy(&mut self, server: Access) {
+        self.has_service_proxy = service_proxy::follow(server);
     }
 
     /// Has the segments of these uplinks probed for other interfaces of this host.
@@ -111,7 +112,7 @@ impl Sources {
             Ok(()) = self.probes.changed() => {}
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
-            Ok(()) = self.has_kube_proxy.changed() => {}
+            Ok(()) = self.has_service_proxy.changed() => {}
             else => std::future::pending().await,
         }
     }
@@ -123,7 +124,7 @@ impl Sources {
         self.hops.mark_unchanged();
         self.probes.mark_unchanged();
         self.health.mark_unchanged();
-        self.has_kube_proxy.mark_unchanged();
+        self.has_service_proxy.mark_unchanged();
     }
 }
 

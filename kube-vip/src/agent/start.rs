@@ -1,5 +1,6 @@
 //! The start: checks and locks first, then data plane, sources, election, drivers and tasks.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use super::vacancy::Vacancy;
 use super::{clock, requests, returns, sessions};
 use crate::address::Addresses;
 use crate::config::{self, Config};
-use crate::dataplane::{Driver, Parameters, Whole};
+use crate::dataplane::{Driver, Parameters, Whole, hidden};
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::{By, Candidacy, Candidates};
 use crate::election::quorum::{self, Member};
@@ -89,7 +90,17 @@ pub(super) async fn run(
     config.warnings().iter().for_each(|warning| warn!("{warning}"));
     let config = Arc::new(config);
 
-    let dataplane = Driver::open(&config.instance, &config.limits, preload.programs().await);
+    let uplinks =
+        config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index)));
+    let uplinks: BTreeMap<String, u32> = uplinks.collect();
+    let first = preload.programs().await;
+    let dataplane = match hidden::find(&config.instance, uplinks.values().copied()).await {
+        Some(reason) => {
+            drop(first);
+            Driver::without_programs(&config.instance, reason.to_owned())
+        }
+        None => Driver::open(&config.instance, &config.limits, first),
+    };
     let mut dataplane = Rollback::of(dataplane, &config.vips, &links);
     // Programs without a clock would tell other hosts that they have no agent.
     let mut clock_writer = dataplane.clock_writer();
@@ -97,9 +108,7 @@ pub(super) async fn run(
     // The VIPs of an earlier agent's data plane have been probed for.
     let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
     let vacancy = (!is_inherited).then(|| Vacancy::start(&config, &links));
-    let uplinks =
-        config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index)));
-    dataplane.silence(uplinks.collect(), config.vips.elected())?;
+    dataplane.silence(uplinks, config.vips.elected())?;
     let parameters = parameters(&dir, &config, &dataplane);
     let heartbeat = watch::Sender::new(Instant::now());
     let progress = heartbeat.clone();
@@ -108,9 +117,11 @@ pub(super) async fn run(
     });
 
     let mut sources = Sources::start(&config, &ports).await?;
-    // kube-proxy learns a Service's address from its status.
-    if cluster.as_ref().and_then(|it| it.manager.services.as_ref()).is_some_and(|it| it.writes) {
-        sources.look_for_kube_proxy();
+    // A service proxy learns a Service's address from its status.
+    if let Some(cluster) = &cluster
+        && cluster.manager.services.as_ref().is_some_and(|it| it.writes)
+    {
+        sources.look_for_service_proxy(cluster.server.clone());
     }
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
     let mut election =

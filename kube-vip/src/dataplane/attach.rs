@@ -295,9 +295,7 @@ fn attach_xdp(
                     return Ok((first.ingress, Some(Hold::Shared(seat, None)), None));
                 }
                 return Err("another XDP program is attached (`bpftool net` shows it) and stays; \
-                            the kernel answers for the VIPs, and nothing is balanced; if that is \
-                            kube_vip_xdp, a second mount at /sys/fs/bpf may hide its pins: \
-                            unmount that and restart the agent"
+                            the kernel answers for the VIPs, and nothing is balanced"
                     .into());
             }
             Err(error) => notes.push(format!("{}: {}", mode.pin, chain(&error))),

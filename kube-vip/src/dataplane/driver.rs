@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::fd::AsFd as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use aya::maps::{MapData, RingBuf};
@@ -18,20 +16,18 @@ use super::clock::ClockWriter;
 use super::closed::ClosedPort;
 use super::first::Begun;
 use super::interfaces::{Interfaces, Means};
+use super::kernel::{Kernel, clear, show_others};
 use super::leases::{Fence, FenceError};
-use super::object::{LoadError, Object, Unloaded, XDP, refused};
-use super::pins::{Leftover, Pins, TablePins};
+use super::pins::Pins;
 use super::records::{Records, Travels};
 use super::ruled::Ruled;
 use super::strength::Strength;
-use super::sync::{Changes, MANY, Mirror, SyncError};
-use super::takeover::{leave_layout, pinned_layout, read_layout, take_over};
+use super::sync::{Changes, MANY, SyncError};
 use super::whole::{Loaded, Loading};
 use super::world::World;
-use super::{counters, remedy, sharing};
+use super::{counters, hidden, remedy};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::host::capabilities;
-use crate::instance::tag;
 use crate::plan::DataPlane;
 
 /// The data plane of one instance on this host.
@@ -47,21 +43,6 @@ pub struct Driver {
     interfaces: Interfaces,
     sockets: Sockets,
     own_clients: OwnClients,
-}
-
-struct Kernel {
-    object: Object,
-    /// What the programs were loaded for.
-    limits: Limits,
-    /// They are not the first ones any more.
-    is_whole: bool,
-    mirror: Mirror,
-    pins: Option<Pins>,
-    closed: Option<ClosedPort>,
-    /// There was nothing here of an earlier agent.
-    begins_anew: bool,
-    /// Tells this instance's filters from another's.
-    tag: u32,
 }
 
 /// Who spreads connections over backends.
@@ -105,39 +86,44 @@ impl Driver {
     /// Where that does not go the host does without, and says why. Where the kernel has looked at the `first`
     /// programs already, these go on until there are [whole](super::whole) ones.
     pub fn open(instance: &str, limits: &Limits, first: Option<Begun>) -> Self {
-        let empty = Self { own_clients: OwnClients::of(instance), ..Self::idle() };
         let opened = Kernel::open(instance, limits, first).and_then(|kernel| {
             let fence = kernel.object.maps.fence()?;
             Ok((kernel, fence))
         });
         match opened {
             Ok((kernel, fence)) => {
-                let leftover = Some(instance.to_owned());
-                Self { kernel: Some(kernel), leftover, fence, ..empty }
+                if kernel.pins.is_some() {
+                    hidden::note(instance);
+                }
+                let (leftover, own_clients) = (Some(instance.to_owned()), OwnClients::of(instance));
+                Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
             }
             Err(error) => {
-                clear(instance);
-                let causes =
-                    std::iter::successors(Some(&error as &dyn std::error::Error), |e| e.source());
-                let mut reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+                let mut reason = chain(&error);
                 if let Some(missing) = capabilities::missing_for_programs() {
                     reason = format!("{missing} ({reason})");
                 } else if ["(os error 1)", "(os error 13)"].iter().any(|it| reason.contains(it)) {
                     reason = format!("{}: {reason}", capabilities::FORBIDDEN);
                 }
-                let ruled = Ruled::open(instance);
-                let instead = match ruled.unbalanced() {
-                    None => "nf_tables balances, by address translation".to_owned(),
-                    Some(reason) => format!("nothing is balanced ({reason})"),
-                };
-                warn!("no kernel programs: {reason}; the kernel answers for the VIPs, {instead}");
-                if let Some(remedy) = remedy::find() {
-                    warn!("to change that, {remedy}");
-                }
-                let fence = ruled.fence();
-                Self { unavailable: Some(reason), ruled: Some(ruled), fence, ..empty }
+                Self::without_programs(instance, reason)
             }
         }
+    }
+
+    /// One whose rules of the packet filter stand in for the programs, for this reason.
+    pub(crate) fn without_programs(instance: &str, reason: String) -> Self {
+        clear(instance);
+        let ruled = Ruled::open(instance);
+        let instead = match ruled.unbalanced() {
+            None => "nf_tables balances, by address translation".to_owned(),
+            Some(reason) => format!("nothing is balanced ({reason})"),
+        };
+        warn!("no kernel programs: {reason}; the kernel answers for the VIPs, {instead}");
+        if let Some(remedy) = remedy::find() {
+            warn!("to change that, {remedy}");
+        }
+        let (fence, own_clients) = (ruled.fence(), OwnClients::of(instance));
+        Self { unavailable: Some(reason), ruled: Some(ruled), fence, own_clients, ..Self::idle() }
     }
 
     /// Silences the VIPs at once where there are no kernel programs: an agent that was killed may have
@@ -417,120 +403,4 @@ impl Driver {
         }
         qdiscs
     }
-}
-
-impl Kernel {
-    fn open(instance: &str, limits: &Limits, first: Option<Begun>) -> Result<Self, LoadError> {
-        let mut pins = Pins::of(instance);
-        match pins.as_ref().map(Pins::close_to_others) {
-            None => {
-                warn!("bpffs is not mounted at /sys/fs/bpf: the data plane ends with the agent");
-            }
-            Some(Err(error)) => {
-                warn!(
-                    "{error}: others could take out what is pinned; the data plane ends with the agent"
-                );
-                pins = None;
-            }
-            Some(Ok(())) => {}
-        }
-        let begun = first.zip(pins.as_ref());
-        let mut first = begun.and_then(|(first, pins)| first.put_in_place(pins, limits));
-        let is_whole = first.is_none();
-        // Without pins programs cannot take the place of others.
-        let ipv6 = if is_whole { limits.ipv6 || pins.is_none() } else { false };
-        let limits = Limits { ipv6, ..limits.clone() };
-        let (mut adopt, mut taken) = (false, None);
-        if let Some(found) = pins.as_ref().filter(|_| is_whole) {
-            match found.left() {
-                Ok(left) if left.is_empty() => {}
-                Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
-                Ok(left) => match take_over(found, &left, &limits, tag(instance)) {
-                    Ok(object) => (adopt, taken) = (true, Some(object)),
-                    Err(error) => {
-                        let error = chain(&error);
-                        warn!(
-                            "what an earlier agent left is replaced, and its connections end: {error}"
-                        );
-                        if let Err(error) = found.remove() {
-                            warn!("{error}");
-                        }
-                    }
-                },
-                Err(error) => warn!("{found}: {error}"),
-            }
-            if let Err(error) = found.create() {
-                warn!("nothing can be pinned: {error}; the data plane ends with the agent");
-                pins = None;
-            }
-        }
-        let object = match taken {
-            Some(object) => object,
-            None => {
-                let load = || Object::load(&limits, pins.as_ref().map(Pins::maps));
-                let mut object = first.take().map_or_else(load, Ok)?;
-                if let Some(pins) = &pins {
-                    let left = std::slice::from_ref(pins.maps());
-                    show_others(&mut object, left, pins);
-                }
-                object
-            }
-        };
-        if let Some(pins) = pins.as_ref().filter(|_| !adopt)
-            && let Err(error) = leave_layout(pins, &pinned_layout(pins))
-        {
-            warn!("another version cannot take over from this one: {}", chain(&error));
-        }
-        let mut mirror = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
-        if let Some(pins) = &pins {
-            mirror.pin_tables(TablePins::beside(pins));
-        }
-        if adopt {
-            info!("taking over what an earlier agent left");
-            mirror.recover(&object.maps);
-        }
-        let closed =
-            ClosedPort::take().inspect_err(|error| warn!("no port to refuse with: {error}")).ok();
-        let (begins_anew, tag) = (!adopt, tag(instance));
-        Ok(Self { object, limits, is_whole, mirror, pins, closed, begins_anew, tag })
-    }
-}
-
-/// Takes away this agent's directory, and the programs of an earlier one.
-fn clear(instance: &str) {
-    let Some(pins) = Pins::of(instance) else { return };
-    if Pins::everybody().len() > 1 && capabilities::missing_for_programs().is_some() {
-        // Packets of another instance may come by way of them, and who may not open them cannot give it their place.
-        info!(
-            "programs of an earlier agent at {pins} step aside as soon as this host speaks for a VIP"
-        );
-    } else if let Err(error) = pins.remove() {
-        warn!("pins stay behind: {error}");
-    }
-}
-
-/// Lets other instances find the XDP program, in the places of those that `left` has.
-pub(super) fn show_others(object: &mut Object, left: &[PathBuf], pins: &Pins) {
-    if !object.hands_on {
-        return;
-    }
-    let program = object.xdp().and_then(|it| it.fd().map_err(|error| refused(XDP, &error)));
-    let shown = program.map_err(|error| chain(&error)).and_then(|program| {
-        sharing::succeed(left, pins.maps(), program.as_fd()).map_err(|error| chain(&error))
-    });
-    if let Err(error) = shown {
-        warn!("no other instance can share this one's interfaces: {error}");
-    }
-}
-
-/// Whether the pinned maps are what new ones would be.
-fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
-    let wanted = Unloaded::make(limits)?;
-    let layout = wanted.layout();
-    let same = match read_layout(left) {
-        Some(known) => known == layout,
-        // The first agents did not say so; their layout has this number.
-        None => leave_layout(pins, &layout).is_ok(),
-    };
-    Ok(same && pins.fit(|name| wanted.info(name)))
 }

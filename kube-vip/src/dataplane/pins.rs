@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -14,8 +14,9 @@ use tracing::warn;
 
 use super::attach::chain;
 use super::maps::MAP_NAMES;
-use super::sharing;
 use super::sys::{self, MapInfo, map_info};
+use super::table_pins::TablePins;
+use super::{hidden, sharing};
 
 /// Where bpffs is mounted.
 const BPFFS: &str = "/sys/fs/bpf";
@@ -65,6 +66,17 @@ impl Pins {
     /// Whether bpffs is mounted.
     pub(super) fn are_possible() -> bool {
         statfs(BPFFS).is_ok_and(|fs| fs.filesystem_type() == BPF_FS_MAGIC)
+    }
+
+    /// The device number of bpffs, which tells one mount from another.
+    pub(super) fn device() -> Option<u64> {
+        std::fs::metadata(BPFFS).ok().filter(|_| Self::are_possible()).map(|it| it.dev())
+    }
+
+    /// Whether any instance has pinned an XDP link of that interface.
+    pub(super) fn has_xdp_link(ifindex: u32) -> bool {
+        let mut places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
+        places.any(|place| ARRIVING.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
     }
 
     /// The instances that anything is pinned of; none where bpffs is not mounted.
@@ -290,6 +302,9 @@ impl Pins {
             }
         }
         let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
+        if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
+            hidden::forget(instance);
+        }
         // Shared with other instances: goes with the last one.
         if let Some(parent) = self.instance.parent() {
             let _ = std::fs::remove_dir(parent);
@@ -344,69 +359,6 @@ impl Leftover {
     /// The interfaces with an egress program at clsact.
     pub(super) fn filters(&self) -> Vec<u32> {
         numbers(&self.0, FILTER)
-    }
-}
-
-/// The directory for tables, beside the maps.
-const TABLES: &str = "tables";
-
-/// The tables, by frontend id: only who may do everything can open a map by the number that `TABLES`
-/// has of it, and histories are to outlive the agent.
-#[derive(Debug, Default)]
-pub(super) struct TablePins {
-    directory: Option<PathBuf>,
-}
-
-impl TablePins {
-    /// Those beside the maps there.
-    pub(super) fn at(place: &Path) -> Self {
-        Self { directory: Some(place.join(TABLES)) }
-    }
-
-    /// In a directory of its own beside the maps.
-    pub(super) fn beside(pins: &Pins) -> Self {
-        let directory = pins.version.join(TABLES);
-        let made = std::fs::create_dir_all(&directory).inspect_err(|error| {
-            warn!(
-                "{}: {error}; slots forget where they led when the agent ends",
-                directory.display()
-            );
-        });
-        Self { directory: made.is_ok().then_some(directory) }
-    }
-
-    /// Pins a table that is about to be put in place; there may be none before the `first` one. Whether it has to take
-    /// the place of another pin [after that](Self::replace).
-    pub(super) fn prepare(&self, id: u32, table: BorrowedFd<'_>, first: bool) -> bool {
-        let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return false };
-        if first && sys::pin(&directory.join(id.to_string()), table).is_ok() {
-            return false;
-        }
-        // Of an agent that ended in between.
-        let _ = std::fs::remove_file(&new);
-        let pinned = sys::pin(&new, table);
-        pinned.inspect_err(|error| warn!("{}: {error}", new.display())).is_ok()
-    }
-
-    /// Forgets the table before it.
-    pub(super) fn replace(&self, id: u32) {
-        let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return };
-        if let Err(error) = std::fs::rename(&new, directory.join(id.to_string())) {
-            warn!("{}: {error}", new.display());
-        }
-    }
-
-    fn coming(&self, id: u32) -> Option<PathBuf> {
-        Some(self.directory.as_ref()?.join(format!("{id}-new")))
-    }
-
-    /// The table with that number of the kernel's, if it is one that is pinned.
-    pub(super) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
-        let place = self.directory.as_ref()?.join(id.to_string());
-        let tables = [Some(place), self.coming(id)].into_iter().flatten();
-        tables.filter_map(|path| sys::pinned(&path).ok()).find(|table| {
-            map_info(table.as_fd(), "a pinned table").is_ok_and(|found| found.id == number)
-        })
     }
 }
 

@@ -15,7 +15,7 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute, LinkMessage, LinkXdp};
 use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr};
@@ -158,6 +158,26 @@ pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     }
     let message = RouteNetlinkMessage::DelQueueDiscipline(at(TcHandle::CLSACT));
     requests.change("remove the clsact qdisc", message, 0).await
+}
+
+/// The numbers of the interfaces that have an XDP program.
+///
+/// # Errors
+/// What the kernel said.
+pub(crate) async fn links_with_xdp() -> Result<Vec<u32>, NetlinkError> {
+    let query = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    let links = Requests::open()?.dump("list the interfaces", query).await?;
+    let is_program = |attribute: &LinkAttribute| match attribute {
+        LinkAttribute::Xdp(xdp) => xdp.iter().any(|it| matches!(it, LinkXdp::ProgId(_))),
+        _ => false,
+    };
+    let index = |message| match message {
+        RouteNetlinkMessage::NewLink(link) if link.attributes.iter().any(is_program) => {
+            Some(link.header.index)
+        }
+        _ => None,
+    };
+    Ok(links.into_iter().filter_map(index).collect())
 }
 
 /// Sets a parameter of an interface's IPv4 by its number (`IPV4_DEVCONF_…`, include/uapi/linux/ip.h), also where

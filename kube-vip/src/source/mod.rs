@@ -6,12 +6,12 @@ pub mod default_route;
 pub mod duplicates;
 pub mod file;
 pub mod health;
-pub mod kube_proxy;
 pub mod kubernetes;
 pub mod links;
 pub mod names;
 pub mod neighbours;
 mod pause;
 pub mod probes;
+pub mod service_proxy;
 
 pub use change::{Change, Source};

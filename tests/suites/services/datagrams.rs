@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Services, ask_by_datagram, eventually, kube_proxy};
+use lab::{Services, ask_by_datagram, eventually, kube_proxy, kube_proxy_with};
 
 use super::workloads::{By, at, expect_hosts};
 use super::{NODES, PATIENCE, VISITOR, annotated};
@@ -17,7 +17,8 @@ fn flows_follow_their_pods_and_outlive_their_owner() -> Result<()> {
         ("a Pod replaced on its node", replaced_pod),
         ("a terminating Pod", terminating_pod),
         ("another owner", another_owner),
-        ("a connected socket in a Pod", connected_socket),
+        ("a connected socket in a Pod, beside kube-proxy", beside_kube_proxy),
+        ("the same beside another service proxy", beside_another_proxy),
     ])
 }
 
@@ -69,17 +70,39 @@ fn stop_serving(cluster: &Services, pod: &str) -> Result<()> {
     cluster.set_ready(pod, false)
 }
 
-/// As clients of tracing and metrics daemons have it, which never connect again.
-fn connected_socket(cluster: &mut Services) -> Result<()> {
-    let target = at("10.77.0.112", 80);
+fn beside_kube_proxy(cluster: &mut Services) -> Result<()> {
     let _proxy = kube_proxy(&cluster.server, cluster.lab.host("n1"))?;
-    eventually(PATIENCE, "word of kube-proxy", || {
-        ensure!(cluster.agent("n1").log().contains("kube-proxy runs here"), "none in the log");
+    connected_socket(cluster, "n1", "127.0.0.1:10256", "10.77.0.112")
+}
+
+/// Replacements of kube-proxy lack its health port; all of them serve cluster IPs.
+fn beside_another_proxy(cluster: &mut Services) -> Result<()> {
+    let (node, api) = (cluster.lab.host("n2"), cluster.server.address());
+    // The lab's API server does not keep its own EndpointSlice.
+    cluster.admin.apply(&format!(
+        "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\n\
+         metadata: {{name: kubernetes, namespace: default, labels: {{kubernetes.io/service-name: kubernetes}}}}\n\
+         addressType: IPv4\nendpoints: [{{addresses: [{}]}}]\nports: [{{name: https, port: {}}}]\n",
+        api.ip(),
+        api.port()
+    ))?;
+    node.shell("ip route add 10.96.0.0/16 dev eth0")?;
+    let _proxy =
+        kube_proxy_with(&cluster.server, node, &["--healthz-bind-address=127.0.0.1:10999"])?;
+    connected_socket(cluster, "n2", "10.96.0.1:443", "10.77.0.114")
+}
+
+/// As clients of tracing and metrics daemons have it, which never connect again.
+fn connected_socket(cluster: &mut Services, node: &str, proxy: &str, vip: &str) -> Result<()> {
+    let target = at(vip, 80);
+    eventually(PATIENCE, "word of the service proxy", || {
+        let word = format!("a service proxy answers at {proxy}");
+        ensure!(cluster.agent(node).log().contains(&word), "none in the log");
         Ok(())
     })?;
-    cluster.run_pod("n1", "client")?;
-    let first = cluster.run_pod("n2", "collector")?;
-    cluster.serve("collector", "collector", &annotated(&["10.77.0.112"]))?;
+    cluster.run_pod(node, "client")?;
+    let first = cluster.run_pod("n3", "collector")?;
+    cluster.serve("collector", "collector", &annotated(&[vip]))?;
     expect_hosts(cluster, By::Udp, target, &[&first])?;
     let mut command = cluster.pods().first().context("no Pod")?.host().command(VISITOR);
     command.args(["stay", &target.to_string(), "1"]);

@@ -31,7 +31,7 @@ pub(crate) struct Cluster {
     /// The main Lease, with its namespace, where one says who owns the VIPs.
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
-    server: Access,
+    pub(crate) server: Access,
     allocator: Option<Allocator>,
 }
 

@@ -15,9 +15,9 @@ use kube_vip_common::stray::Stray;
 use kube_vip_common::table::{SLOTS_PER_LINE, Slot, USUAL_SLOTS};
 
 use super::super::history::Words;
-use super::super::pins::TablePins;
 use super::super::records::{Flow, Key};
 use super::super::sys::{self, Bytes, SysError};
+use super::super::table_pins::TablePins;
 use super::record::Record;
 use crate::view::Mac;
 

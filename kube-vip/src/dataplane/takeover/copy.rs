@@ -8,8 +8,9 @@ use kube_vip_common::table::USUAL_SLOTS;
 
 use super::super::layout::{Conversion, Layout};
 use super::super::maps::Maps;
-use super::super::pins::{Leftover, Pins, TablePins};
+use super::super::pins::{Leftover, Pins};
 use super::super::sys::{self, Bytes, SysError};
+use super::super::table_pins::TablePins;
 use super::TakeoverError;
 
 /// A map and the one that its records go to.

@@ -31,7 +31,7 @@ use self::ahead::Ahead;
 pub(super) use self::ahead::remove_clsact;
 use self::copy::{Transfer, hand_tables};
 use super::attach::chain;
-use super::driver::show_others;
+use super::kernel::show_others;
 use super::layout::{Layout, Misfit};
 use super::object::{LoadError, Object, XDP, layout_of, refused};
 use super::pins::{ARRIVING, Leftover, Pins};

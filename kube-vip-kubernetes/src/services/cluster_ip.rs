@@ -1,0 +1,26 @@
+//! The API server's own Service.
+
+use std::net::SocketAddr;
+
+use http::Request;
+use serde_json::Value;
+
+use crate::client::Access;
+
+const PATH: &str = "/api/v1/namespaces/default/services/kubernetes";
+
+/// Cluster IP and port of the Service `default/kubernetes`. Nothing while the API server cannot be reached;
+/// `Some(None)` where it has no such Service, or refuses to show it.
+pub async fn api_cluster_ip(server: &Access) -> Option<Option<SocketAddr>> {
+    let client = server.client(server.look().await.ok()?).ok()?;
+    match client.request::<Value>(Request::get(PATH).body(Vec::new()).ok()?).await {
+        Ok(service) => Some(address(&service["spec"])),
+        Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Some(None),
+        Err(_) => None,
+    }
+}
+
+fn address(spec: &Value) -> Option<SocketAddr> {
+    let port = spec["ports"][0]["port"].as_u64()?.try_into().ok()?;
+    Some(SocketAddr::new(spec["clusterIP"].as_str()?.parse().ok()?, port))
+}

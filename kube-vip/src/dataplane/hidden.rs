@@ -1,0 +1,49 @@
+//! Programs of an earlier agent whose pins another mount at `/sys/fs/bpf` hides.
+//!
+//! They keep their places, and only `CAP_SYS_ADMIN` could open or even name them. The run directory therefore
+//! records which file system an instance has pinned to.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tracing::debug;
+
+use super::pins::Pins;
+use crate::host::{netlink, run_dir};
+
+const REASON: &str = "a second mount at /sys/fs/bpf hides the programs of an earlier agent, which keep \
+                      their place; unmount it and restart the agent";
+
+fn record(instance: &str) -> PathBuf {
+    run_dir().join(format!("{instance}.bpffs"))
+}
+
+fn recorded(instance: &str) -> Option<u64> {
+    fs::read_to_string(record(instance)).ok()?.trim().parse().ok()
+}
+
+/// Records that the instance has pins in the file system that is visible now.
+pub(super) fn note(instance: &str) {
+    if let Some(device) = Pins::device()
+        && let Err(error) = fs::write(record(instance), format!("{device}\n"))
+    {
+        debug!("{}: {error}", record(instance).display());
+    }
+}
+
+/// Removes the record once the visible pins are gone. That of hidden ones stays.
+pub(super) fn forget(instance: &str) {
+    if recorded(instance) == Pins::device() {
+        let _ = fs::remove_file(record(instance));
+    }
+}
+
+/// Why the instance cannot attach programs, if hidden ones hold one of these interfaces.
+pub(crate) async fn find(instance: &str, ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
+    if recorded(instance).is_none_or(|device| Some(device) == Pins::device()) {
+        return None;
+    }
+    let unexplained: Vec<u32> = ifindexes.filter(|it| !Pins::has_xdp_link(*it)).collect();
+    let with_xdp = netlink::links_with_xdp().await.ok()?;
+    unexplained.iter().any(|it| with_xdp.contains(it)).then_some(REASON)
+}

@@ -1,0 +1,154 @@
+//! An instance's programs, maps and pins: loaded anew, or taken over from an earlier agent.
+
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+
+use tracing::{info, warn};
+
+use super::attach::chain;
+use super::closed::ClosedPort;
+use super::first::Begun;
+use super::object::{LoadError, Object, Unloaded, XDP, refused};
+use super::pins::{Leftover, Pins};
+use super::sharing;
+use super::sync::Mirror;
+use super::table_pins::TablePins;
+use super::takeover::{leave_layout, pinned_layout, read_layout, take_over};
+use crate::config::Limits;
+use crate::host::capabilities;
+use crate::instance::tag;
+
+pub(super) struct Kernel {
+    pub(super) object: Object,
+    /// What the programs were loaded for.
+    pub(super) limits: Limits,
+    /// They are not the first ones any more.
+    pub(super) is_whole: bool,
+    pub(super) mirror: Mirror,
+    pub(super) pins: Option<Pins>,
+    pub(super) closed: Option<ClosedPort>,
+    /// There was nothing here of an earlier agent.
+    pub(super) begins_anew: bool,
+    /// Tells this instance's filters from another's.
+    pub(super) tag: u32,
+}
+
+impl Kernel {
+    pub(super) fn open(
+        instance: &str,
+        limits: &Limits,
+        first: Option<Begun>,
+    ) -> Result<Self, LoadError> {
+        let mut pins = Pins::of(instance);
+        match pins.as_ref().map(Pins::close_to_others) {
+            None => {
+                warn!("bpffs is not mounted at /sys/fs/bpf: the data plane ends with the agent");
+            }
+            Some(Err(error)) => {
+                warn!(
+                    "{error}: others could take out what is pinned; the data plane ends with the agent"
+                );
+                pins = None;
+            }
+            Some(Ok(())) => {}
+        }
+        let begun = first.zip(pins.as_ref());
+        let mut first = begun.and_then(|(first, pins)| first.put_in_place(pins, limits));
+        let is_whole = first.is_none();
+        // Without pins programs cannot take the place of others.
+        let ipv6 = if is_whole { limits.ipv6 || pins.is_none() } else { false };
+        let limits = Limits { ipv6, ..limits.clone() };
+        let (mut adopt, mut taken) = (false, None);
+        if let Some(found) = pins.as_ref().filter(|_| is_whole) {
+            match found.left() {
+                Ok(left) if left.is_empty() => {}
+                Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
+                Ok(left) => match take_over(found, &left, &limits, tag(instance)) {
+                    Ok(object) => (adopt, taken) = (true, Some(object)),
+                    Err(error) => {
+                        let error = chain(&error);
+                        warn!(
+                            "what an earlier agent left is replaced, and its connections end: {error}"
+                        );
+                        if let Err(error) = found.remove() {
+                            warn!("{error}");
+                        }
+                    }
+                },
+                Err(error) => warn!("{found}: {error}"),
+            }
+            if let Err(error) = found.create() {
+                warn!("nothing can be pinned: {error}; the data plane ends with the agent");
+                pins = None;
+            }
+        }
+        let object = match taken {
+            Some(object) => object,
+            None => {
+                let load = || Object::load(&limits, pins.as_ref().map(Pins::maps));
+                let mut object = first.take().map_or_else(load, Ok)?;
+                if let Some(pins) = &pins {
+                    let left = std::slice::from_ref(pins.maps());
+                    show_others(&mut object, left, pins);
+                }
+                object
+            }
+        };
+        if let Some(pins) = pins.as_ref().filter(|_| !adopt)
+            && let Err(error) = leave_layout(pins, &pinned_layout(pins))
+        {
+            warn!("another version cannot take over from this one: {}", chain(&error));
+        }
+        let mut mirror = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
+        if let Some(pins) = &pins {
+            mirror.pin_tables(TablePins::beside(pins));
+        }
+        if adopt {
+            info!("taking over what an earlier agent left");
+            mirror.recover(&object.maps);
+        }
+        let closed =
+            ClosedPort::take().inspect_err(|error| warn!("no port to refuse with: {error}")).ok();
+        let (begins_anew, tag) = (!adopt, tag(instance));
+        Ok(Self { object, limits, is_whole, mirror, pins, closed, begins_anew, tag })
+    }
+}
+
+/// Takes away this agent's directory, and the programs of an earlier one.
+pub(super) fn clear(instance: &str) {
+    let Some(pins) = Pins::of(instance) else { return };
+    if Pins::everybody().len() > 1 && capabilities::missing_for_programs().is_some() {
+        // Packets of another instance may come by way of them, and who may not open them cannot give it their place.
+        info!(
+            "programs of an earlier agent at {pins} step aside as soon as this host speaks for a VIP"
+        );
+    } else if let Err(error) = pins.remove() {
+        warn!("pins stay behind: {error}");
+    }
+}
+
+/// Lets other instances find the XDP program, in the places of those that `left` has.
+pub(super) fn show_others(object: &mut Object, left: &[PathBuf], pins: &Pins) {
+    if !object.hands_on {
+        return;
+    }
+    let program = object.xdp().and_then(|it| it.fd().map_err(|error| refused(XDP, &error)));
+    let shown = program.map_err(|error| chain(&error)).and_then(|program| {
+        sharing::succeed(left, pins.maps(), program.as_fd()).map_err(|error| chain(&error))
+    });
+    if let Err(error) = shown {
+        warn!("no other instance can share this one's interfaces: {error}");
+    }
+}
+
+/// Whether the pinned maps are what new ones would be.
+fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
+    let wanted = Unloaded::make(limits)?;
+    let layout = wanted.layout();
+    let same = match read_layout(left) {
+        Some(known) => known == layout,
+        // The first agents did not say so; their layout has this number.
+        None => leave_layout(pins, &layout).is_ok(),
+    };
+    Ok(same && pins.fit(|name| wanted.info(name)))
+}
