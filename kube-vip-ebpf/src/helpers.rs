@@ -6,6 +6,7 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::Global;
 use aya_ebpf::helpers::generated as raw;
 use aya_ebpf::programs::{TcContext, XdpContext};
+use kube_vip_common::checksum::Sum;
 
 /// Nanoseconds of `CLOCK_BOOTTIME`. About 30 ns: only on rare paths.
 ///
@@ -117,21 +118,6 @@ pub fn redirect(ifindex: u32) -> u32 {
     unsafe { raw::bpf_redirect(ifindex, 0) as u32 }
 }
 
-/// What a change of 16 bytes means for a checksum, as `l4_csum_replace` takes it.
-#[inline(always)]
-fn checksum_difference(old: &[u8; 16], new: &[u8; 16]) -> u64 {
-    // SAFETY: both are 16 readable bytes; the helper only reads.
-    unsafe {
-        raw::bpf_csum_diff(
-            old.as_ptr().cast_mut().cast(),
-            16,
-            new.as_ptr().cast_mut().cast(),
-            16,
-            0,
-        ) as u64
-    }
-}
-
 /// Number of segments an skb stands for.
 ///
 /// Minimum kernel: 5.1.
@@ -168,15 +154,8 @@ pub fn replace_v4(
 
 /// Makes a checksum follow a change of the IPv6 address it covers.
 #[inline(always)]
-pub fn replace_v6(
-    ctx: &TcContext,
-    check: usize,
-    old: &[u8; 16],
-    new: &[u8; 16],
-    udp: bool,
-) -> Result<(), i64> {
-    let difference = checksum_difference(old, new);
-    ctx.l4_csum_replace(check, 0, difference, PSEUDO_HEADER | kind(udp))
+pub fn replace_v6(ctx: &TcContext, check: usize, change: Sum, udp: bool) -> Result<(), i64> {
+    ctx.l4_csum_replace(check, 0, (!change.checksum()).into(), PSEUDO_HEADER | kind(udp))
 }
 
 /// Makes a checksum follow a change of port, given in the host's order.

@@ -307,6 +307,13 @@ pub fn peer_at(address: &Address) -> Option<u32> {
     unsafe { look_up(map.cast(), key.cast()).cast::<Peer>().as_ref().map(|peer| peer.node) }
 }
 
+/// The same by a lookup that the verifier inlines, for every packet out of a tunnel.
+#[inline(always)]
+pub fn peer_at_inlined(address: &Address) -> Option<u32> {
+    // SAFETY: one word, copied.
+    unsafe { PEER_IPS.get(address).map(|peer| peer.node) }
+}
+
 /// This host's own Ethernet address on an uplink.
 #[inline(always)]
 pub fn own_mac(ifindex: u32) -> Option<[u8; 6]> {

@@ -100,8 +100,8 @@ stages! {
     /// Finds a port for the client of one, where another flow has its own; the number is a packed
     /// [`xdp::Chosen`].
     client_port: client_port4, client_port6 = chosen(xdp::client_port::handle);
-    /// Delivers the packet that began a flow; the number is a packed [`xdp::Chosen`].
-    recorded: recorded4, recorded6 = chosen(xdp::recorded::handle);
+    /// Delivers the packet that began a flow; the number is a packed [`xdp::Verdict`].
+    recorded: recorded4, recorded6 = raw(xdp::recorded::stage);
     /// Where the TCP or UDP header is: a packed [`xdp::TransportOffset`], or 0. The number given is not used.
     locate: locate4, locate6 = raw(xdp::locate::stage);
     /// To be translated, or perhaps translated before; the number is a packed [`xdp::Verdict`].

@@ -14,8 +14,8 @@ use aya::maps::{HashMap, Map, MapData, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions};
 use kube_vip::config::{Config, Limits, TransportAddr};
 use kube_vip::dataplane::{
-    ClockWriter, Fence, Key, Mirror, Object, Records, Session, Term, Travels, World, counters,
-    event, server,
+    ClockWriter, Fence, Key, Mirror, Records, Session, Term, Travels, World, counters, event,
+    server,
 };
 use kube_vip::file::SAMPLE;
 use kube_vip::host::boot_time;
@@ -37,6 +37,7 @@ use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use kube_vip_common::vip::SERVED;
 
 use super::frames::{HOST, vip};
+use super::pool::Programs;
 
 /// Interface index that test runs arrive on: the loopback of the namespace.
 pub(crate) const IFINDEX: u32 = 1;
@@ -100,7 +101,7 @@ impl Outcome {
 
 /// A loaded set of programs and maps.
 pub(crate) struct Kernel {
-    object: Object,
+    object: Programs,
     changes: Option<[RingBuf<MapData>; 2]>,
     mirror: Mirror,
     fence: Fence,
@@ -124,8 +125,7 @@ impl Kernel {
     }
 
     fn load(desired: &DataPlane, pins: Option<&PathBuf>) -> Self {
-        let object = Object::load(&LIMITS, pins);
-        let mut object = object.expect("programs load (root needed)");
+        let mut object = Programs::get(pins);
         let mirror = Mirror::new(&object.maps, &LIMITS).expect("maps are there");
         let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
         object.maps.uplinks.insert(IFINDEX, own, 0).expect("uplink");

@@ -5,6 +5,7 @@ mod clamp;
 mod cluster;
 mod frames;
 mod kernel;
+mod pool;
 
 mod abandoned;
 mod affinity;

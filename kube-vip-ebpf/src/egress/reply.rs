@@ -123,7 +123,11 @@ pub(super) fn whole<F: Family>(
         client_port => Ports { source: port, destination: client_port, ..ports },
     };
     let (packets, bytes) = size(ctx, network);
-    match rewrite::<F>(ctx, (network, segment), source, ports, vip, to) {
+    let rewritten = match F::store_source(ctx, network, ip, vip) {
+        Ok(()) => rewrite_transport::<F>(ctx, segment, source, ports, vip, to),
+        failed => failed,
+    };
+    match rewritten {
         Ok(()) => {
             count::replied(backend, packets, bytes);
             Outcome::Rewritten(*origin)
@@ -197,9 +201,9 @@ fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'sta
 }
 
 #[inline(always)]
-fn rewrite<F: Family>(
+fn rewrite_transport<F: Family>(
     ctx: &TcContext,
-    (network, transport): (usize, usize),
+    transport: usize,
     old: F::Bytes,
     ports: Ports,
     vip: F::Bytes,
@@ -219,5 +223,5 @@ fn rewrite<F: Family>(
             ctx.store(transport + 2, &to.destination.to_be_bytes(), 0)?;
         }
     }
-    F::replace_source(ctx, network, old, vip)
+    Ok(())
 }

@@ -99,8 +99,9 @@ impl Ports {
 /// Two numbers as a word of a key, in the order they lie in memory.
 #[inline(always)]
 fn halves(first: u32, second: u32) -> u64 {
-    let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());
-    u64::from_ne_bytes([a, b, c, d, e, f, g, h])
+    // Of single bytes LLVM would keep a mask and an `or` each.
+    let (first, second) = (u64::from(first), u64::from(second));
+    if cfg!(target_endian = "little") { first | second << 32 } else { first << 32 | second }
 }
 
 /// How packets of a translated connection are to leave: what a value of `NAT4` or `NAT6` is made of.
@@ -264,6 +265,8 @@ pub trait Family {
     /// where the cursor is put; of others perhaps the number of something else in that place, which
     /// is neither TCP nor UDP.
     fn plain(ip: &Self::Header, cursor: &mut Cursor<'_>) -> Option<u8>;
+    /// As [`plain`](Self::plain), of a header without options.
+    fn bare(ip: &Self::Header) -> Option<u8>;
     /// Finds what lies behind the header and all that belongs to it, and puts the cursor there.
     fn payload(frame: &impl Frame, ip: &Self::Header, cursor: &mut Cursor<'_>) -> Payload;
 
@@ -373,6 +376,13 @@ pub trait Family {
         ctx: &TcContext,
         at: usize,
         old: Self::Bytes,
+        new: Self::Bytes,
+    ) -> Result<(), i64>;
+    /// The same by one helper call, where the header can still be read as `ip`.
+    fn store_source(
+        ctx: &TcContext,
+        at: usize,
+        ip: &Self::Header,
         new: Self::Bytes,
     ) -> Result<(), i64>;
     /// As [`replace_source`](Self::replace_source), the destination.

@@ -160,6 +160,12 @@ impl Family for V4 {
     }
 
     #[inline(always)]
+    fn bare(ip: &Ipv4Hdr) -> Option<u8> {
+        let is_whole = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) == 0;
+        (ip.vihl & 0xf == 5 && is_whole).then_some(ip.proto)
+    }
+
+    #[inline(always)]
     fn payload(_: &impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_>) -> Payload {
         // What tells fragments apart between the same two addresses (RFC 791 §3.2).
         let [high, low] = ip.id;
@@ -248,9 +254,8 @@ impl Family for V4 {
 
     #[inline(always)]
     fn tuple(source: [u8; 4], destination: [u8; 4], p: Ports) -> Tuple4 {
-        let [a, b, c, d] = source;
-        let [e, f, g, h] = destination;
-        Tuple4::from_words([u64::from_ne_bytes([a, b, c, d, e, f, g, h]), p.word()])
+        let (source, destination) = (u32::from_ne_bytes(source), u32::from_ne_bytes(destination));
+        Tuple4::from_words([super::halves(source, destination), p.word()])
     }
 
     #[inline(always)]
@@ -388,6 +393,15 @@ impl Family for V4 {
     #[inline(always)]
     fn replace_source(ctx: &TcContext, at: usize, old: [u8; 4], new: [u8; 4]) -> Result<(), i64> {
         replace(ctx, at, offset_of!(Ipv4Hdr, src_addr), old, new)
+    }
+
+    #[inline(always)]
+    fn store_source(ctx: &TcContext, at: usize, ip: &Ipv4Hdr, new: [u8; 4]) -> Result<(), i64> {
+        let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
+        // TTL, protocol, checksum and source are one aligned word on the stack.
+        let ([a, b], [c, d, e, f]) = (check.to_ne_bytes(), new);
+        let word = u64::from_ne_bytes([ip.ttl, ip.proto, a, b, c, d, e, f]);
+        ctx.store(at + offset_of!(Ipv4Hdr, ttl), &word, 0)
     }
 
     #[inline(always)]

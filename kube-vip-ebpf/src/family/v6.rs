@@ -245,6 +245,11 @@ impl Family for V6 {
     }
 
     #[inline(always)]
+    fn bare(ip: &Ipv6Hdr) -> Option<u8> {
+        Some(ip.next_hdr)
+    }
+
+    #[inline(always)]
     fn payload(frame: &impl Frame, ip: &Ipv6Hdr, cursor: &mut Cursor<'_>) -> Payload {
         let protocol = ip.next_hdr;
         if !is_extension(protocol) {
@@ -469,7 +474,7 @@ impl Family for V6 {
         new: Halves,
         udp: bool,
     ) -> Result<(), i64> {
-        helpers::replace_v6(ctx, check, &old.octets(), &new.octets(), udp)
+        helpers::replace_v6(ctx, check, Self::change(old, new), udp)
     }
 
     #[inline(always)]
@@ -479,12 +484,17 @@ impl Family for V6 {
         old: Halves,
         new: Halves,
     ) -> Result<(), i64> {
-        helpers::replace_v6(ctx, check, &old.octets(), &new.octets(), false)
+        helpers::replace_v6(ctx, check, Self::change(old, new), false)
     }
 
     #[inline(always)]
     fn replace_source(ctx: &TcContext, at: usize, _: Halves, new: Halves) -> Result<(), i64> {
         ctx.store(at + offset_of!(Ipv6Hdr, src_addr), &new.octets(), 0)
+    }
+
+    #[inline(always)]
+    fn store_source(ctx: &TcContext, at: usize, ip: &Ipv6Hdr, new: Halves) -> Result<(), i64> {
+        Self::replace_source(ctx, at, Self::source(ip), new)
     }
 
     #[inline(always)]

@@ -10,6 +10,15 @@ use crate::family::Family;
 use crate::maps::{self, NODES};
 use crate::ownership;
 
+/// How a packet has come to this host.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// In a frame whose source has yet to be looked up.
+    Link,
+    /// Out of a peer's tunnel, through which only its agent sends.
+    Tunnel,
+}
+
 /// The position an agent gave this frame; nothing where no agent sent it.
 #[inline(always)]
 pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {

@@ -3,11 +3,11 @@
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
 use kube_vip_common::hash::FlowHash;
-use kube_vip_common::mark::PROBE_TTL;
+use kube_vip_common::mark::{self, PROBE_TTL};
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
-use super::{Action, Chosen, Verdict, agent, deliver, forward, pick};
+use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, pick};
 use crate::count;
 use crate::family::{Family, Ports};
 use crate::frame::length;
@@ -15,6 +15,7 @@ use crate::maps;
 
 #[inline(always)]
 pub(super) fn handle<F: Family>(
+    arrival: Arrival,
     ctx: &XdpContext,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -37,7 +38,10 @@ pub(super) fn handle<F: Family>(
         0 => slot,
         _ => maps::affinity(F::address(F::source(ip)), frontend.id, slot),
     };
-    let position = agent::position::<F>(ethernet, ip);
+    let position = match arrival {
+        Arrival::Link => agent::position::<F>(ethernet, ip),
+        Arrival::Tunnel => mark::position(F::ttl(ip)),
+    };
     let restricted = frontend.flags & RESTRICTED != 0;
     let chosen = Chosen { slot, position, host_address, restricted };
     let ours = chosen.is_ours();
@@ -45,7 +49,7 @@ pub(super) fn handle<F: Family>(
     let may_be_translated = transport.is_tcp();
     // Without any backend too: connections known here go on until they end.
     if ours || slot.was_here() {
-        let goes_on = transport.has_connections() && !transport.opens;
+        let goes_on = transport.has_connections() && !transport.opens();
         if let Some(verdict) = deliver::known::<F>(ip, transport, bytes, chosen) {
             return verdict;
         }

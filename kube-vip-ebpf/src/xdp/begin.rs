@@ -8,6 +8,7 @@
 //! flow and breaks the old one.
 
 use aya_ebpf::programs::XdpContext;
+use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
 
 use super::{Action, Chosen, Verdict, transport};
@@ -27,8 +28,8 @@ pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
 fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen, port: u16) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::packet::<F>(ctx)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    Some(if begin::<F>(&flow, chosen.slot.backend(), port).is_some() {
-        Verdict::Recorded(chosen)
+    Some(if let Some(recorded) = begin::<F>(&flow, chosen.slot.backend(), port) {
+        Verdict::Recorded(chosen, recorded)
     } else if port == 0 {
         Verdict::ClientPort(chosen)
     } else {
@@ -41,10 +42,10 @@ fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen, port: u16) -> Option<Verd
 const OTHER: u32 = 1 << 16;
 const NONE: u32 = 2 << 16;
 
-/// Remembers both directions of a new flow to a backend; nothing where a map refused or another flow
-/// has the tuple of the replies.
+/// Remembers both directions of a new flow to a backend, and returns the client's port in the record; nothing
+/// where a map refused or another flow has the tuple of the replies.
 #[inline(always)]
-fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<()> {
+fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     let (client, _, ports) = F::tuple_parts(flow);
     let backend = BACKENDS.get(id)?;
     let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
@@ -73,7 +74,7 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<()> {
         // which it is (RFC 5961 §4).
         record::not_direct::<F>(F::replies(), &reply);
         record::anew::<F>(flow);
-        return Some(());
+        return Some(known as u16);
     }
     if known != NONE {
         let _ = F::flows().remove(flow);
@@ -94,7 +95,7 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<()> {
         count::reason(Reason::PortChanged);
     }
     let endpoint = &endpoint;
-    F::half().insert(flow, endpoint, 0).ok()
+    F::half().insert(flow, endpoint, 0).ok().map(|()| endpoint.clients())
 }
 
 /// Takes the tuple of replies for a flow, unless another flow has it.
@@ -107,12 +108,14 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     if F::half().insert(reply, origin, maps::NO_EXIST).is_ok() {
         return true;
     }
-    let is_ours = |vip: &F::Endpoint| is_origin::<F>(vip, flow, reply);
-    if maps::read(F::half(), reply, is_ours) != Some(true) {
-        return false;
-    }
-    record::not_direct::<F>(F::half(), reply);
-    true
+    let renewed = maps::change(F::half(), reply, |vip| {
+        let is_ours = is_origin::<F>(vip, flow, reply);
+        if is_ours {
+            *vip.flags() &= !DIRECT;
+        }
+        is_ours
+    });
+    renewed == Some(true)
 }
 
 /// Whether replies with that tuple are those to the flow.

@@ -6,7 +6,8 @@ use aya_ebpf::programs::XdpContext;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Chosen, KIND, NAT, NAT_OPEN, Refusal, STRAY, TransportOffset, Verdict, balance};
+use super::verdict::{KIND, NAT, NAT_OPEN, STRAY};
+use super::{Arrival, Chosen, Refusal, TransportOffset, Verdict, balance};
 use crate::family::Family;
 use crate::frame::Cursor;
 
@@ -24,7 +25,7 @@ fn handle<F: Family>(ctx: &XdpContext, offset: TransportOffset) -> Option<Verdic
     let mut cursor = Cursor::new(ctx);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    Some(balance::handle::<F>(ctx, ethernet, ip, transport))
+    Some(balance::handle::<F>(Arrival::Link, ctx, ethernet, ip, transport))
 }
 
 /// SCTP is not translated: its checksum covers ports, which might have to change (RFC 9260 §6.8). Told

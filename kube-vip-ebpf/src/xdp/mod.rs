@@ -29,7 +29,6 @@
 //!                   └─ refuse: reset, unreachable, too big or closed
 //! ```
 
-use aya_ebpf::bindings::xdp_action;
 use aya_ebpf::programs::XdpContext;
 use kube_vip_common::filter::{ADDRESSES, TRANSPORT};
 use network_types::eth::EthHdr;
@@ -37,8 +36,7 @@ use network_types::eth::EthHdr;
 use crate::family::{self, Family, V4, V6, protocol};
 use crate::frame::Cursor;
 use crate::maps::{self, FILTER};
-use crate::stage::{self, Stages};
-use crate::{ethertype, helpers};
+use crate::{ethertype, stage};
 
 mod agent;
 pub(crate) mod arp;
@@ -52,6 +50,7 @@ mod deliver;
 mod direct;
 mod echo;
 pub(crate) mod error;
+mod finish;
 mod forward;
 pub(crate) mod fragments;
 pub(crate) mod guarded;
@@ -81,193 +80,17 @@ pub(crate) mod unbalanced;
 pub(crate) mod uncopied;
 mod unreachable;
 pub(crate) mod unusual;
+mod verdict;
 pub(crate) mod vlan;
 
+use self::agent::Arrival;
 pub use self::chosen::Chosen;
+use self::finish::finish;
 pub use self::forward::Onward;
 pub use self::locate::TransportOffset;
 pub use self::refuse::Refusal;
-
-/// What becomes of a frame.
-#[repr(u32)]
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    /// It ends here.
-    Drop = xdp_action::XDP_DROP,
-    /// Up, to the kernel.
-    Pass = xdp_action::XDP_PASS,
-    /// Out through the interface it came in by.
-    Transmit = xdp_action::XDP_TX,
-    /// Out through another interface.
-    Redirect = xdp_action::XDP_REDIRECT,
-    /// It is none of ours, and unchanged: up, unless another instance has something to do with it.
-    /// The kernel has no such answer, see [`next`](crate::next).
-    Next = 5,
-}
-
-const NEXT: u32 = Action::Next as u32;
-
-impl Action {
-    /// What a stage answered.
-    #[inline(always)]
-    const fn from_number(number: u64) -> Self {
-        match number as u32 {
-            xdp_action::XDP_PASS => Self::Pass,
-            xdp_action::XDP_TX => Self::Transmit,
-            xdp_action::XDP_REDIRECT => Self::Redirect,
-            NEXT => Self::Next,
-            _ => Self::Drop,
-        }
-    }
-}
-
-/// What a stage says that may leave another one something to do.
-pub enum Verdict {
-    /// The frame is done with.
-    Done(Action),
-    /// The frame goes out through this interface.
-    Redirect(u32),
-    /// It is no plain TCP or UDP.
-    Unusual,
-    /// It is TCP, UDP or SCTP all the same; where its header is.
-    Located(TransportOffset),
-    /// It is a fragment, but not its packet's first.
-    Follow,
-    /// It is an ICMP error.
-    Error,
-    /// It is the first packet of a flow to be delivered here.
-    Open(Chosen),
-    /// It is that and the backend is found: the flow is to be recorded. Its backend knows the client by
-    /// this port; 0 if it has one already, or keeps its own.
-    Begin(Chosen, u16),
-    /// Another flow to that backend has the port.
-    ClientPort(Chosen),
-    /// Its flow has been recorded.
-    Recorded(Chosen),
-    /// It is to be translated.
-    Nat(Chosen),
-    /// Its slot leads to a peer that may have been a host without agent when its connection began.
-    Left(Chosen),
-    /// It is the first packet of a flow to be translated.
-    NatOpen(Chosen),
-    /// That flow needs a port, after so many searches.
-    NatSeek(Chosen, u8),
-    /// That flow has this port now.
-    NatBegin(Chosen, u16),
-    /// It is the middle of a connection that has no record here.
-    Stray(Chosen),
-    /// Nor is that one translated.
-    Lost(Chosen),
-    /// Nor is its handshake under way.
-    Astray(Chosen),
-    /// It is an IP packet inside another one.
-    Decapsulate,
-    /// It goes to a peer behind a router.
-    Tunnel(Onward),
-    /// It is no frontend's.
-    Unbalanced,
-    /// Nor may it be the kernel's.
-    Guarded,
-    /// It is another agent's probe.
-    Probe,
-    /// The client is told that nobody serves it.
-    Refuse(Refusal),
-}
-
-/// Kinds of packed verdicts, in the upper byte.
-const DONE: u64 = 0;
-const OPEN: u64 = 1 << 56;
-const STRAY: u64 = 2 << 56;
-const UNBALANCED: u64 = 3 << 56;
-const REFUSE: u64 = 4 << 56;
-const UNUSUAL: u64 = 5 << 56;
-const DECAPSULATE: u64 = 6 << 56;
-const TUNNEL: u64 = 7 << 56;
-const PROBE: u64 = 8 << 56;
-const NAT: u64 = 9 << 56;
-const NAT_OPEN: u64 = 10 << 56;
-const NAT_SEEK: u64 = 11 << 56;
-const NAT_BEGIN: u64 = 12 << 56;
-const FOLLOW: u64 = 13 << 56;
-const ERROR: u64 = 14 << 56;
-const REDIRECT: u64 = 15 << 56;
-const BEGIN: u64 = 16 << 56;
-const RECORDED: u64 = 17 << 56;
-const LOST: u64 = 18 << 56;
-const ASTRAY: u64 = 19 << 56;
-const LEFT: u64 = 20 << 56;
-const LOCATED: u64 = 21 << 56;
-const GUARDED: u64 = 22 << 56;
-const CLIENT_PORT: u64 = 23 << 56;
-const KIND: u64 = 0x7f << 56;
-/// Flag of a packed verdict: it is about a first fragment.
-pub(crate) const FIRST_FRAGMENT: u64 = 1 << 63;
-/// Where a port or the turn is, above what is chosen.
-const PORT: u32 = 40;
-const TURN: u32 = 40;
-
-impl Verdict {
-    /// As a number, for a stage's answer.
-    #[inline(always)]
-    pub const fn pack(self) -> u64 {
-        match self {
-            Self::Done(action) => DONE | action as u64,
-            Self::Open(chosen) => OPEN | chosen.pack(),
-            Self::Begin(chosen, port) => BEGIN | chosen.pack() | (port as u64) << PORT,
-            Self::ClientPort(chosen) => CLIENT_PORT | chosen.pack(),
-            Self::Recorded(chosen) => RECORDED | chosen.pack(),
-            Self::Nat(chosen) => NAT | chosen.pack(),
-            Self::Left(chosen) => LEFT | chosen.pack(),
-            Self::NatOpen(chosen) => NAT_OPEN | chosen.pack(),
-            Self::NatSeek(chosen, turn) => NAT_SEEK | chosen.pack() | (turn as u64) << TURN,
-            Self::NatBegin(chosen, port) => NAT_BEGIN | chosen.pack() | (port as u64) << PORT,
-            Self::Stray(chosen) => STRAY | chosen.pack(),
-            Self::Lost(chosen) => LOST | chosen.pack(),
-            Self::Astray(chosen) => ASTRAY | chosen.pack(),
-            Self::Redirect(ifindex) => REDIRECT | ifindex as u64,
-            Self::Decapsulate => DECAPSULATE,
-            Self::Tunnel(onward) => TUNNEL | onward.pack(),
-            Self::Unusual => UNUSUAL,
-            Self::Located(offset) => LOCATED | offset.to_bits(),
-            Self::Follow => FOLLOW,
-            Self::Error => ERROR,
-            Self::Unbalanced => UNBALANCED,
-            Self::Guarded => GUARDED,
-            Self::Probe => PROBE,
-            Self::Refuse(refusal) => REFUSE | refusal.pack(),
-        }
-    }
-
-    /// The port in the number of a flow that begins.
-    #[inline(always)]
-    const fn port(word: u64) -> u16 {
-        (word >> PORT) as u16
-    }
-
-    /// The turn in the number of what is tried several times.
-    #[inline(always)]
-    const fn turn(word: u64) -> u8 {
-        (word >> TURN & 0xf) as u8
-    }
-
-    /// Whether the number is that of a packet that is refused.
-    #[inline(always)]
-    const fn is_refusal(word: u64) -> bool {
-        word & KIND == REFUSE
-    }
-
-    /// Whether the number is that of a stray.
-    #[inline(always)]
-    const fn is_stray(word: u64) -> bool {
-        word & KIND == STRAY
-    }
-
-    /// Whether the number is that of a packet to a peer that this host may have translated for.
-    #[inline(always)]
-    const fn is_left(word: u64) -> bool {
-        word & KIND == LEFT
-    }
-}
+pub(crate) use self::verdict::FIRST_FRAGMENT;
+pub use self::verdict::{Action, Verdict};
 
 /// Judges one frame.
 #[inline(always)]
@@ -303,7 +126,7 @@ fn handle_as<const WHOLE: bool>(ctx: &mut XdpContext) -> Action {
     }
     let action = match ethernet.ether_type {
         ethertype::IPV4 => {
-            let verdict = judge::<V4>(ctx, ethernet, cursor);
+            let verdict = judge::<V4>(Arrival::Link, ctx, ethernet, cursor);
             finish::<V4, WHOLE>(ctx, verdict)
         }
         ethertype::IPV6 if !WHOLE || !family::has_v6() => Action::Next,
@@ -312,7 +135,7 @@ fn handle_as<const WHOLE: bool>(ctx: &mut XdpContext) -> Action {
             Action::from_number(stage::nd(ctx.ctx).into())
         }
         ethertype::IPV6 => {
-            let verdict = judge::<V6>(ctx, ethernet, cursor);
+            let verdict = judge::<V6>(Arrival::Link, ctx, ethernet, cursor);
             finish::<V6, WHOLE>(ctx, verdict)
         }
         ethertype::ARP => Action::from_number(stage::arp(ctx.ctx).into()),
@@ -328,7 +151,12 @@ fn handle_as<const WHOLE: bool>(ctx: &mut XdpContext) -> Action {
 const NO_PROTOCOL: u32 = 1 << 8;
 
 #[inline(always)]
-fn judge<F: Family>(ctx: &XdpContext, ethernet: &mut EthHdr, mut cursor: Cursor<'_>) -> Verdict {
+fn judge<F: Family>(
+    arrival: Arrival,
+    ctx: &XdpContext,
+    ethernet: &mut EthHdr,
+    mut cursor: Cursor<'_>,
+) -> Verdict {
     const NOT_OURS: Verdict = Verdict::Done(Action::Next);
     let Some(ip) = cursor.take::<F::Header>() else {
         return NOT_OURS;
@@ -339,126 +167,19 @@ fn judge<F: Family>(ctx: &XdpContext, ethernet: &mut EthHdr, mut cursor: Cursor<
     let protocol = number as u8;
     if number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
+        // Before the header is read: all that is known at a lookup goes to the stack.
+        && let Some(filter) = FILTER.get(TRANSPORT)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
-        let port = bit.with_port(transport.ports.destination);
-        return match FILTER.get(TRANSPORT) {
-            Some(filter) if bit.is_set(filter) || port.is_set(filter) => {
-                balance::handle::<F>(ctx, ethernet, ip, transport)
-            }
-            _ => NOT_OURS,
-        };
+        if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
+            return NOT_OURS;
+        }
+        return balance::handle::<F>(arrival, ctx, ethernet, ip, transport);
     }
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;
     }
     if number == F::ENCAPSULATED.into() { Verdict::Decapsulate } else { Verdict::Unusual }
-}
-
-/// What few packets need, by stages of their own; each may leave the ones below it something to do.
-#[inline(always)]
-fn finish<F: Family + Stages, const WHOLE: bool>(ctx: &XdpContext, verdict: Verdict) -> Action {
-    let mut word = match verdict {
-        Verdict::Done(action) => return action,
-        Verdict::Redirect(ifindex) => return redirect(ifindex),
-        verdict => verdict.pack(),
-    };
-    if word & KIND == DECAPSULATE {
-        word = whole::<WHOLE>(word, |_| F::decapsulate(ctx, 0));
-    }
-    if word & KIND == UNUSUAL {
-        word = F::unusual(ctx, 0);
-    }
-    if word & KIND == LOCATED {
-        word = whole::<WHOLE>(word, |word| F::located(ctx, word & !KIND));
-    }
-    if word & KIND == FOLLOW {
-        word = whole::<WHOLE>(word, |_| F::follow(ctx, 0));
-    }
-    if word & KIND == ERROR {
-        word = whole::<WHOLE>(word, |_| F::nat_error(ctx, 0));
-    }
-    if word & KIND == ERROR {
-        word = whole::<WHOLE>(word, |_| F::error(ctx, 0));
-    }
-    if word & KIND == OPEN {
-        word = F::open(ctx, word & !KIND);
-    }
-    if word & KIND == BEGIN {
-        word = F::begin(ctx, word & !KIND);
-    }
-    if word & KIND == CLIENT_PORT {
-        word = whole::<WHOLE>(word, |word| F::client_port(ctx, word & !KIND));
-        if word & KIND == BEGIN {
-            word = F::begin(ctx, word & !KIND);
-        }
-    }
-    if word & KIND == RECORDED {
-        word = F::recorded(ctx, word & !KIND);
-    }
-    let left = word & KIND == LEFT;
-    // A stray may have been translated before its slot moved.
-    if word & KIND == NAT || word & KIND == STRAY || left {
-        word = F::nat(ctx, word);
-    }
-    if left && word & KIND == LOST {
-        word = F::left(ctx, word & !KIND);
-    }
-    if word & KIND == NAT_OPEN {
-        word = F::nat_open(ctx, word & !KIND);
-    }
-    for _ in 0..nat_seek::TURNS {
-        if word & KIND == NAT_SEEK {
-            word = F::nat_seek(ctx, word & !KIND);
-        }
-    }
-    if word & KIND == NAT_BEGIN {
-        word = F::nat_begin(ctx, word & !KIND);
-    }
-    if word & KIND == LOST {
-        word = whole::<WHOLE>(word, |word| F::stray(ctx, word & !KIND));
-    }
-    if word & KIND == ASTRAY {
-        word = whole::<WHOLE>(word, |word| F::uncopied(ctx, word & !KIND));
-    }
-    if word & KIND == ASTRAY {
-        word = whole::<WHOLE>(word, |word| F::second(ctx, word & !KIND));
-    }
-    if word & KIND == UNBALANCED {
-        word = F::nat_reply(ctx, word);
-    }
-    if word & KIND == UNBALANCED {
-        word = F::unbalanced(ctx, word);
-    }
-    if word & KIND == GUARDED {
-        word = F::guarded(ctx, word);
-    }
-    if word & KIND == PROBE {
-        word = F::probe(ctx, word);
-    }
-    if word & FIRST_FRAGMENT != 0 {
-        word = F::remember(ctx, word);
-    }
-    if word & KIND == TUNNEL {
-        word = F::tunnel(ctx, word & !KIND);
-    }
-    if word & KIND == REFUSE {
-        word = F::refuse(ctx, word & !KIND);
-    }
-    if word & KIND == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
-}
-
-/// What a stage says of packets that few send, where they are served: with IP options, in fragments, through tunnels,
-/// ICMP errors, of connections that began elsewhere, and of those whose port another one has.
-#[inline(always)]
-fn whole<const WHOLE: bool>(word: u64, stage: impl FnOnce(u64) -> u64) -> u64 {
-    if WHOLE { stage(word) } else { Verdict::Done(Action::Drop).pack() }
-}
-
-#[inline(always)]
-fn redirect(ifindex: u32) -> Action {
-    helpers::redirect(ifindex);
-    Action::Redirect
 }
 
 /// Whether the frame was for this host alone: errors are never sent about others (RFC 1122 §3.2.2).

@@ -1,22 +1,27 @@
 //! The packet that began a flow, once that is recorded.
 
 use aya_ebpf::programs::XdpContext;
-use kube_vip_common::stats::Reason;
 
-use super::{Chosen, Verdict, deliver, transport};
-use crate::family::Family;
+use super::{Action, Chosen, Verdict, deliver, transport};
+use crate::family::{Family, Record as _};
 use crate::frame::length;
-use crate::{count, record};
+use crate::maps::BACKENDS;
 
-/// Nothing where the packet is not what the caller saw, or its record was evicted at once.
 #[inline(always)]
-pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
+pub(crate) fn stage<F: Family>(ctx: XdpContext, word: u64) -> u64 {
+    let verdict = handle::<F>(&ctx, Chosen::unpack(word), Verdict::port(word));
+    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+}
+
+/// The record is made again, which costs less than to look it up. Nothing where the packet is not what the
+/// caller saw.
+#[inline(always)]
+fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen, client_port: u16) -> Option<Verdict> {
+    let id = chosen.slot.backend();
+    let backend = BACKENDS.get(id)?;
+    let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
+    *endpoint.client_port() = client_port;
     let (_, ip, transport) = transport::packet::<F>(ctx)?;
-    let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let Some(endpoint) = record::flow::<F>(&flow).or_else(|| record::half::<F>(&flow)) else {
-        count::reason(Reason::FlowTableFull);
-        return None;
-    };
     let bytes = length(ctx, F::length(ip));
     Some(deliver::to::<F>(ip, transport, &endpoint, bytes, chosen))
 }

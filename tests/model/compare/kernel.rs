@@ -51,7 +51,7 @@ pub(crate) const LEASES: usize = 4;
 const IFINDEX: u32 = 1;
 
 /// Many more flows than a sequence makes: nothing is evicted.
-const FLOWS: u32 = 65536;
+const FLOWS: u32 = 4096;
 
 /// `BPF_F_INNER_MAP`.
 const INNER_MAP: u32 = 0x1000;
