@@ -10,16 +10,18 @@ use anyhow::{Context as _, Result, ensure};
 use lab::machine::{self, Kernel, Machine, PROGRAM};
 
 use crate::kernel::object_bytes;
-use crate::profile;
+use crate::{profile, streams};
 
 /// Tells the first process of a machine what it is there for.
 const ROLE: &str = "BENCH_ROLE";
 const SECTION: &str = "section";
 
-/// The sections that need no agent and no second processor.
-const SECTIONS: [&str; 3] = ["packets", "live", "swaps"];
+/// The sections that need no second processor.
+const SECTIONS: [&str; 4] = ["packets", "live", "swaps", "streams"];
 
-const MODULES: [&str; 8] = [
+const AGENT: &str = "/kube-vip";
+
+const MODULES: [&str; 10] = [
     "crc32c_generic",
     "veth",
     "bridge",
@@ -28,8 +30,11 @@ const MODULES: [&str; 8] = [
     "nft_nat",
     "nft_hash",
     "nft_numgen",
+    "virtio_pci",
+    "virtio_net",
 ];
-const TOOLS: [&str; 7] = ["sh", "ip", "bridge", "nft", "ethtool", "sleep", "sysctl"];
+const TOOLS: [&str; 11] =
+    ["sh", "ip", "bridge", "nft", "ethtool", "sleep", "sysctl", "cat", "find", "rm", "rmdir"];
 
 /// Marks the report's lines on the console, which also has progress and the kernel's messages.
 const REPORT: &str = "report ";
@@ -43,6 +48,11 @@ pub(crate) fn section(kernel: &str, section: &str, options: &[String]) -> Result
     ensure!(SECTIONS.contains(&section), "{section} runs on this machine only; leave --kernel out");
     let mut machine = machine(kernel, &MODULES, SECTION)?;
     machine.tools(&TOOLS)?;
+    if section == "streams" {
+        machine.program(&lab::program()?, Path::new(AGENT))?;
+        machine.variable("KUBE_VIP_BIN", AGENT);
+        machine.cards(streams::topology()?.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")));
+    }
     // One nanosecond for each instruction; idle time is skipped.
     machine.hardware(&["-icount", "shift=0,sleep=off"]);
     run(machine, &[&[section.to_owned()], options].concat(), |line| {

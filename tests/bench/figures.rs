@@ -24,11 +24,11 @@ pub(crate) fn with_table(page: &str, figures: &Value) -> Result<String> {
 
 /// Two tables: ways of a packet as multiples of the floor, and what was measured otherwise.
 fn table(figures: &Value) -> String {
-    const OTHERS: [&str; 5] = ["live", "tcp", "swaps", "updates", "atRest"];
+    const OTHERS: [&str; 6] = ["live", "tcp", "streams", "swaps", "updates", "atRest"];
     let rows = |key: &str| figures[key].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut text = String::from(
-        "| one packet, as a multiple of a program that does nothing | IPv4 | IPv6 | target |\n\
-         |---|---|---|---|\n",
+        "| one packet, as a multiple of a program that does nothing | IPv4 | IPv6 | target | instructions | calls |\n\
+         |---|---|---|---|---|---|\n",
     );
     let mut order = Vec::new();
     let mut ways = BTreeMap::<_, [Option<&Value>; 2]>::new();
@@ -48,7 +48,13 @@ fn table(figures: &Value) -> String {
             ratio.map_or_else(String::new, |(ratio, missed)| format!("{ratio:.2}{missed}"))
         });
         let target = pair.into_iter().flatten().next().map(target).unwrap_or_default();
-        let _ = writeln!(text, "| {name} | {v4} | {v6} | {target} |");
+        let [instructions, calls] = ["instructions", "calls"].map(|key| {
+            let counts = pair.into_iter().flatten().filter_map(|row| row[key].as_f64());
+            let mut counts: Vec<String> = counts.map(|count| count.to_string()).collect();
+            counts.dedup();
+            counts.join(" / ")
+        });
+        let _ = writeln!(text, "| {name} | {v4} | {v6} | {target} | {instructions} | {calls} |");
     }
     text += "\n| otherwise | median | target |\n|---|---|---|\n";
     for row in OTHERS.into_iter().flat_map(rows) {

@@ -143,8 +143,8 @@ fn rows(lines: &[Line]) -> Vec<Row> {
     let rate = |line: &Line| Row::of(line.what, "Mpps", &line.rates.iter().copied().collect());
     let mut rows: Vec<_> = lines.iter().map(rate).collect();
     rows.extend([
-        ratio("forward ÷ bare XDP_TX, 65536 flows", many, bare).at_least(0.85),
-        ratio("forward ÷ nftables DNAT, 65536 flows", many, nftables).at_least(8.0),
+        ratio("forward ÷ bare XDP_TX, 65536 flows", many, bare).at_least(0.9),
+        ratio("forward ÷ nftables DNAT, 65536 flows", many, nftables).at_least(9.0),
         ratio("forward in generic mode ÷ nftables DNAT", generic, nftables).at_least(3.0),
         ratio("time of 1048576 flows ÷ time of one", few, most).at_most(1.8),
     ]);

@@ -12,18 +12,21 @@ mod kube_proxy;
 mod lease;
 mod live;
 mod measure;
+mod overflow;
 mod plan;
 mod profile;
 mod report;
 mod routers;
 mod services;
 mod setup;
+mod streams;
 mod swaps;
 mod tcp;
 mod updates;
 mod verifier;
 mod ways;
 
+use std::cell::LazyCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -59,7 +62,7 @@ struct Arguments {
     /// With `services` or `routers`: the same for another program that takes kube-vip's settings
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
-    /// With `packets`, `profile`, `live` or `swaps`: in a virtual machine with this kernel, where an instruction
+    /// With `packets`, `profile`, `live`, `swaps` or `streams`: in a virtual machine with this kernel, where an instruction
     /// takes a nanosecond
     #[arg(long, value_name = "VERSION", requires = "section", value_parser = ["5.10", "6.1", "6.12"])]
     kernel: Option<String>,
@@ -72,12 +75,13 @@ struct Arguments {
 }
 
 /// Their names, in the order in which they are measured.
-const SECTIONS: [&str; 13] = [
+const SECTIONS: [&str; 14] = [
     "packets",
     "profile",
     "verifier",
     "live",
     "tcp",
+    "streams",
     "swaps",
     "updates",
     "atRest",
@@ -119,6 +123,10 @@ fn main() -> ExitCode {
 }
 
 impl Arguments {
+    fn kernel(&self) -> &str {
+        self.kernel.as_deref().unwrap_or(profile::KERNEL)
+    }
+
     /// The options as the kernel's command line takes them.
     fn for_guest(&self) -> Vec<String> {
         let flags = [(self.json, "--json"), (self.quick, "--quick")];
@@ -136,12 +144,18 @@ fn measure(arguments: &Arguments) {
         }
     };
     let quick = arguments.quick;
-    let sections: [(&str, &dyn Fn() -> Section); 13] = [
-        ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref())),
-        ("profile", &|| profile(arguments)),
+    let wanted = arguments.section.as_deref().or(arguments.only.as_ref().map(|_| "packets"));
+    let is_wanted = |key: &str| wanted.map_or(!LONG.contains(&key), |only| only == key);
+    let traced =
+        LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
+    let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
+    let sections: [(&str, &dyn Fn() -> Section); 14] = [
+        ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
+        ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
         ("live", &|| live(quick)),
         ("tcp", &|| tcp(quick)),
+        ("streams", &|| streams(quick)),
         ("swaps", &|| swaps(quick)),
         ("updates", &|| updates(quick)),
         ("atRest", &|| at_rest(quick)),
@@ -151,8 +165,6 @@ fn measure(arguments: &Arguments) {
         ("kubeProxy", &|| beside_kube_proxy(quick)),
         ("routers", &|| behind_routers(arguments)),
     ];
-    let wanted = arguments.section.as_deref().or(arguments.only.as_ref().map(|_| "packets"));
-    let is_wanted = |key: &str| wanted.map_or(!LONG.contains(&key), |only| only == key);
     for (_, section) in sections.iter().filter(|(key, _)| is_wanted(key)) {
         add(section());
     }
@@ -179,7 +191,7 @@ fn show_in_page(file: &Path) -> Result<()> {
     fs::write(figures::PAGE, figures::with_table(&page, &figures)?).context(figures::PAGE)
 }
 
-fn ways(plan: &ways::Plan, only: Option<&str>) -> Section {
+fn ways(plan: &ways::Plan, only: Option<&str>, profile: &[Row]) -> Section {
     // A thread of its own, because what it is pinned to its children would be pinned to as well.
     let measured = thread::scope(|scope| scope.spawn(|| ways::measure(plan, only)).join());
     let measured = measured.unwrap_or_else(|_| Err(anyhow!("a panic, see above")));
@@ -189,17 +201,14 @@ fn ways(plan: &ways::Plan, only: Option<&str>) -> Section {
             "Packets of 64 bytes through the programs: {} samples of {} runs each",
             plan.samples, plan.repeat
         ),
-        rows: reason(measured),
+        rows: reason(measured.map(|rows| rows.into_iter().map(|it| it.counted(profile)).collect())),
     }
 }
 
-fn profile(Arguments { kernel, only, .. }: &Arguments) -> Section {
-    let kernel = kernel.as_deref().unwrap_or(profile::KERNEL);
-    Section {
-        key: "profile",
-        title: format!("One packet through the programs, by single steps on Linux {kernel}"),
-        rows: reason(profile::measure(kernel, only.as_deref())),
-    }
+fn profile(arguments: &Arguments, rows: Result<Vec<Row>, String>) -> Section {
+    let kernel = arguments.kernel();
+    let title = format!("One packet through the programs, by single steps on Linux {kernel}");
+    Section { key: "profile", title, rows }
 }
 
 fn verifier() -> Section {
@@ -233,6 +242,23 @@ fn tcp(quick: bool) -> Section {
             plan.each.as_millis()
         ),
         rows: reason(tcp::measure(&plan)),
+    }
+}
+
+fn streams(quick: bool) -> Section {
+    let mut plan = tcp::Plan::new(quick);
+    if lab::machine::is_here() {
+        // Counted instructions hardly vary, and take ten times as long.
+        plan = tcp::Plan { samples: 2, each: Duration::from_millis(100) };
+    }
+    Section {
+        key: "streams",
+        title: format!(
+            "One TCP stream: {} samples of {} ms each",
+            plan.samples,
+            plan.each.as_millis()
+        ),
+        rows: reason(streams::measure(&plan)),
     }
 }
 

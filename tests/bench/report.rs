@@ -21,6 +21,8 @@ pub(crate) struct Row {
     pub(crate) ratio: Option<f64>,
     /// The same without what the wrapper costs beyond the floor.
     pub(crate) alone: Option<f64>,
+    /// Instructions and calls of one packet on this way, where it has been profiled.
+    pub(crate) counts: Option<[f64; 2]>,
     /// What the ratio should be, or the median where there is no ratio.
     pub(crate) target: Option<Target>,
 }
@@ -51,8 +53,8 @@ impl Target {
 impl Row {
     pub(crate) fn of(what: impl Into<String>, unit: &'static str, samples: &Samples) -> Self {
         let (median, low, high) = (samples.median(), samples.min(), samples.max());
-        let (ratio, alone, target) = (None, None, None);
-        Self { what: what.into(), unit, median, low, high, ratio, alone, target }
+        let (ratio, alone, counts, target) = (None, None, None, None);
+        Self { what: what.into(), unit, median, low, high, ratio, alone, counts, target }
     }
 
     pub(crate) fn single(what: impl Into<String>, unit: &'static str, value: f64) -> Self {
@@ -68,6 +70,16 @@ impl Row {
 
     pub(crate) fn at_least(mut self, target: f64) -> Self {
         self.target = Some(Target::AtLeast(target));
+        self
+    }
+
+    /// With the counts that a profile has of the same way.
+    pub(crate) fn counted(mut self, profile: &[Self]) -> Self {
+        let count = |what| {
+            let name = format!("{}: {what}", self.what);
+            profile.iter().find(|row| row.what == name).map(|row| row.median)
+        };
+        self.counts = count("instructions").zip(count("calls")).map(Into::into);
         self
     }
 
@@ -98,14 +110,17 @@ impl Row {
         };
         let target = self.target.map(Target::parts);
         let target = target.map_or_else(String::new, |(sign, value)| format!("{sign} {value}"));
+        let counts =
+            self.counts.map(|[instructions, calls]| format!("{instructions:>14}{calls:>7}"));
         let line = format!(
-            "{:>7}  {:>6}  {target:<10}{:<6}{:<50}{:>9.digits$} {:<3}{spread:>16}",
+            "{:>7}  {:>6}  {target:<10}{:<6}{:<50}{:>9.digits$} {:<3}{spread:>16}{}",
             ratio(self.ratio),
             ratio(self.alone),
             self.verdict(),
             self.what,
             self.median,
             self.unit,
+            counts.unwrap_or_default(),
         );
         line.trim_end().to_owned()
     }
@@ -119,6 +134,8 @@ impl Row {
             "max": self.high,
             "ratio": self.ratio,
             "ratioWithoutWrapper": self.alone,
+            "instructions": self.counts.map(|counts| counts[0]),
+            "calls": self.counts.map(|counts| counts[1]),
             "target": self.target.map(|target| target.parts().1),
             "targetIs": self.target.map(|target| target.parts().0),
             "ok": self.meets(),
@@ -144,9 +161,11 @@ impl Report {
         match &section.rows {
             Ok(rows) => {
                 if rows.iter().any(|row| row.ratio.is_some()) {
+                    let has_counts = rows.iter().any(|row| row.counts.is_some());
+                    let counts = if has_counts { "  instructions  calls" } else { "" };
                     let _ = writeln!(
                         text,
-                        "{:>7}  {:>6}  {:<16}{:<50}{:>9}    {:>16}",
+                        "{:>7}  {:>6}  {:<16}{:<50}{:>9}    {:>16}{counts}",
                         "÷ floor", "alone", "target", "what", "median", "spread"
                     );
                 }

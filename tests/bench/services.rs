@@ -13,7 +13,7 @@ use lab::{
 
 use crate::failover::milliseconds;
 use crate::report::Row;
-use crate::{churn, plan, progress};
+use crate::{churn, overflow, plan, progress};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
@@ -148,6 +148,9 @@ pub(crate) fn measure(only: Option<&str>, peer: Option<&Path>) -> Result<Vec<Row
                 Err(error) => progress(&format!("{}: not measured: {error:#}", round.name)),
             }
         }
+    }
+    if only.is_some_and(|only| overflow::NAME.contains(only)) {
+        rows.extend(overflow::measure()?);
     }
     ensure!(!rows.is_empty(), "nothing was held in time");
     Ok(rows)

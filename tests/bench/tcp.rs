@@ -1,5 +1,6 @@
 //! Real TCP between hosts of the lab: through the VIP, straight to the backend, and through a host
-//! that balances with nftables. One backend, so that all three end at the same place.
+//! that balances with nftables. One backend, so that all three end at the same place. A backend on the
+//! VIP's owner shows the programs' cost without that of the second hop.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -14,6 +15,7 @@ use crate::progress;
 use crate::report::Row;
 
 /// The VIP's owner, the backend's host, and the host with nftables.
+const OWNER: &str = "n1";
 const BACKEND: &str = "n2";
 const NFT: &str = "x1";
 
@@ -22,6 +24,9 @@ const BURST: usize = 400;
 const AT_ONCE: usize = 8;
 /// Bytes of one upload.
 const PART: u64 = 8 << 20;
+
+/// Shares of the straight way's connections, requests and throughput.
+const TARGETS: [f64; 3] = [0.95, 0.99, 0.95];
 
 /// How often and how long.
 pub(crate) struct Plan {
@@ -54,18 +59,26 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let topology = lab::Topology::bridge(2, 1)?.with(NFT)?;
     let lab = Lab::new(&topology)?;
     let backend: SocketAddr = (lab.host(BACKEND).v4(), BACKEND_PORT).into();
-    let balancers = vec![Balancer::new("web", Transport::Tcp, 80, vec![backend])];
+    let on_owner: SocketAddr = (lab.host(OWNER).v4(), BACKEND_PORT).into();
+    let balancers = vec![
+        Balancer::new("web", Transport::Tcp, 80, vec![backend]),
+        Balancer::new("own", Transport::Tcp, 81, vec![on_owner]),
+    ];
     let nft = balance_with_nftables(lab.host(NFT), backend)?;
     let cluster = Cluster::start(lab, &balancers)?;
     let mut lines = [
         Line::new("straight to the backend", backend),
         Line::new("through the VIP", (VIPS[0], 80).into()),
         Line::new("through nftables DNAT", nft),
+        Line::new("straight to the owner", on_owner),
+        Line::new("through the VIP to the owner", (VIPS[0], 81).into()),
     ];
     compare(&mut lines, &cluster.client, cluster.host("c1"), plan)?;
-    let [straight, vip, nftables] = &lines;
-    let mut rows: Vec<Row> = lines.iter().flat_map(Line::rows).collect();
-    rows.extend(vip.ratios(straight, "straight"));
+    let [straight, vip, nftables, straight_to_owner, to_owner] = &lines;
+    let mut rows: Vec<Row> = [straight, vip, nftables].into_iter().flat_map(Line::rows).collect();
+    let judged = |rows: [Row; 3]| rows.into_iter().zip(TARGETS).map(|(row, it)| row.at_least(it));
+    rows.extend(judged(vip.ratios(straight, "straight")));
+    rows.extend(judged(to_owner.ratios(straight_to_owner, "straight, backend on the owner")));
     rows.extend(vip.ratios(nftables, "nftables"));
     Ok(rows)
 }
@@ -178,7 +191,7 @@ fn requests(host: &Host, target: SocketAddr, each: Duration) -> Result<Vec<Durat
 }
 
 /// Millions of bytes a second that one connection uploads.
-fn bulk(host: &Host, target: SocketAddr, each: Duration) -> Result<f64> {
+pub(crate) fn bulk(host: &Host, target: SocketAddr, each: Duration) -> Result<f64> {
     let mut connection = Connection::open(host, target)?;
     let (start, mut sent) = (Instant::now(), 0);
     while start.elapsed() < each {

@@ -164,23 +164,23 @@ fn all() -> Vec<Way> {
             });
             ways.len() - 1
         };
-        for (flows, target) in [(FEW, Some(2.5)), (MANY, None), (MOST, Some(3.6)), (EVERY, None)] {
+        for (flows, target) in [(FEW, Some(2.2)), (MANY, None), (MOST, Some(2.8)), (EVERY, None)] {
             way(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
         }
         let large = to_vip(port::FORWARD_LARGE, ACK);
         way("forward, table of 65537", MOST, large, TRANSMIT, Some(3.6));
         let mut opened = Vec::new();
-        for (flows, target) in [(FEW, Some(4.0)), (MANY, Some(8.0))] {
+        for (flows, target) in [(FEW, Some(3.4)), (MANY, Some(5.0))] {
             opened.push(way("deliver here", flows, to_vip(port::DELIVER, ACK), PASS, target));
         }
         let marked =
             Segment { link: (peer(1), HOST), ttl: FROM_AGENT, ..to_vip(port::DELIVER, ACK) };
         opened.push(way("deliver here for a peer", FEW, marked, PASS, None));
-        for flows in [FEW, MOST] {
-            way("new connection here", flows, to_vip(port::DELIVER, SYN), PASS, None);
+        for (flows, target) in [(FEW, 12.0), (MOST, 30.0)] {
+            way("new connection here", flows, to_vip(port::DELIVER, SYN), PASS, Some(target));
         }
         let other = Segment { to: (address(v6, 0, 1), 80), ..to_vip(80, ACK) };
-        let not_ours = way("not ours", FEW, other, PASS, Some(2.0));
+        let not_ours = way("not ours", FEW, other, PASS, Some(1.3));
         let reply = |from| Segment {
             link: (HOST, CLIENT),
             from,
@@ -188,17 +188,18 @@ fn all() -> Vec<Way> {
             ..to_vip(80, ACK)
         };
         let from_backend = (backend(v6, 0).ip(), port::BACKEND);
-        let replies: Vec<_> =
-            [FEW, MANY].map(|flows| way("reply", flows, reply(from_backend), NEXT, None)).into();
+        let replies: Vec<_> = [(FEW, Some(5.0)), (MANY, None)]
+            .map(|(flows, target)| way("reply", flows, reply(from_backend), NEXT, target))
+            .into();
         let no_reply = way("no reply of ours", FEW, reply((address(v6, 0, 1), 22)), NEXT, None);
 
-        let tunnel = way("into a tunnel", FEW, to_vip(port::TUNNEL, ACK), TRANSMIT, Some(3.6));
+        let tunnel = way("into a tunnel", FEW, to_vip(port::TUNNEL, ACK), TRANSMIT, Some(3.2));
         let router =
             Segment { link: (peer(9), HOST), ttl: FROM_AGENT, ..to_vip(port::DELIVER, ACK) };
-        let decapsulate = way("out of a tunnel, deliver here", FEW, router, PASS, Some(5.0));
+        let decapsulate = way("out of a tunnel, deliver here", FEW, router, PASS, Some(6.0));
         opened.push(decapsulate);
 
-        let translated: Vec<_> = [(FEW, 4.6), (MANY, 11.0)]
+        let translated: Vec<_> = [(FEW, 4.6), (MANY, 8.0)]
             .map(|(flows, target)| {
                 let segment = to_vip(port::NAT, ACK);
                 way("translate for a host without agent", flows, segment, TRANSMIT, Some(target))

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lab::machine::{self, Kernel, Machine, PROGRAM};
+use lab::machine::{self, Kernel, Machine, PROGRAM, give_card, plug_cards, use_card};
 use lab::{
     Agent, BACKEND_PORT, Balancer, Config, Connection, Host, Lab, Mac, Server, Topology, Transport,
     VIPS, ask_by_datagram, backends, eventually, owner,
@@ -78,15 +78,7 @@ fn everything_works_on(kernel: &str) -> Result<()> {
     let hosts = Topology::bridge(1, 1)?.and("x1")?;
     let cards =
         hosts.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")).chain([(SECOND, REFUSES)]);
-    for (number, (mac, options)) in cards.enumerate() {
-        let device = format!("virtio-net-pci,netdev=n{number},mac={mac},{options}");
-        machine.hardware(&[
-            "-netdev",
-            &format!("hubport,id=n{number},hubid=0"),
-            "-device",
-            &device,
-        ]);
-    }
+    machine.cards(cards);
     let began = Instant::now();
     let said = machine.run(&arguments("host::first_process"), WHOLE)?;
     println!("Linux {kernel}: {:?}", began.elapsed());
@@ -147,18 +139,7 @@ fn inside() -> Result<()> {
     println!();
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     let (node, client, other) = (lab.host("n1"), lab.host("c1"), lab.host("x1"));
-    for host in [node, client, other] {
-        host.shell("ip link del eth0")?;
-        give_card(host, host.mac(), "eth0")?;
-        // qemu's hub keeps back for good what a card sends while no other one listens, and with it all that
-        // follows: nobody is to speak before all are up.
-        host.sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
-        host.shell("ip link set eth0 up")?;
-    }
-    for host in [node, client, other] {
-        host.sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "0")])?;
-        use_card(host, "eth0")?;
-    }
+    plug_cards(&[node, client, other])?;
     give_card(node, SECOND, "eth1")?;
     let _servers = [Server::on_port(node, BACKEND_PORT)?, Server::on_port(other, BACKEND_PORT)?];
     let all = backends([node, other], BACKEND_PORT);
@@ -188,29 +169,6 @@ fn inside() -> Result<()> {
     println!("{DONE}");
     // What the lab would clear away goes with the machine.
     machine::end()
-}
-
-/// Moves the card with that address into a host.
-fn give_card(host: &Host, mac: Mac, name: &str) -> Result<()> {
-    let links = Command::new("ip").args(["-o", "link"]).output()?;
-    let links = String::from_utf8_lossy(&links.stdout).into_owned();
-    let line = links.lines().find(|line| line.contains(&mac.to_string()));
-    let old = line.and_then(|line| line.split(": ").nth(1));
-    let old = old.with_context(|| format!("no card {mac}:\n{links}"))?;
-    let pid = host.holder().to_string();
-    let mut give = Command::new("ip");
-    let given = give.args(["link", "set", old, "netns", &pid, "name", name]).status()?;
-    ensure!(given.success(), "{old} stays where it is");
-    Ok(())
-}
-
-/// Gives a card the host's addresses.
-fn use_card(host: &Host, name: &str) -> Result<()> {
-    let (v4, v6) = (host.v4(), host.v6());
-    host.shell(&format!(
-        "ip link set {name} up; ip addr add {v4}/24 dev {name}; ip addr add {v6}/64 dev {name} nodad"
-    ))?;
-    Ok(())
 }
 
 /// As the lab's own, for a machine that is slow.

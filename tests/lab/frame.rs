@@ -81,6 +81,15 @@ pub fn advertisement(mac: Mac, target: Ipv6Addr) -> Vec<u8> {
     neighbour([136, OVERRIDE, 2], (mac, target), to, target)
 }
 
+/// A router advertisement to all nodes from `fe80::1`, with a default route for ten minutes (RFC 4861 §4.2).
+pub fn router_advertisement(mac: Mac) -> Vec<u8> {
+    let (router, all) =
+        (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1));
+    let [high, low] = 600_u16.to_be_bytes();
+    let message = vec![134, 0, 0, 0, 64, 0, high, low, 0, 0, 0, 0, 0, 0, 0, 0];
+    icmpv6((mac, router), (Mac([0x33, 0x33, 0, 0, 0, 1]), all), message)
+}
+
 /// Message type, flags, and the type of the option with the link-layer address.
 fn neighbour(
     [kind, flags, option]: [u8; 3],
@@ -92,6 +101,10 @@ fn neighbour(
     message.extend(target.octets());
     message.extend([option, 1]);
     message.extend(from.0.0);
+    icmpv6(from, to, message)
+}
+
+fn icmpv6(from: (Mac, Ipv6Addr), to: (Mac, Ipv6Addr), mut message: Vec<u8>) -> Vec<u8> {
     let sum = icmpv6_checksum(from.1, to.1, &message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
 

@@ -97,7 +97,9 @@ pub use election::{SECRET, STATE_DIR, by_quorum, electing, electing_in, electing
 pub use etcd::Etcd;
 pub use flood::Flood;
 pub use foreign::{Foreign, experiment};
-pub use frame::{Mac, Seen, What, advertisement, arp_reply, arp_request, solicitation};
+pub use frame::{
+    Mac, Seen, What, advertisement, arp_reply, arp_request, router_advertisement, solicitation,
+};
 pub use gate::{Answers, Gate};
 pub use host::Host;
 pub use inspect::{Counters, Entry, Snapshot};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -322,7 +322,31 @@ fn what_two_readers_could_read_differently_is_refused() -> Result<()> {
             "GET http://far.example/who HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
         )?;
         ensure!(whole.contains("\"x-forwarded-host\":\"far.example\""), "{whole}");
+        let last = raw(client, "OPTIONS /who HTTP/1.1\r\nHost: x\r\nMax-Forwards: 0\r\n\r\n")?;
+        ensure!(last.starts_with("HTTP/1.1 2") && !last.contains("x-through"), "passed on: {last}");
         Ok(())
+    })
+}
+
+#[test]
+fn early_hints_reach_the_client() -> Result<()> {
+    const ANSWERS: &[u8] = b"HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n\
+                             HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    let lab = Lab::bridge(1, 1)?;
+    let address = SocketAddr::from((lab.host("n1").v4(), SITE));
+    let listener = lab.host("n1").in_net(move || Ok(TcpListener::bind(address)?))?;
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]).and_then(|_| stream.write_all(ANSWERS));
+        }
+    });
+    Cluster::start_as(lab, &[], Setup { adapt, ..Setup::default() })?.explain(|cluster| {
+        eventually(GENEROUS, "both answers", || {
+            let said = raw(cluster.host("c1"), "GET / HTTP/1.1\r\nHost: x\r\n\r\n")?;
+            ensure!(said.starts_with("HTTP/1.1 103") && said.contains("</a.css>"), "{said}");
+            ensure!(said.contains("HTTP/1.1 200"), "{said}");
+            Ok(())
+        })
     })
 }
 

@@ -24,6 +24,7 @@ mod explain;
 mod fallbacks;
 mod faults;
 mod fence;
+mod files;
 mod flags;
 mod health;
 mod http;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, Attempt, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Entry, Host, Lab,
     Launch, Mac, PATIENCE, Progress, Server, Transport, VIPS, Who, ask_by_datagram, backends,
-    by_quorum, eventually,
+    by_quorum, eventually, router_advertisement,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -546,4 +546,35 @@ fn clients_find_the_next_owner_when_one_is_lost_or_ends() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// Before Linux 6.17 all interfaces have to forward, which ends advertised routes unless `accept_ra` is 2.
+#[test]
+fn an_advertised_default_route_survives_forwarding_or_is_named() -> Result<()> {
+    let lab = Lab::bridge(2, 1)?;
+    let (node, router) = (lab.host("n1"), lab.host("c1"));
+    let servers = lab.nodes().map(|node| Server::on_port(node, BACKEND_PORT));
+    let _servers = servers.collect::<Result<Vec<_>>>()?;
+    let all = [web_on(&[node, lab.host("n2")], 80)];
+    node.sysctl(&[("net.ipv6.conf.all.forwarding", "0")])?;
+    // An older kernel's directory for the interface, without `force_forwarding`.
+    let line = "cd /proc/sys/net/ipv6/conf; a=$(cat eth0/accept_ra); mount -t tmpfs none eth0; \
+                echo $a >eth0/accept_ra; exec setpriv --bounding-set -all,+net_admin,+net_raw \"$@\"";
+    let launch = Launch::default().through(&["unshare", "-m", "sh", "-ec", line, "sh"]);
+    for (accept_ra, is_refused) in [("1", true), ("2", false)] {
+        node.sysctl(&[("net.ipv6.conf.eth0.accept_ra", accept_ra)])?;
+        eventually(PATIENCE, "an advertised route", || {
+            router.send_frame("eth0", &router_advertisement(router.mac()))?;
+            ensure!(node.shell("ip -6 route show default")?.contains("proto ra"), "none");
+            Ok(())
+        })?;
+        let mut agent = Agent::start_as(node, &Config::of(&lab, node, &all).to_string(), &launch)?;
+        let said = agent.wait_ready()?["frontends"].to_string();
+        ensure!(said.contains("accept_ra to 2") == is_refused, "accept_ra={accept_ra}: {said}");
+        let forwards = node.shell("cat /proc/sys/net/ipv6/conf/all/forwarding")?.trim() == "1";
+        ensure!(forwards != is_refused, "accept_ra={accept_ra}, forwarding={forwards}");
+        ensure!(node.shell("ip -6 route show default")?.contains("proto ra"), "the route is gone");
+        ensure!(agent.stop()?.success());
+    }
+    Ok(())
 }

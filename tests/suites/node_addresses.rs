@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::{
     Admin, Agent, ApiServer, Burst, Cluster, Host, Lab, SIDE_VIP, Setup, Topology, VIPS, by_quorum,
-    container, eventually, managing, program, who_has,
+    container, eventually, managing, program, web, who_has,
 };
 use serde_json::json;
 
@@ -184,7 +184,7 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
 #[test]
 fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
-    let balancers = lab::web(&lab);
+    let balancers = web(&lab);
     let adapt = |config: &mut lab::Config| {
         by_quorum(config);
         let peers = std::iter::once(&mut config.local).chain(&mut config.remotes);
@@ -316,4 +316,46 @@ fn nodes_without_ipv6_hold_an_ipv4_address() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// Kubelets and network plugins take an interface's first address for the node's.
+#[test]
+fn a_nodes_address_that_comes_back_is_the_first_again() -> Result<()> {
+    Cluster::run(1, web, |cluster| {
+        let node = cluster.host("n1");
+        let expect = |wanted: [&str; 2]| {
+            eventually(PATIENCE, "the addresses in their order", || {
+                let shown = node.shell("ip -4 -o addr show dev eth0")?;
+                let found = shown.lines().filter_map(|line| line.split_whitespace().nth(3));
+                ensure!(found.eq(wanted), "{shown}");
+                Ok(())
+            })
+        };
+        expect(["10.77.0.11/24", "10.77.0.100/32"])?;
+        node.shell("ip addr del 10.77.0.11/24 dev eth0; ip addr add 10.77.0.11/24 dev eth0")?;
+        expect(["10.77.0.11/24", "10.77.0.100/32"])?;
+        node.shell("ip -4 addr flush dev eth0; sleep 1; ip addr add 10.77.0.11/24 dev eth0")?;
+        expect(["10.77.0.11/24", "10.77.0.100/32"])
+    })
+}
+
+#[test]
+fn a_node_with_a_long_name_has_events_and_a_plain_status_finds_its_agent() -> Result<()> {
+    let lab = Lab::bridge(1, 0)?;
+    let node = lab.host("n1");
+    let server = ApiServer::start(node)?;
+    let (admin, name) = (Admin::new(&server, node)?, vec!["n".repeat(50); 4].join("."));
+    admin.apply(&format!("{{apiVersion: v1, kind: Node, metadata: {{name: {name}}}}}"))?;
+    let settings = [("vip_nodename", name.as_str()), ("svc_enable", "false")];
+    let launch = managing(node, &server.kubeconfig(), &settings).instance("control-plane");
+    let mut agent = Agent::start_as(node, "", &launch)?;
+    agent.wait_ready()?;
+    let status = agent.cli(&["status"])?;
+    ensure!(status.contains("10.77.0.100"), "{status}");
+    eventually(PATIENCE, "an event", || {
+        let events = admin.get("/api/v1/events?fieldSelector=reason%3DVirtualIPTaken")?;
+        ensure!(events["items"][0]["involvedObject"]["name"] == *name, "{events}");
+        Ok(())
+    })
+    .with_context(|| agent.log())
 }

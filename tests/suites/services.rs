@@ -13,6 +13,7 @@ mod rights;
 mod slices;
 mod successors;
 mod switches;
+mod wishes;
 mod workloads;
 
 use std::collections::BTreeSet;

@@ -6,6 +6,7 @@
 
 mod architecture;
 mod archive;
+mod cards;
 mod debugger;
 mod guest;
 mod inside;
@@ -24,6 +25,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 
 use self::architecture::Architecture;
 use self::archive::Archive;
+pub use self::cards::{give_card, plug_cards, use_card};
 pub use self::debugger::{Debugger, Registers};
 pub use self::guest::Guest;
 pub use self::inside::{end, first_process, is_here, run_to_end};

@@ -41,7 +41,8 @@ pub(super) fn known(
     let key = flow(ip, transport);
     let to = *host.has.translations.get(&key)?;
     let backend = host.is.backends.get(&to.backend);
-    let gone = backend.is_none_or(|b| (b.address, b.port) != (to.destination, to.destination_port));
+    let gone = backend
+        .is_none_or(|b| b.down || (b.address, b.port) != (to.destination, to.destination_port));
     let ended =
         to.state & RESET != 0 || to.state & CLIENT_DONE != 0 && to.state & BACKEND_DONE != 0;
     let over = match transport.protocol {

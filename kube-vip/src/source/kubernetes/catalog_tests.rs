@@ -1,7 +1,9 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_kubernetes::services::{IngressPort, Port, Slice};
+use nix::time::{ClockId, clock_gettime};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -230,4 +232,37 @@ proptest! {
             }
         }
     }
+}
+
+/// Each refusal once searched the ports of all others.
+#[test]
+fn a_refused_service_costs_no_more_than_a_served_one() {
+    const COUNT: u32 = 6000;
+    let cluster = Cluster::new(false, 100_000);
+    let time = |refused: u32| {
+        let service = |number: u32| {
+            let address = std::net::Ipv4Addr::from_bits(0x0a02_0000 + number).to_string();
+            let is_served = (number < 2 * COUNT - refused).to_string();
+            let annotations =
+                [("loadbalancerIPs", &*address), ("allow-reconcile-without-endpoints", &is_served)];
+            let service = Service {
+                annotations: annotations.into(),
+                ports: vec![port(80)],
+                ..Service::default()
+            };
+            (
+                Name { namespace: "a".into(), name: format!("s{number:05}").into() },
+                Arc::new(service),
+            )
+        };
+        let all: Services = (0..2 * COUNT).map(service).collect();
+        let mut agent = Agent::new(&cluster, &watch::Sender::default());
+        let now = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
+        let before = now();
+        agent.evaluate(&cluster, (&all, &Slices::default()));
+        assert_eq!(agent.current.1.len(), (2 * COUNT - refused) as usize);
+        now() - before
+    };
+    let (served, half) = (time(0), time(COUNT));
+    assert!(half < 2 * served, "{half:?} with half of them refused, {served:?} with none");
 }

@@ -75,6 +75,7 @@ pub(super) fn add(
             leases,
             had: had.as_ref(),
             taken: HashMap::new(),
+            newly_taken: Vec::new(),
             ports: BTreeMap::new(),
             backends: Backends::default(),
             ranges: 0,
@@ -146,6 +147,8 @@ struct Adding<'a, 'c> {
     /// Who gets ports that several want, where that does not follow from the order.
     had: Option<&'c HashMap<TransportAddr, &'a Name>>,
     taken: HashMap<TransportAddr, &'a Name>,
+    /// Those of the Service that is being added, which it gives back if it is refused.
+    newly_taken: Vec<TransportAddr>,
     ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
     /// Source ranges of all ports on all addresses.
@@ -197,9 +200,12 @@ impl<'a> Adding<'a, '_> {
             let known = last.map_or(&[][..], |it| &it.balancers);
             let balancers = self.service(&mut told, name, service, slices, known);
             self.backends.end(balancers.is_ok());
+            let newly_taken = std::mem::take(&mut self.newly_taken);
             let balancers = balancers.unwrap_or_else(|trouble| {
                 told.troubles.push(trouble);
-                self.taken.retain(|_, it| it != name);
+                for place in &newly_taken {
+                    self.taken.remove(place);
+                }
                 Vec::new()
             });
             // What the owner writes into those that are served would otherwise be a change of all that is known.
@@ -472,7 +478,9 @@ impl<'a> Adding<'a, '_> {
         if !self.backends.take(&balancer, &self.ports, most) {
             return Err(self.full(most, "backends", MORE));
         }
-        self.taken.extend(free.iter().map(|vip| ((*vip, port.port, protocol), name)));
+        let places = free.iter().map(|vip| (*vip, port.port, protocol));
+        self.taken.extend(places.clone().map(|place| (place, name)));
+        self.newly_taken.extend(places);
         Ok(Some(balancer))
     }
 }
