@@ -249,7 +249,7 @@ fn streams(quick: bool) -> Section {
     let mut plan = tcp::Plan::new(quick);
     if lab::machine::is_here() {
         // Counted instructions hardly vary, and take ten times as long.
-        plan = tcp::Plan { samples: 2, each: Duration::from_millis(100) };
+        plan = tcp::Plan { samples: 3, each: Duration::from_millis(100) };
     }
     Section {
         key: "streams",

@@ -1,5 +1,6 @@
 //! More Services than an agent has room for: it serves as many as it may, and names the limit for the rest.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -68,13 +69,13 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     let took = eventually(PATIENCE, "answers for as many as there is room for", || {
         let asked = if missing.len() == LEASES { &missing[..1] } else { &missing };
         let sweep = first_answers(client, asked)?;
-        missing.retain(|it| sweep.owners.get(it).is_none_or(|owners| owners.is_empty()));
+        missing.retain(|it| sweep.owners.get(it).is_none_or(BTreeSet::is_empty));
         ensure!(missing.is_empty(), "{} have no owner", missing.len());
         Ok(sweep.heard - from)
     })?;
     let cpu = agent.process().cpu_time()?;
     let answered = first_answers(client, &refused[..1000])?.owners;
-    ensure!(answered.values().all(|it| it.is_empty()), "more than {LEASES} are answered for");
+    ensure!(answered.values().all(BTreeSet::is_empty), "more than {LEASES} are answered for");
     let status = eventually(PATIENCE, "the status", || {
         agent.cli(&["status", "--service", "default/s9999"])
     })?;

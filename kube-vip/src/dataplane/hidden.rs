@@ -3,7 +3,9 @@
 //! They keep their places, and only `CAP_SYS_ADMIN` could open or even name them. The run directory therefore
 //! records which file system an instance has pinned to.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use tracing::debug;
@@ -24,9 +26,10 @@ fn recorded(instance: &str) -> Option<u64> {
 
 /// Records that the instance has pins in the file system that is visible now.
 pub(super) fn note(instance: &str) {
-    if let Some(device) = Pins::device()
-        && let Err(error) = fs::write(record(instance), format!("{device}\n"))
-    {
+    let Some(device) = Pins::device() else { return };
+    let file =
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(record(instance));
+    if let Err(error) = file.and_then(|mut file| writeln!(file, "{device}")) {
         debug!("{}: {error}", record(instance).display());
     }
 }
