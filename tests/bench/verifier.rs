@@ -115,16 +115,10 @@ fn log_of(program: &mut Program) -> Result<String> {
     }
 }
 
-/// `stack depth 176+0+24` and `processed 3417 insns (limit 1000000) …`.
 fn parse(name: &str, log: &str) -> Option<Figures> {
-    let behind = |words: &str| {
-        let line = log.lines().find_map(|line| line.trim().strip_prefix(words))?;
-        line.split_whitespace().next()
-    };
-    let walked = behind("processed ")?.parse().ok()?;
-    let mut depths = behind("stack depth ")?.split('+').map(str::parse::<u32>);
-    let stack = depths.next()?.ok()?;
-    let deepest = depths.filter_map(Result::ok).max().unwrap_or(0);
+    let (walked, depths) = (lab::verifier::walked(log)?, lab::verifier::depths(log)?);
+    let (&stack, others) = depths.split_first()?;
+    let deepest = others.iter().copied().max().unwrap_or(0);
     let function = name.strip_prefix(ALONE);
     let (program, is_function) = (function.unwrap_or(name).to_owned(), function.is_some());
     Some(Figures { program, is_function, walked, stack, deepest })

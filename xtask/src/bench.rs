@@ -23,6 +23,7 @@ use crate::{kernels, kubernetes, show};
   cargo xtask bench verifier                 the programs on all kernels' verifiers
   cargo xtask bench profile --only reply     instructions and calls of a packet, by function
   cargo xtask bench live --kernel 6.12       in a virtual machine whose clock counts instructions
+  cargo xtask bench streams --kernel 6.12    one TCP stream over virtio
   cargo xtask bench failover                 losses and handovers, next to keepalived
   cargo xtask bench failover --kubernetes    the same for a control plane, with a real API server
   cargo xtask bench services                 a thousand Services of Kubernetes, and more")]

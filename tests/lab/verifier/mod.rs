@@ -225,12 +225,12 @@ fn is_invalid(result: &io::Result<OwnedFd>) -> bool {
 }
 
 /// `processed 3417 insns (limit 1000000) …`.
-fn walked(log: &str) -> Option<u32> {
+pub fn walked(log: &str) -> Option<u32> {
     behind(log, "processed ")?.parse().ok()
 }
 
 /// A number for each function: `stack depth 176+0+24`, or in Linux 7.3 lines like `subprog 1 (arp) … stack 48`.
-fn depths(log: &str) -> Option<Vec<u32>> {
+pub fn depths(log: &str) -> Option<Vec<u32>> {
     match behind(log, "stack depth ")? {
         "max" => {
             let functions = log.lines().filter(|line| line.starts_with("subprog "));

@@ -107,6 +107,8 @@ fn translate(
             }
         }
     }
+    // The packet that brings the connection a step further takes the renewed link already.
+    let to = host.has.translations.get(&key).copied().unwrap_or(to);
     Some(send(host, frame, ip, to))
 }
 
