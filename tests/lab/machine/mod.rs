@@ -213,7 +213,7 @@ impl Machine {
         let mut all = String::new();
         self.watch(arguments, patience, |line| {
             // Shown as it comes: a machine takes its time.
-            println!("{line}");
+            eprintln!("{line}");
             all.extend([line, "\n"]);
             Ok(())
         })?;
