@@ -56,6 +56,10 @@ fn handle<F: Family>(ctx: &mut XdpContext) -> Option<Verdict> {
         return NOT_OURS;
     }
     if sender & LINKED != 0 {
+        // A host without peers ends no tunnel of ours, and refuses none.
+        if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
+            return Some(Verdict::Unbalanced);
+        }
         count::reason(Reason::TunnelRefused);
         log::rare(ctx, Reason::TunnelRefused, ethernet.src_addr);
         return Some(Verdict::Done(Action::Drop));

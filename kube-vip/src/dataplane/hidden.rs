@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use tracing::debug;
@@ -27,9 +26,11 @@ fn recorded(instance: &str) -> Option<u64> {
 /// Records that the instance has pins in the file system that is visible now.
 pub(super) fn note(instance: &str) {
     let Some(device) = Pins::device() else { return };
-    let file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(record(instance));
-    if let Err(error) = file.and_then(|mut file| writeln!(file, "{device}")) {
+    let text = format!("{device}\n");
+    let write = |mut file: File| {
+        file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64))
+    };
+    if let Err(error) = run_dir::open(&record(instance)).and_then(write) {
         debug!("{}: {error}", record(instance).display());
     }
 }

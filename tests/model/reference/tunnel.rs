@@ -13,9 +13,8 @@ pub(crate) const LINKED: u32 = 0x8000_0000;
 /// is only what bears the mark and is for an address of ours inside.
 pub(super) fn judge(host: &mut Host, frame: &Frame, outer: &Ip) -> End {
     let first = host.is.nodes.get(&THIS).copied().unwrap_or_default().address(outer.is_v4());
-    if outer.destination != first
-        && !host.is.vips.get(&outer.destination).is_some_and(|vip| vip.own)
-    {
+    let is_own = host.is.vips.get(&outer.destination).is_some_and(|vip| vip.own);
+    if outer.destination != first && !is_own {
         return unbalanced::judge(host, frame, outer);
     }
     let plain = outer.header_length() == if outer.is_v4() { 20 } else { 40 };
@@ -28,6 +27,9 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, outer: &Ip) -> End {
     };
     let tunnels = |node: &&u32| **node & LINKED == 0;
     let Some(node) = host.is.peer_ips.get(&outer.source).filter(tunnels) else {
+        if !is_own {
+            return unbalanced::judge(host, frame, outer);
+        }
         return End::Dropped(Reason::TunnelRefused);
     };
     // The router's address would say nothing of who sent it.
