@@ -49,7 +49,7 @@ pub(super) fn handle<F: Family>(
     let may_be_translated = transport.is_tcp();
     // Without any backend too: connections known here go on until they end.
     if ours || slot.was_here() {
-        let goes_on = transport.has_connections() && !transport.opens();
+        let goes_on = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ip, transport, bytes, chosen) {
             return verdict;
         }

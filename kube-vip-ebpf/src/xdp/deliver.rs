@@ -23,7 +23,7 @@ pub(super) fn known<F: Family>(
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     // Ports are used again: what became of a SYN's flow is for its own stage to judge, here or
     // elsewhere.
-    if transport.opens() {
+    if transport.opens {
         if !chosen.is_ours() {
             // What follows must not come to the old one's backend, which may be gone without a word.
             let _ = F::flows().remove(&flow);
@@ -39,7 +39,7 @@ pub(super) fn known<F: Family>(
             return None;
         }
     } else {
-        let (signs, marks) = (transport.signs(), endpoint.marks());
+        let (signs, marks) = (transport.signs, endpoint.marks());
         if signs.fin || signs.rst || marks & ENDS != 0 {
             if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
                 return None;

@@ -27,7 +27,7 @@ fn begins<F: Family>(ctx: &XdpContext) -> Option<bool> {
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     match F::payload(ctx, ip, &mut cursor).protocol()? {
-        protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens()),
+        protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens),
         // A datagram does not say so, but a connected socket waits for answers.
         protocol::UDP => {
             let ports = transport::parse(&mut cursor, protocol::UDP)?.ports;

@@ -12,7 +12,7 @@ use crate::record;
 #[inline(always)]
 pub(crate) fn handle<F: Family>(ctx: &XdpContext, chosen: Chosen) -> Option<Verdict> {
     let (ethernet, ip, transport) = transport::packet::<F>(ctx)?;
-    if !transport.opens() && has_just_begun::<F>(ip, &transport) {
+    if !transport.opens && has_just_begun::<F>(ip, &transport) {
         return Some(Verdict::Lost(chosen));
     }
     let hop = F::hop(NODES.get(chosen.slot.node().into())?);

@@ -167,9 +167,8 @@ fn judge<F: Family>(
     let protocol = number as u8;
     if number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
-        // Before the header is read: all that is known at a lookup goes to the stack.
-        && let Some(filter) = FILTER.get(TRANSPORT)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
+        && let Some(filter) = FILTER.get(TRANSPORT)
     {
         if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
             return NOT_OURS;

@@ -36,7 +36,7 @@ fn handle<F: Family + Stages>(ctx: &XdpContext, word: u64) -> Option<Verdict> {
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let goes_on = transport.is_tcp() && !transport.opens();
+    let goes_on = transport.is_tcp() && !transport.opens;
     if let Some(to) = F::translation(&flow) {
         if is_over::<F>(to, &transport) {
             forget::<F>(&flow, to);
@@ -73,7 +73,7 @@ fn is_over<F: Family>(to: &F::Nat, transport: &Transport<'_>) -> bool {
     let Life { state, seen } = to.life();
     let tcp = transport.is_tcp();
     // TCP stays where it is until a SYN; UDP has no end of its own.
-    if tcp && !transport.opens() {
+    if tcp && !transport.opens {
         return false;
     }
     tcp && nat::has_ended(state)
@@ -96,7 +96,7 @@ pub(super) fn known<F: Family>(
     if let Some(verdict) = unfit::<F>(ctx, ethernet, ip, &to.link()) {
         return Some(verdict);
     }
-    let state = nat::next(to.life().state, to.is_reply(), transport.signs());
+    let state = nat::next(to.life().state, to.is_reply(), transport.signs);
     if (Life { state, seen: maps::clock() }) != to.life() {
         let word = chosen.map_or(NOT_BALANCED, Chosen::pack);
         if chosen.is_some() {

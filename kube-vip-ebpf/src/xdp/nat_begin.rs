@@ -32,7 +32,7 @@ fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen, port: u16) -> Op
     let ip = cursor.take::<F::Header>()?;
     let ports = transport.ports;
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    let state = nat::next(0, false, transport.signs());
+    let state = nat::next(0, false, transport.signs);
     let value = value::<F>(F::destination(ip), ports, chosen, port, state)?;
     if !F::nat_insert(&flow, &value) {
         forget::<F>(&flow, &value);

@@ -64,7 +64,7 @@ fn handle<F: Family + Stages>(ctx: &XdpContext, chosen: Chosen) -> Option<u16> {
         backend: chosen.slot.backend(),
         reply: true,
         link: client_link(ctx, ethernet, chosen),
-        life: Life { state: nat::next(0, false, transport.signs()), seen: maps::clock() },
+        life: Life { state: nat::next(0, false, transport.signs), seen: maps::clock() },
     });
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (source, range) = source::<F>(vip, ports)?;

@@ -42,7 +42,7 @@ fn half_open<F: Family>(
     let answer = record::answer::<F>(&reply);
     // The number may have its record in other maps still.
     let uncopied = answer == 0 && maps::takes_over();
-    let declines = transport.signs().rst && !transport.signs().ack;
+    let declines = transport.signs.rst && !transport.signs.ack;
     let proved = transport.acknowledges != 0 && (transport.acknowledges == answer || uncopied);
     if proved {
         if !record::confirm::<F>(flow, &reply) {

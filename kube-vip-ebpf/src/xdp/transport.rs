@@ -16,20 +16,16 @@ type Sctp = Both<Both<[u8; 2], [u8; 2]>, Both<Word, Both<[u8; 2], [u8; 2]>>>;
 /// Type of the chunk that begins an association (RFC 9260 §3.3.2).
 const INIT: u8 = 1;
 
-/// Control bits of TCP (RFC 9293 §3.1).
-const FIN: u32 = 0x01;
-const SYN: u32 = 0x02;
-const RST: u32 = 0x04;
-const ACK: u32 = 0x10;
-
 /// The parts of a header that are read or rewritten.
 pub(crate) struct Transport<'a> {
     pub(super) ports: Ports,
     source: &'a mut [u8; 2],
     destination: &'a mut [u8; 2],
     check: &'a mut [u8; 2],
-    /// TCP's control bits, as one number: several would each take a register. SYN for an INIT; none for UDP.
-    flags: u32,
+    /// It has no flow to belong to: a SYN without ACK, an INIT. UDP has no such thing.
+    pub(super) opens: bool,
+    /// TCP's flags; none are set where it is UDP.
+    pub(super) signs: Signs,
     /// What only a client knows that the backend has answered, see [`sequence`]: the sequence number
     /// that a TCP segment acknowledges, SCTP's verification tag.
     pub(super) acknowledges: u64,
@@ -66,22 +62,29 @@ pub(super) fn packet<F: Family>(
 pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transport<'a>> {
     if protocol == protocol::TCP {
         let tcp = cursor.take::<TcpHdr>()?;
-        let Signs { syn, ack, fin, rst } = signs(tcp);
-        let flags =
-            (FIN * fin as u32) | (SYN * syn as u32) | (RST * rst as u32) | (ACK * ack as u32);
-        let acknowledges = match ack && !syn {
+        let signs = signs(tcp);
+        let opens = signs.syn && !signs.ack && !signs.rst;
+        let acknowledges = match signs.ack && !signs.syn {
             true => sequence(u32::from_be_bytes(tcp.ack_seq)),
             false => 0,
         };
         let TcpHdr { source, dest, check, .. } = tcp;
-        let ports = ports(*source, *dest, protocol);
-        Some(Transport { ports, source, destination: dest, check, flags, acknowledges })
+        Some(Transport {
+            ports: ports(*source, *dest, protocol),
+            source,
+            destination: dest,
+            check,
+            opens,
+            signs,
+            acknowledges,
+        })
     } else if protocol == protocol::SCTP {
         let Both(Both(source, destination), Both(tag, Both(check, _))) = cursor.take::<Sctp>()?;
-        let flags = if cursor.peek::<u8>() == Some(INIT) { SYN } else { 0 };
+        let opens = cursor.peek::<u8>() == Some(INIT);
         let acknowledges = sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
-        Some(Transport { ports, source, destination, check, flags, acknowledges })
+        let signs = Signs::default();
+        Some(Transport { ports, source, destination, check, opens, signs, acknowledges })
     } else {
         let UdpHdr { src, dst, check, .. } = cursor.take::<UdpHdr>()?;
         Some(Transport {
@@ -89,7 +92,8 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             source: src,
             destination: dst,
             check,
-            flags: 0,
+            opens: false,
+            signs: Signs::default(),
             acknowledges: 0,
         })
     }
@@ -105,19 +109,6 @@ fn ports(source: [u8; 2], destination: [u8; 2], protocol: u8) -> Ports {
 }
 
 impl Transport<'_> {
-    /// Whether it has no flow to belong to: a SYN without ACK, an INIT. UDP has no such thing.
-    #[inline(always)]
-    pub(super) fn opens(&self) -> bool {
-        self.flags & (SYN | ACK | RST) == SYN
-    }
-
-    /// TCP's control bits.
-    #[inline(always)]
-    pub(super) fn signs(&self) -> Signs {
-        let has = |bit| self.flags & bit != 0;
-        Signs { syn: has(SYN), ack: has(ACK), fin: has(FIN), rst: has(RST) }
-    }
-
     /// Whether a flow of this kind begins and ends with segments of its own.
     #[inline(always)]
     pub(super) fn has_connections(&self) -> bool {
@@ -139,7 +130,7 @@ impl Transport<'_> {
     /// Whether it may be a flow's first packet.
     #[inline(always)]
     pub(super) fn begins(&self) -> bool {
-        self.opens() || self.is_udp()
+        self.opens || self.is_udp()
     }
 
     /// Whether it can be answered with RST.
