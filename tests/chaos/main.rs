@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Cluster, Dice, Intervals, Lab, Questions, STATE_DIR, Setup, VIPS, by_quorum, eventually,
-    expect_one_answer, expect_one_owner, outage, web, who_has,
+    Cluster, Dice, Intervals, Lab, Questions, STATE_DIR, Setup, VIPS, brief_or, by_quorum,
+    eventually, expect_one_answer, expect_one_owner, outage, web, who_has,
 };
 
 use self::clients::Clients;
 use self::faults::Faults;
 use self::report::Report;
 
-/// One unless said.
+/// One unless said, or half in a brief run.
 const MINUTES: &str = "KUBE_VIP_CHAOS_MINUTES";
 const SEED: &str = "KUBE_VIP_CHAOS_SEED";
 /// Set where the clock of the whole machine may be stepped.
@@ -81,7 +81,7 @@ fn settle(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn never_two_owners_and_no_lost_connection_under_random_faults() -> Result<()> {
-    let minutes = number(MINUTES, 1.0)?;
+    let minutes = number(MINUTES, brief_or(0.5, 1.0))?;
     let seed = number(SEED, 1.0)? as u64;
     let steps_clock = std::env::var_os(STEP_CLOCK).is_some_and(|it| !it.is_empty());
     println!("chaos for {minutes} minutes, seed {seed}");

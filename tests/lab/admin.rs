@@ -1,10 +1,13 @@
 //! An administrator of a lab's cluster: manifests as `kubectl apply` sends them, and a look at objects.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use hyper::Request;
 use hyper::header::CONTENT_TYPE;
+use kube::Client;
 use kube_vip_kubernetes::lease::Timing;
 use serde_json::{Value, json};
 
@@ -13,16 +16,18 @@ use crate::host::Host;
 use crate::net::NetRuntime;
 
 /// Whoever may do everything.
-#[derive(Debug)]
 pub struct Admin {
     kubeconfig: PathBuf,
+    /// That of the last request, if that went well: a handshake costs more than most requests.
+    client: Mutex<Option<Client>>,
     runtime: NetRuntime,
 }
 
 impl Admin {
     /// On a host that reaches the API server.
     pub fn new(server: &ApiServer, host: &Host) -> Result<Self> {
-        Ok(Self { kubeconfig: server.kubeconfig(), runtime: NetRuntime::start(Some(host))? })
+        let runtime = NetRuntime::start(Some(host))?;
+        Ok(Self { kubeconfig: server.kubeconfig(), client: Mutex::default(), runtime })
     }
 
     /// Has the API server look at each document as if it were to be created: an error for what it would
@@ -44,10 +49,7 @@ impl Admin {
             request("PATCH", &path, "application/apply-patch+yaml", document)
         };
         let requests = documents(manifest).map(request).collect::<Result<Vec<_>>>()?;
-        let kubeconfig = self.kubeconfig.clone();
-        // There may be thousands: they go through one connection.
-        self.runtime.run(async move {
-            let client = client(&kubeconfig, &Timing::default()).await?;
+        self.ask(async move |client| {
             for request in requests {
                 let what = format!("{} {}", request.method(), request.uri());
                 client.request::<Value>(request).await.context(what)?;
@@ -58,11 +60,8 @@ impl Admin {
 
     /// How many requests have changed anything so far, whoever's they were.
     pub fn writes(&self) -> Result<f64> {
-        let (kubeconfig, request) =
-            (self.kubeconfig.clone(), request("GET", "/metrics", "text/plain", "")?);
-        let metrics = self.runtime.run(async move {
-            Ok(client(&kubeconfig, &Timing::default()).await?.request_text(request).await?)
-        })?;
+        let request = request("GET", "/metrics", "text/plain", "")?;
+        let metrics = self.ask(async move |client| Ok(client.request_text(request).await?))?;
         let verbs = ["POST", "PUT", "PATCH", "APPLY", "DELETE"].map(|it| format!("verb=\"{it}\""));
         let counts = metrics.lines().filter(|line| {
             line.starts_with("apiserver_request_total{") && verbs.iter().any(|it| line.contains(it))
@@ -112,11 +111,32 @@ impl Admin {
 
     fn send(&self, method: &str, path: &str, kind: &str, body: &str) -> Result<Value> {
         let request = request(method, path, kind, body)?;
-        let (kubeconfig, what) = (self.kubeconfig.clone(), format!("{method} {path}\n{body}"));
-        let answer = self.runtime.run(async move {
-            Ok(client(&kubeconfig, &Timing::default()).await?.request::<Value>(request).await?)
-        });
-        answer.context(what)
+        let answer = self.ask(async move |client| Ok(client.request::<Value>(request).await?));
+        answer.with_context(|| format!("{method} {path}\n{body}"))
+    }
+
+    fn ask<T, F>(&self, question: impl FnOnce(Client) -> F + Send + 'static) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send,
+    {
+        let kept = || self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let (last, kubeconfig) = (kept().take(), self.kubeconfig.clone());
+        let (client, answer) = self.runtime.run(async move {
+            let client = match last {
+                Some(client) => client,
+                None => client(&kubeconfig, &Timing::default()).await?,
+            };
+            Ok((client.clone(), question(client).await?))
+        })?;
+        *kept() = Some(client);
+        Ok(answer)
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "Admin({})", self.kubeconfig.display())
     }
 }
 

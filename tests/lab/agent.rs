@@ -5,14 +5,17 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use kube_vip::publish;
 use serde_json::Value;
 
+use crate::brief::is_brief;
 use crate::config::{Balancer, Config};
 use crate::host::Host;
 use crate::process::Process;
+use crate::wait::Tries;
 
 /// How long an agent may take to do what it was told.
 pub const PATIENCE: Duration = Duration::from_secs(20);
@@ -175,7 +178,15 @@ impl Agent {
     /// What `kube-vip status -o json` says.
     pub fn status(&self) -> Result<Value> {
         let instance = self.launch.instance.as_deref().unwrap_or("default");
-        let text = self.cli(&["status", "--instance", instance, "-o", "json"])?;
+        let run_dir = PathBuf::from(format!("/proc/{}/root/run/kube-vip", self.host.holder()));
+        // Starting the program costs ten times as much as its question.
+        let text = if is_brief() && self.program == program()? && run_dir.is_dir() {
+            let mut text = Vec::new();
+            publish::copy_json(&run_dir, instance, None, &mut text)?;
+            String::from_utf8(text)?
+        } else {
+            self.cli(&["status", "--instance", instance, "-o", "json"])?
+        };
         serde_json::from_str(&text).with_context(|| format!("status is no JSON: {text}"))
     }
 
@@ -191,13 +202,13 @@ impl Agent {
         what: &str,
         mut probe: impl FnMut(&Value) -> bool,
     ) -> Result<Value> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut tries = Tries::within(PATIENCE);
         loop {
             self.process.expect_running()?;
             let status = self.status();
             match status {
                 Ok(status) if probe(&status) => return Ok(status),
-                _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+                _ if tries.pause() => {}
                 status => {
                     let status = match status {
                         Ok(status) => format!("{status:#}"),
@@ -273,14 +284,8 @@ fn start(host: &Host, program: &Path, config: &Path, launch: &Launch) -> Result<
         (None, None) => command.args(["start", "-c"]).arg(config),
     };
     let process = host.spawn(&launch.file("kube-vip"), command)?;
-    prefer(&process);
+    process.prefer();
     Ok(process)
-}
-
-/// Gives a process more time than others: outside the lab a host shares its processors with no other host's API server
-/// and clients. Kernels without groups of processes for each session share by `nice` alone, which is left as it is.
-fn prefer(process: &Process) {
-    let _ = fs::write(format!("/proc/{}/autogroup", process.pid()), "-10");
 }
 
 fn backends_of(status: &Value) -> (BTreeSet<(String, String, u64)>, bool) {

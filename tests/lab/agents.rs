@@ -30,6 +30,11 @@ pub struct Setup {
 }
 
 impl Setup {
+    /// Tables have their default sizes, in a brief run too.
+    pub fn with_default_limits() -> Self {
+        Self { adapt: |config| config.extra = "limits: {}\n".to_owned(), ..Self::default() }
+    }
+
     fn config(&self, lab: &Lab, node: &Host, balancers: &[Balancer]) -> Config {
         let mut config = Config::of(lab, node, balancers);
         (self.adapt)(&mut config);

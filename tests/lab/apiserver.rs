@@ -4,6 +4,7 @@ use std::fs;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use kube_vip_kubernetes::nodes::CONTROL_PLANE;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::brief::is_brief;
 use crate::credentials::{Credentials, User};
 use crate::etcd::Etcd;
 use crate::host::Host;
@@ -47,6 +49,25 @@ rules:
 - {level: Metadata, userGroups: ['system:serviceaccounts:kube-system']}
 - {level: None}
 ";
+
+/// What a brief run needs of the API. Most of an API server's start goes into describing its types.
+const GROUPS: [&str; 12] = [
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "apiregistration.k8s.io",
+    "apps",
+    "authentication.k8s.io",
+    "authorization.k8s.io",
+    "coordination.k8s.io",
+    "discovery.k8s.io",
+    "events.k8s.io",
+    "networking.k8s.io",
+    "rbac.authorization.k8s.io",
+    "scheduling.k8s.io",
+];
+
+/// Admission plugins that would wait for other groups.
+const PLUGINS: &str = "DefaultStorageClass,PersistentVolumeClaimResize,RuntimeClass";
 
 /// Where the agents' Leases and service account are.
 const NAMESPACE: &str = "kube-system";
@@ -266,7 +287,9 @@ impl ApiServer {
             self.ask("asking for kube-system", async move |client| {
                 Api::<Namespace>::all(client).get(NAMESPACE).await.map(drop)
             })
-        })
+        })?;
+        self.server.prefer();
+        Ok(())
     }
 
     /// One question of an administrator.
@@ -311,13 +334,23 @@ pub fn kubernetes_program(name: &str) -> Result<PathBuf> {
         .with_context(|| format!("there is no {}; `cargo xtask setup` compiles it", path.display()))
 }
 
+/// A command that runs one of them on a host.
+pub(crate) fn kubernetes_command(host: &Host, name: &str) -> Result<Command> {
+    let mut command = host.command(kubernetes_program(name)?);
+    if is_brief() {
+        // Go's runtime would collect garbage and look for work during a third of their time.
+        command.envs([("GOGC", "600"), ("GOMEMLIMIT", "700MiB"), ("GOMAXPROCS", "1")]);
+    }
+    Ok(command)
+}
+
 fn run(host: &Host, address: IpAddr, credentials: &Credentials, etcd: &str) -> Result<Process> {
     let file = |name: &str| credentials.file(name).display().to_string();
     let name = host.name();
     let services = ["10.96.0.0/16", "fd00:10:96::/112"];
     // The first must be of the family that the server has itself.
     let [first, second] = if address.is_ipv4() { services } else { [services[1], services[0]] };
-    let mut server = host.command(kubernetes_program("kube-apiserver")?);
+    let mut server = kubernetes_command(host, "kube-apiserver")?;
     server.args([
         format!("--etcd-servers={etcd}"),
         // As kubeadm does: this host's own processes reach it at 127.0.0.1.
@@ -332,10 +365,17 @@ fn run(host: &Host, address: IpAddr, credentials: &Credentials, etcd: &str) -> R
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
         format!("--service-account-key-file={}", file("accounts.pub")),
         format!("--service-account-signing-key-file={}", file("accounts.key")),
-        "--authorization-mode=Node,RBAC".to_owned(),
         "--allow-privileged=true".to_owned(),
         format!("--service-cluster-ip-range={first},{second}"),
     ]);
+    if is_brief() {
+        let groups = GROUPS.map(|group| format!("{group}/v1=true")).join(",");
+        server.arg(format!("--runtime-config=api/all=false,api/v1=true,{groups}"));
+        server.arg(format!("--disable-admission-plugins={PLUGINS}"));
+        server.args(["--authorization-mode=RBAC", "--enable-priority-and-fairness=false"]);
+    } else {
+        server.arg("--authorization-mode=Node,RBAC");
+    }
     if credentials.file(POLICY).exists() {
         server.arg(format!("--audit-policy-file={}", file(POLICY)));
         server.arg(format!("--audit-log-path={}", file(AUDIT)));

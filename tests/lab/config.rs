@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use crate::brief::is_brief;
 use crate::build::{Lab, VIPS};
 use crate::host::Host;
 
@@ -142,6 +143,10 @@ impl fmt::Display for Config {
         // Most suites are about packets, and want to know who owns.
         if !self.extra.contains("election:") {
             writeln!(out, "election: file")?;
+        }
+        // The kernel fills tables of the usual size for a fifth of an agent's start.
+        if is_brief() && !self.extra.contains("limits:") {
+            writeln!(out, "limits: {{flows: 16384, halfOpen: 16384, nat: 16384}}")?;
         }
         if !self.balancers.is_empty() {
             writeln!(out, "loadBalancers:")?;

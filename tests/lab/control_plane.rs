@@ -297,5 +297,7 @@ pub fn kubectl(from: &Host, kubeconfig: &Path, words: &[&str]) -> Result<String>
     let config = format!("--kubeconfig={}", kubeconfig.display());
     let program = kubernetes_program("kubectl")?;
     let program = program.to_str().context("a path that is not UTF-8")?;
-    from.run(&[&["env", &home, program, &config, "--request-timeout=5s"], words].concat())
+    from.run(
+        &[&["env", &home, "GOGC=off", program, &config, "--request-timeout=5s"], words].concat(),
+    )
 }

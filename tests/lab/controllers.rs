@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::apiserver::{ApiServer, kubernetes_program};
+use crate::apiserver::{ApiServer, kubernetes_command};
 use crate::host::Host;
 use crate::process::Process;
 use crate::wait::eventually;
@@ -18,10 +18,11 @@ const CONTROLLERS: &str = "serviceaccount-controller,endpointslice-controller";
 /// Starts them beside an API server.
 pub fn controllers(server: &ApiServer) -> Result<Process> {
     let host = server.host();
-    let mut command = host.command(kubernetes_program("kube-controller-manager")?);
+    let mut command = kubernetes_command(host, "kube-controller-manager")?;
     command.arg("--kubeconfig").arg(server.kubeconfig());
     command.arg(format!("--controllers={CONTROLLERS}"));
-    command.arg(format!("--cert-dir={}", host.directory().join("controllers").display()));
+    // It would make an RSA key for a port that nobody asks.
+    command.arg("--secure-port=0");
     command.args(["--leader-elect=false", "--use-service-account-credentials=false"]);
     host.spawn("kube-controller-manager", command)
 }
@@ -33,7 +34,7 @@ pub fn kube_proxy(server: &ApiServer, node: &Host) -> Result<Process> {
 
 /// The same with more flags.
 pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Result<Process> {
-    let mut command = node.command(kubernetes_program("kube-proxy")?);
+    let mut command = kubernetes_command(node, "kube-proxy")?;
     command.args(flags);
     command.arg("--kubeconfig").arg(server.kubeconfig());
     command.arg(format!("--hostname-override={}", node.name()));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-use crate::apiserver::kubernetes_program;
+use crate::apiserver::kubernetes_command;
 use crate::host::Host;
 use crate::process::Process;
 
@@ -65,11 +65,11 @@ impl Etcd {
 
 fn launch(host: &Host) -> Result<Process> {
     let directory: PathBuf = host.directory().join("etcd");
-    let mut etcd = host.command(kubernetes_program("etcd")?);
+    let mut etcd = kubernetes_command(host, "etcd")?;
     etcd.arg("--data-dir").arg(directory);
     etcd.args(["--listen-client-urls", "http://[::]:2379"]);
     etcd.args(["--advertise-client-urls", "http://127.0.0.1:2379"]);
     // Nothing here outlives the machine.
     etcd.args(["--unsafe-no-fsync", "--log-level", "warn"]);
-    host.spawn("etcd", etcd)
+    host.spawn("etcd", etcd).inspect(Process::prefer)
 }

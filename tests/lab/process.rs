@@ -34,6 +34,12 @@ impl Process {
         self.child.stdin.take()
     }
 
+    /// Gives it more processor time than to those that are only starting: outside the lab a host shares its processors
+    /// with no other. Kernels without autogroups (`sched(7)`) share by `nice` alone, which is left as it is.
+    pub(crate) fn prefer(&self) {
+        let _ = fs::write(format!("/proc/{}/autogroup", self.pid()), "-10");
+    }
+
     /// Sends a signal to this process and to no other.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(Pid::from_raw(self.child.id() as i32), signal)

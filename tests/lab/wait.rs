@@ -1,23 +1,83 @@
 //! Waiting for something to become true, no longer than needed.
 
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
 
-/// Tries again every 20 ms until `probe` succeeds; its last error when `patience` ends.
+use crate::brief::is_brief;
+
+/// The bounds of the pause between two tries.
+const SHORTEST: Duration = Duration::from_millis(20);
+const LONGEST: Duration = Duration::from_secs(1);
+
+/// Tries again and again until `probe` succeeds; its last error when `patience` ends.
 pub fn eventually<T>(
     patience: Duration,
     what: &str,
     mut probe: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + patience;
+    let mut tries = Tries::within(patience);
     loop {
         match probe() {
             Ok(done) => return Ok(done),
-            Err(error) if Instant::now() >= deadline => {
+            Err(_) if tries.pause() => {}
+            Err(error) => {
                 return Err(error).with_context(|| format!("{what}: not within {patience:?}"));
             }
-            Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
+    }
+}
+
+/// The pace of one wait.
+pub(crate) struct Tries {
+    began: Instant,
+    patience: Duration,
+    /// Processor time at the end of the last pause.
+    spent: Duration,
+}
+
+impl Tries {
+    pub(crate) fn within(patience: Duration) -> Self {
+        Self { began: Instant::now(), patience, spent: processor_time() }
+    }
+
+    /// Sleeps until the next try; false when there is no time for one.
+    pub(crate) fn pause(&mut self) -> bool {
+        let waited = self.began.elapsed();
+        let Some(left) = self.patience.checked_sub(waited) else { return false };
+        let cost = processor_time().saturating_sub(self.spent);
+        sleep(if is_brief() { pause(waited, cost) } else { SHORTEST }.min(left));
+        self.spent = processor_time();
+        true
+    }
+}
+
+/// A costly probe would take the processors from what it waits for. It gets an eleventh of one, but sees a change at
+/// most a fifth later than it happened.
+fn pause(waited: Duration, cost: Duration) -> Duration {
+    (10 * cost).min(waited / 5).clamp(SHORTEST, LONGEST)
+}
+
+/// Of this process, and of the programs that it has run to their end.
+fn processor_time() -> Duration {
+    let usages = [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].map(getrusage);
+    let times = usages.iter().flatten().map(|it| it.user_time() + it.system_time());
+    times.map(|time| Duration::from_micros(time.num_microseconds().unsigned_abs())).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    #[test]
+    fn only_a_costly_probe_in_a_long_wait_is_tried_less_often() {
+        let pause = |waited, cost| {
+            super::pause(Duration::from_millis(waited), Duration::from_millis(cost)).as_millis()
+        };
+        assert_eq!([pause(30_000, 1), pause(50, 100)], [20, 20]);
+        assert_eq!([pause(30_000, 15), pause(1000, 100), pause(30_000, 500)], [150, 200, 1000]);
     }
 }

@@ -9,14 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Flood, Host, Lab, Topology, Transport,
-    VIPS, backends,
+    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Flood, Host, Lab, Setup, Topology,
+    Transport, VIPS, backends, brief_or,
 };
 
 /// Connections that are there before, and how often each asks something.
 const ESTABLISHED: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
-const WINDOW: Duration = Duration::from_secs(5);
+
+/// How long a flood lasts.
+fn window() -> Duration {
+    Duration::from_secs(brief_or(2, 5))
+}
 
 fn both(lab: &Lab) -> Vec<Balancer> {
     vec![
@@ -38,7 +42,7 @@ fn cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
         node.run(&["ip", "-6", "route", "add", "default", "via", &router.v6().to_string()])?;
     }
     let balancers = both(&lab);
-    Cluster::start(lab, &balancers)?.explain(test)
+    Cluster::start_as(lab, &balancers, Setup::with_default_limits())?.explain(test)
 }
 
 /// Who floods what.
@@ -78,7 +82,7 @@ fn saturation(cluster: &Cluster, attack: Attack) -> Result<u64> {
     let flood = attack.begin(cluster, None)?;
     thread::sleep(Duration::from_millis(300));
     let (before, begin) = (arrived(cluster.host("n1"))?, Instant::now());
-    thread::sleep(Duration::from_secs(2));
+    thread::sleep(window() / 2);
     let rate = (arrived(cluster.host("n1"))? - before) as f64 / begin.elapsed().as_secs_f64();
     flood.finish()?;
     Ok(rate as u64)
@@ -128,16 +132,16 @@ fn established(cluster: &Cluster, vip: IpAddr) -> Result<Vec<Connection>> {
 fn a_flood_at_half_of_saturation_is_not_noticed() -> Result<()> {
     cluster(|cluster| {
         for attack in Attack::all() {
-            let mut connections = established(cluster, attack.vip)?;
+            let (mut connections, window) = (established(cluster, attack.vip)?, window());
             let mut most = saturation(cluster, attack)?;
             let measure = |connections: &mut Vec<Connection>, most: u64| {
                 let (usual, ()) = asking(connections, || {
-                    thread::sleep(WINDOW);
+                    thread::sleep(window);
                     Ok(())
                 })?;
                 let (rate, sent) = asking(connections, || {
                     let flood = attack.begin(cluster, Some(most / 2))?;
-                    thread::sleep(WINDOW);
+                    thread::sleep(window);
                     flood.finish()
                 })?;
                 Ok::<_, anyhow::Error>((usual, rate, sent))
@@ -161,7 +165,7 @@ fn a_flood_at_half_of_saturation_is_not_noticed() -> Result<()> {
             let answered = cluster.client.send(burst(53))?.answers();
             flood.finish()?;
             println!(
-                "{}: saturation {most} a second; {sent} in {WINDOW:?}: {rate:.0} of {usual:.0} \
+                "{}: saturation {most} a second; {sent} in {window:?}: {rate:.0} of {usual:.0} \
                  answers a second, {opened} of 1000 connections, {answered} of 1000 datagrams",
                 attack.name()
             );
@@ -177,16 +181,16 @@ fn a_flood_at_half_of_saturation_is_not_noticed() -> Result<()> {
 fn a_flood_at_full_speed_costs_no_established_connection() -> Result<()> {
     cluster(|cluster| {
         for attack in Attack::all() {
-            let mut connections = established(cluster, attack.vip)?;
+            let (mut connections, window) = (established(cluster, attack.vip)?, window());
             let memory = anonymous(cluster)?;
             let flood = attack.begin(cluster, None)?;
-            thread::sleep(WINDOW);
+            thread::sleep(window);
             let sent = flood.finish()?;
             let recovered = recovered(cluster, attack.vip)?;
             connections.iter_mut().try_for_each(|connection| connection.echo("still there"))?;
             let grown = anonymous(cluster)?.saturating_sub(memory);
             println!(
-                "{}: {sent} in {WINDOW:?}, well again after {recovered:?}, agents grew by {grown} bytes",
+                "{}: {sent} in {window:?}, well again after {recovered:?}, agents grew by {grown} bytes",
                 attack.name()
             );
             ensure!(recovered < Duration::from_secs(1), "well again only after {recovered:?}");

@@ -2,7 +2,7 @@
 //! says: each address with one owner, behind it all ready Pods and no other, and all agents agree. A
 //! connection ends with its Pod and with nothing else.
 //!
-//! `KUBE_VIP_CHURN` is for how many seconds (60), `KUBE_VIP_SEED` repeats a run.
+//! `KUBE_VIP_CHURN` is for how many seconds (60, or 20 in a brief run), `KUBE_VIP_SEED` repeats a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Burst, Connection, Dice, Services, Who, eventually, who_has};
+use lab::{Burst, Connection, Dice, Services, Who, brief_or, eventually, who_has};
 use nix::sys::signal::Signal;
 
 /// A lease, and an agent's start. What takes longer is stuck: by a fault that this has found it was 15 seconds.
@@ -57,7 +57,7 @@ struct Churn<'a> {
 #[test]
 fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let seconds = number("KUBE_VIP_CHURN").unwrap_or(60);
+    let seconds = number("KUBE_VIP_CHURN").unwrap_or(brief_or(20, 60));
     let seed = number("KUBE_VIP_SEED").unwrap_or(1);
     println!("KUBE_VIP_SEED={seed} repeats this");
     Services::start(&[("per_service_election_on_demand", "true")])?.explain(|cluster| {
@@ -66,7 +66,7 @@ fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
         let mut churn = Churn { cluster, dice, services, pods, held: Vec::new(), numbers: 0 };
         let end = Instant::now() + Duration::from_secs(seconds);
         let (mut rounds, mut outlived) = (0, 0);
-        while Instant::now() < end {
+        while rounds < 3 || Instant::now() < end {
             for _ in 0..CHANGES {
                 churn.change()?;
             }
@@ -78,7 +78,7 @@ fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
             rounds += 1;
         }
         println!("{rounds} quiet moments, {outlived} connections outlived one");
-        ensure!(rounds > 1 && outlived > 0, "too little has happened");
+        ensure!(outlived > 0, "too little has happened");
         Ok(())
     })
 }

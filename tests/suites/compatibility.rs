@@ -1,8 +1,7 @@
-//! What the Go program's own tests ask of Services by ARP, one after the other in one cluster: three nodes
-//! with a real API server. `docs/develop.md` maps its tests to the suites here.
+//! What the Go program's own tests ask of Services by ARP, on three nodes with a real API server.
+//! `docs/develop.md` maps its tests to the suites here.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -13,28 +12,38 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// What stays as it is has done so for this long.
 const STAYS: Duration = Duration::from_secs(2);
 
-/// Every test has Services of its own for these Pods.
+/// The Pods of most cases.
 const APP: &str = "all";
 
-/// Its processes end with this one: nobody has to take it down.
-static CLUSTER: OnceLock<Mutex<Services>> = OnceLock::new();
-
-fn cluster() -> MutexGuard<'static, Services> {
-    let start = || -> Result<Services> {
-        let mut cluster = Services::start(&[("per_service_election_on_demand", "true")])?;
-        ["n1", "n2"].iter().try_for_each(|node| cluster.run_pod(node, APP).map(drop))?;
-        Ok(cluster)
-    };
-    let cluster = CLUSTER.get_or_init(|| {
-        Mutex::new(start().unwrap_or_else(|error| panic!("no cluster: {error:#}")))
-    });
-    cluster.lock().unwrap_or_else(PoisonError::into_inner)
+#[test]
+fn addresses_follow_their_services_as_with_the_go_program() -> Result<()> {
+    start()?.cases(&[
+        ("an address stays until the last Service that shares it is deleted", shared_address),
+        ("an address goes with the endpoints and comes back with them", vanishing_endpoints),
+        ("a Service that is no load balancer any more loses its address", changed_type),
+        ("a Service with another address is found at that one alone", changed_address),
+        ("Services of another class and ignored ones are left alone", other_classes),
+        ("Pods that flap in bursts disturb nobody, and what they end with counts", flapping_pods),
+    ])
 }
 
-/// Runs a test and adds what the agents know to what it fails with.
-fn explained(test: impl FnOnce(&mut Services) -> Result<()>) -> Result<()> {
-    let mut cluster = cluster();
-    test(&mut cluster).map_err(|error| cluster.explanation(&error))
+#[test]
+fn leases_policies_and_statuses_work_as_with_the_go_program() -> Result<()> {
+    start()?.cases(&[
+        ("only a Service that asks for it has a Lease of its own", lease_on_demand),
+        ("a policy that changes back and forth disturbs nobody", wavering_policy),
+        ("tracked connections are forgotten when an address is taken", flushed_conntrack),
+        ("a status is written once and says that packets keep the address", status_written_once),
+        ("an API that refuses statuses keeps no Service from being served", refused_statuses),
+    ])
+}
+
+fn start() -> Result<Services> {
+    Services::start(&[("per_service_election_on_demand", "true")])
+}
+
+fn run_pods(cluster: &mut Services) -> Result<()> {
+    ["n1", "n2"].iter().try_for_each(|node| cluster.run_pod(node, APP).map(drop))
 }
 
 fn at(number: u8) -> IpAddr {
@@ -89,231 +98,207 @@ fn holder(cluster: &Services, lease: &str) -> Result<String> {
     Ok(lease["spec"]["holderIdentity"].as_str().unwrap_or_default().to_owned())
 }
 
-#[test]
-fn an_address_stays_until_the_last_service_that_shares_it_is_deleted() -> Result<()> {
-    explained(|cluster| {
-        let address = at(120);
-        for (name, port) in [("first", 80), ("second", 81)] {
-            cluster.admin.apply(&format!(
-                "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: default, \
-                 annotations: {{kube-vip.io/loadbalancerIPs: {address}}}}}, spec: {{type: \
-                 LoadBalancer, selector: {{app: {APP}}}, ports: [{{port: {port}, targetPort: 8080}}]}}}}"
-            ))?;
-        }
-        let at_port = |port| {
-            let burst = Burst::new(SocketAddr::new(address, port), 20).patience(PATIENCE / 60);
-            cluster.client.connect(burst)?.expect_all(20)
-        };
-        eventually(PATIENCE, "both ports", || at_port(80).and_then(|()| at_port(81)))?;
-        delete(cluster, "first")?;
-        eventually(PATIENCE, "one port", || {
-            ensure!(at_port(80).is_err(), "port 80 is served still");
-            at_port(81)
-        })?;
-        std::thread::sleep(STAYS);
-        at_port(81)?;
-        delete(cluster, "second")?;
-        nobody(cluster, address)
-    })
+fn shared_address(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let address = at(120);
+    for (name, port) in [("first", 80), ("second", 81)] {
+        cluster.admin.apply(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: default, \
+             annotations: {{kube-vip.io/loadbalancerIPs: {address}}}}}, spec: {{type: \
+             LoadBalancer, selector: {{app: {APP}}}, ports: [{{port: {port}, targetPort: 8080}}]}}}}"
+        ))?;
+    }
+    let at_port = |port| {
+        let burst = Burst::new(SocketAddr::new(address, port), 20).patience(PATIENCE / 60);
+        cluster.client.connect(burst)?.expect_all(20)
+    };
+    eventually(PATIENCE, "both ports", || at_port(80).and_then(|()| at_port(81)))?;
+    delete(cluster, "first")?;
+    eventually(PATIENCE, "one port", || {
+        ensure!(at_port(80).is_err(), "port 80 is served still");
+        at_port(81)
+    })?;
+    std::thread::sleep(STAYS);
+    at_port(81)?;
+    delete(cluster, "second")?;
+    nobody(cluster, address)
 }
 
-#[test]
-fn an_address_goes_with_the_endpoints_and_comes_back_with_them() -> Result<()> {
-    explained(|cluster| {
-        for (policy, number) in [("Cluster", 121), ("Local", 122)] {
-            let (name, address) = (policy.to_lowercase(), at(number));
-            let pod = cluster.run_pod("n3", &name)?;
-            let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}");
-            let spec = format!("externalTrafficPolicy: {policy}");
-            cluster.serve_with(&name, &name, &annotations, &spec)?;
-            served(cluster, address)?;
-            cluster.set_ready(&pod, false)?;
-            nobody(cluster, address)?;
-            cluster.set_ready(&pod, true)?;
-            served(cluster, address)?;
-            cluster.end_pod(&pod)?;
-            nobody(cluster, address)?;
-            delete(cluster, &name)?;
-        }
-        Ok(())
-    })
-}
-
-#[test]
-fn a_service_that_is_no_load_balancer_any_more_loses_its_address() -> Result<()> {
-    explained(|cluster| {
-        let address = at(123);
-        serve(cluster, "typed", address, "")?;
-        served(cluster, address)?;
-        let of_type = |kind: &str| {
-            cluster.admin.apply(&format!(
-                "{{apiVersion: v1, kind: Service, metadata: {{name: typed, namespace: default, \
-                 annotations: {{kube-vip.io/loadbalancerIPs: {address}}}}}, spec: {{type: {kind}, \
-                 selector: {{app: {APP}}}, ports: [{{name: web, port: 80, targetPort: 8080}}]}}}}"
-            ))
-        };
-        of_type("ClusterIP")?;
-        nobody(cluster, address)?;
-        of_type("LoadBalancer")?;
-        served(cluster, address)?;
-        delete(cluster, "typed")?;
-        nobody(cluster, address)
-    })
-}
-
-#[test]
-fn a_service_with_another_address_is_found_at_that_one_alone() -> Result<()> {
-    explained(|cluster| {
-        let (old, new) = (at(124), at(125));
-        serve(cluster, "moving", old, "")?;
-        served(cluster, old)?;
-        serve(cluster, "moving", new, "")?;
-        served(cluster, new)?;
-        nobody(cluster, old)?;
-        delete(cluster, "moving")?;
-        nobody(cluster, new)
-    })
-}
-
-#[test]
-fn services_of_another_class_and_ignored_ones_are_left_alone() -> Result<()> {
-    explained(|cluster| {
-        let (other, ignored, ours) = (at(126), at(127), at(128));
-        serve_with(cluster, "other", other, "", "loadBalancerClass: example.com/other")?;
-        serve(cluster, "ignored", ignored, ", kube-vip.io/ignore: 'True'")?;
-        serve_with(cluster, "ours", ours, "", "loadBalancerClass: kube-vip.io/kube-vip-class")?;
-        served(cluster, ours)?;
-        std::thread::sleep(STAYS);
-        nobody(cluster, other)?;
-        nobody(cluster, ignored)?;
-        ["other", "ignored", "ours"].iter().try_for_each(|name| delete(cluster, name))
-    })
-}
-
-#[test]
-fn a_service_that_asks_for_it_has_a_lease_of_its_own_and_others_have_the_common_one() -> Result<()>
-{
-    const FORCED: &str = ", kube-vip.io/forcePerServiceElection: 'true'";
-    explained(|cluster| {
-        let (common, own) = (at(129), at(130));
-        serve(cluster, "common", common, "")?;
-        serve(cluster, "own", own, FORCED)?;
-        let (by_common, by_own) = (served(cluster, common)?, served(cluster, own)?);
-        ensure!(holder(cluster, "kube-system/leases/plndr-svcs-lock")? == by_common);
-        ensure!(holder(cluster, "default/leases/kubevip-own")? == by_own);
-
-        // Those that name one Lease are owned together.
-        let pair = [at(131), at(132)];
-        for (name, address) in ["left", "right"].iter().zip(pair) {
-            serve(cluster, name, address, &format!("{FORCED}, kube-vip.io/leaseName: pair"))?;
-        }
-        let owners = [served(cluster, pair[0])?, served(cluster, pair[1])?];
-        ensure!(owners[0] == owners[1], "{owners:?}");
-        ensure!(holder(cluster, "default/leases/pair")? == owners[0]);
-        delete(cluster, "left")?;
-        nobody(cluster, pair[0])?;
-        ensure!(served(cluster, pair[1])? == owners[0], "the other one has moved");
-        ["common", "own", "right"].iter().try_for_each(|name| delete(cluster, name))
-    })
-}
-
-#[test]
-fn pods_that_flap_in_bursts_disturb_nobody_and_what_they_end_with_counts() -> Result<()> {
-    const CHANGES: usize = 20;
-    explained(|cluster| {
-        let address = at(134);
-        let pods = [cluster.run_pod("n1", "flapping")?, cluster.run_pod("n2", "flapping")?];
+fn vanishing_endpoints(cluster: &mut Services) -> Result<()> {
+    for (policy, number) in [("Cluster", 121), ("Local", 122)] {
+        let (name, address) = (policy.to_lowercase(), at(number));
+        let pod = cluster.run_pod("n3", &name)?;
         let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}");
-        let spec = "externalTrafficPolicy: Cluster";
-        cluster.serve_with("flapping", "flapping", &annotations, spec)?;
+        let spec = format!("externalTrafficPolicy: {policy}");
+        cluster.serve_with(&name, &name, &annotations, &spec)?;
         served(cluster, address)?;
-        let flap = |cluster: &Services, pods: &[String], last: bool| {
-            (1..=CHANGES).rev().try_for_each(|left| {
-                let ready = (left % 2 == 1) == last;
-                pods.iter().try_for_each(|pod| cluster.set_ready(pod, ready))
-            })
-        };
-        for _ in 0..3 {
-            flap(cluster, &pods[..1], true)?;
-            all_answered(cluster, address)?;
-        }
-        flap(cluster, &pods, false)?;
+        cluster.set_ready(&pod, false)?;
         nobody(cluster, address)?;
-        flap(cluster, &pods, true)?;
+        cluster.set_ready(&pod, true)?;
         served(cluster, address)?;
-        pods.iter().try_for_each(|pod| cluster.end_pod(pod))?;
-        delete(cluster, "flapping")
-    })
+        cluster.end_pod(&pod)?;
+        nobody(cluster, address)?;
+        delete(cluster, &name)?;
+    }
+    Ok(())
 }
 
-#[test]
-fn a_policy_that_changes_back_and_forth_disturbs_nobody() -> Result<()> {
-    explained(|cluster| {
-        let address = at(135);
-        serve(cluster, "wavering", address, "")?;
-        let owner = served(cluster, address)?;
-        for policy in ["Local", "Cluster"].iter().cycle().take(20) {
-            let policy = format!("externalTrafficPolicy: {policy}");
-            serve_with(cluster, "wavering", address, "", &policy)?;
-            all_answered(cluster, address)?;
-        }
-        ensure!(cluster.lab.owner_of(address)? == owner, "it has moved");
-        delete(cluster, "wavering")
-    })
+fn changed_type(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let address = at(123);
+    serve(cluster, "typed", address, "")?;
+    served(cluster, address)?;
+    let of_type = |kind: &str| {
+        cluster.admin.apply(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: typed, namespace: default, \
+             annotations: {{kube-vip.io/loadbalancerIPs: {address}}}}}, spec: {{type: {kind}, \
+             selector: {{app: {APP}}}, ports: [{{name: web, port: 80, targetPort: 8080}}]}}}}"
+        ))
+    };
+    of_type("ClusterIP")?;
+    nobody(cluster, address)?;
+    of_type("LoadBalancer")?;
+    served(cluster, address)?;
+    delete(cluster, "typed")?;
+    nobody(cluster, address)
 }
 
-#[test]
-fn connections_that_the_kernel_tracks_are_forgotten_when_an_address_is_taken() -> Result<()> {
+fn changed_address(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let (old, new) = (at(124), at(125));
+    serve(cluster, "moving", old, "")?;
+    served(cluster, old)?;
+    serve(cluster, "moving", new, "")?;
+    served(cluster, new)?;
+    nobody(cluster, old)?;
+    delete(cluster, "moving")?;
+    nobody(cluster, new)
+}
+
+fn other_classes(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let (other, ignored, ours) = (at(126), at(127), at(128));
+    serve_with(cluster, "other", other, "", "loadBalancerClass: example.com/other")?;
+    serve(cluster, "ignored", ignored, ", kube-vip.io/ignore: 'True'")?;
+    serve_with(cluster, "ours", ours, "", "loadBalancerClass: kube-vip.io/kube-vip-class")?;
+    served(cluster, ours)?;
+    std::thread::sleep(STAYS);
+    nobody(cluster, other)?;
+    nobody(cluster, ignored)?;
+    ["other", "ignored", "ours"].iter().try_for_each(|name| delete(cluster, name))
+}
+
+fn lease_on_demand(cluster: &mut Services) -> Result<()> {
+    const FORCED: &str = ", kube-vip.io/forcePerServiceElection: 'true'";
+    run_pods(cluster)?;
+    let (common, own) = (at(129), at(130));
+    serve(cluster, "common", common, "")?;
+    serve(cluster, "own", own, FORCED)?;
+    let (by_common, by_own) = (served(cluster, common)?, served(cluster, own)?);
+    ensure!(holder(cluster, "kube-system/leases/plndr-svcs-lock")? == by_common);
+    ensure!(holder(cluster, "default/leases/kubevip-own")? == by_own);
+
+    // Those that name one Lease are owned together.
+    let pair = [at(131), at(132)];
+    for (name, address) in ["left", "right"].iter().zip(pair) {
+        serve(cluster, name, address, &format!("{FORCED}, kube-vip.io/leaseName: pair"))?;
+    }
+    let owners = [served(cluster, pair[0])?, served(cluster, pair[1])?];
+    ensure!(owners[0] == owners[1], "{owners:?}");
+    ensure!(holder(cluster, "default/leases/pair")? == owners[0]);
+    delete(cluster, "left")?;
+    nobody(cluster, pair[0])?;
+    ensure!(served(cluster, pair[1])? == owners[0], "the other one has moved");
+    ["common", "own", "right"].iter().try_for_each(|name| delete(cluster, name))
+}
+
+fn flapping_pods(cluster: &mut Services) -> Result<()> {
+    const CHANGES: usize = 20;
+    let address = at(134);
+    let pods = [cluster.run_pod("n1", "flapping")?, cluster.run_pod("n2", "flapping")?];
+    let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}");
+    let spec = "externalTrafficPolicy: Cluster";
+    cluster.serve_with("flapping", "flapping", &annotations, spec)?;
+    served(cluster, address)?;
+    let flap = |cluster: &Services, pods: &[String], last: bool| {
+        (1..=CHANGES).rev().try_for_each(|left| {
+            let ready = (left % 2 == 1) == last;
+            pods.iter().try_for_each(|pod| cluster.set_ready(pod, ready))
+        })
+    };
+    for _ in 0..3 {
+        flap(cluster, &pods[..1], true)?;
+        all_answered(cluster, address)?;
+    }
+    flap(cluster, &pods, false)?;
+    nobody(cluster, address)?;
+    flap(cluster, &pods, true)?;
+    served(cluster, address)?;
+    pods.iter().try_for_each(|pod| cluster.end_pod(pod))?;
+    delete(cluster, "flapping")
+}
+
+fn wavering_policy(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let address = at(135);
+    serve(cluster, "wavering", address, "")?;
+    let owner = served(cluster, address)?;
+    for policy in ["Local", "Cluster"].iter().cycle().take(20) {
+        let policy = format!("externalTrafficPolicy: {policy}");
+        serve_with(cluster, "wavering", address, "", &policy)?;
+        all_answered(cluster, address)?;
+    }
+    ensure!(cluster.lab.owner_of(address)? == owner, "it has moved");
+    delete(cluster, "wavering")
+}
+
+fn flushed_conntrack(cluster: &mut Services) -> Result<()> {
     // Nothing is tracked where no rule asks for it.
     const RULES: &str = "table inet tracking { chain c { \
                          type filter hook output priority 0; ct state new; }; }";
-    explained(|cluster| {
-        let addresses = [at(136), at(137)];
-        for node in cluster.lab.nodes() {
-            node.run(&["nft", RULES])?;
-            // A datagram that nobody answers is forgotten after half a minute by itself.
-            node.sysctl(&[("net.netfilter.nf_conntrack_udp_timeout", "600")])?;
-            node.in_net(|| {
-                let socket = UdpSocket::bind("0.0.0.0:0")?;
-                let mut all = addresses.iter();
-                Ok(all.try_for_each(|to| socket.send_to(b"", (*to, 9)).map(drop))?)
-            })?;
-        }
-        serve(cluster, "flushed", addresses[0], ", kube-vip.io/flush-conntrack: 'true'")?;
-        serve(cluster, "other", addresses[1], "")?;
-        let owners = [served(cluster, addresses[0])?, served(cluster, addresses[1])?];
-        for (address, expected) in addresses.iter().zip([false, true]) {
-            let owner = cluster.lab.host(&owners[0]);
-            let tracked = owner.run(&["cat", "/proc/net/nf_conntrack"])?;
-            // Another node's datagram may have waited for the address, and arrive after it is taken.
-            let is_tracked = tracked.contains(&format!("src={} dst={address} sport", owner.v4()));
-            ensure!(owners[0] == owners[1] && is_tracked == expected, "{address}:\n{tracked}");
-        }
-        let mut nodes = cluster.lab.nodes();
-        nodes.try_for_each(|node| node.run(&["nft", "delete table inet tracking"]).map(drop))?;
-        ["flushed", "other"].iter().try_for_each(|name| delete(cluster, name))
-    })
+    run_pods(cluster)?;
+    let addresses = [at(136), at(137)];
+    for node in cluster.lab.nodes() {
+        node.run(&["nft", RULES])?;
+        // A datagram that nobody answers is forgotten after half a minute by itself.
+        node.sysctl(&[("net.netfilter.nf_conntrack_udp_timeout", "600")])?;
+        node.in_net(|| {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            let mut all = addresses.iter();
+            Ok(all.try_for_each(|to| socket.send_to(b"", (*to, 9)).map(drop))?)
+        })?;
+    }
+    serve(cluster, "flushed", addresses[0], ", kube-vip.io/flush-conntrack: 'true'")?;
+    serve(cluster, "other", addresses[1], "")?;
+    let owners = [served(cluster, addresses[0])?, served(cluster, addresses[1])?];
+    for (address, expected) in addresses.iter().zip([false, true]) {
+        let owner = cluster.lab.host(&owners[0]);
+        let tracked = owner.run(&["cat", "/proc/net/nf_conntrack"])?;
+        // Another node's datagram may have waited for the address, and arrive after it is taken.
+        let is_tracked = tracked.contains(&format!("src={} dst={address} sport", owner.v4()));
+        ensure!(owners[0] == owners[1] && is_tracked == expected, "{address}:\n{tracked}");
+    }
+    let mut nodes = cluster.lab.nodes();
+    nodes.try_for_each(|node| node.run(&["nft", "delete table inet tracking"]).map(drop))?;
+    ["flushed", "other"].iter().try_for_each(|name| delete(cluster, name))
 }
 
-#[test]
-fn a_status_is_written_once_and_says_that_packets_keep_the_address() -> Result<()> {
-    explained(|cluster| {
-        let address = at(138);
-        serve(cluster, "quiet", address, "")?;
-        served(cluster, address)?;
-        cluster.expect_told("quiet", &["10.77.0.138"])?;
-        let before = cluster.service("quiet")?;
-        ensure!(before["status"]["loadBalancer"]["ingress"][0]["ipMode"] == "VIP", "{before:#}");
-        // A status that has not come through is written again after five seconds.
-        std::thread::sleep(3 * STAYS + STAYS / 2);
-        let after = cluster.service("quiet")?;
-        ensure!(after == before, "{before:#}\n{after:#}");
-        delete(cluster, "quiet")
-    })
+fn status_written_once(cluster: &mut Services) -> Result<()> {
+    run_pods(cluster)?;
+    let address = at(138);
+    serve(cluster, "quiet", address, "")?;
+    served(cluster, address)?;
+    cluster.expect_told("quiet", &["10.77.0.138"])?;
+    let before = cluster.service("quiet")?;
+    ensure!(before["status"]["loadBalancer"]["ingress"][0]["ipMode"] == "VIP", "{before:#}");
+    // A status that has not come through is written again after five seconds.
+    std::thread::sleep(3 * STAYS + STAYS / 2);
+    let after = cluster.service("quiet")?;
+    ensure!(after == before, "{before:#}\n{after:#}");
+    delete(cluster, "quiet")
 }
 
-#[test]
-fn an_api_that_refuses_statuses_keeps_no_service_from_being_served() -> Result<()> {
+fn refused_statuses(cluster: &mut Services) -> Result<()> {
     const POLICY: &str = "apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: no-statuses}
@@ -329,25 +314,24 @@ kind: ValidatingAdmissionPolicyBinding
 metadata: {name: no-statuses}
 spec: {policyName: no-statuses, validationActions: [Deny]}
 ";
-    explained(|cluster| {
-        let address = at(133);
-        cluster.admin.apply(POLICY)?;
-        // It takes the API server a moment to go by it.
-        std::thread::sleep(STAYS);
-        serve(cluster, "mute", address, "")?;
-        served(cluster, address)?;
-        let told = |cluster: &Services| -> Result<bool> {
-            Ok(cluster.service("mute")?["status"]["loadBalancer"]["ingress"].is_array())
-        };
-        std::thread::sleep(STAYS);
-        ensure!(!told(cluster)?, "the API server has taken the status");
-        let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
-        cluster.admin.delete(&format!("{policies}/no-statuses"))?;
-        eventually(PATIENCE, "the status", || {
-            ensure!(told(cluster)?, "none yet");
-            Ok(())
-        })?;
-        served(cluster, address)?;
-        delete(cluster, "mute")
-    })
+    run_pods(cluster)?;
+    let address = at(133);
+    cluster.admin.apply(POLICY)?;
+    // It takes the API server a moment to go by it.
+    std::thread::sleep(STAYS);
+    serve(cluster, "mute", address, "")?;
+    served(cluster, address)?;
+    let told = |cluster: &Services| -> Result<bool> {
+        Ok(cluster.service("mute")?["status"]["loadBalancer"]["ingress"].is_array())
+    };
+    std::thread::sleep(STAYS);
+    ensure!(!told(cluster)?, "the API server has taken the status");
+    let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+    cluster.admin.delete(&format!("{policies}/no-statuses"))?;
+    eventually(PATIENCE, "the status", || {
+        ensure!(told(cluster)?, "none yet");
+        Ok(())
+    })?;
+    served(cluster, address)?;
+    delete(cluster, "mute")
 }

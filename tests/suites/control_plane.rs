@@ -40,6 +40,7 @@ fn an_owner_whose_agent_is_gone_for_good_goes_on_serving() -> Result<()> {
         while Instant::now() < end {
             let reached = plane.reached()?;
             ensure!(reached.contains(&old), "{reached:?} are reached, {old} is not");
+            std::thread::sleep(Duration::from_millis(500));
         }
         Ok(())
     })

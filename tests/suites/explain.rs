@@ -1,12 +1,13 @@
 //! `kube-vip explain` says where a connection will end before there is one.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
     BACKEND_PORT, Balancer, Cluster, Connection, Host, Lab, Server, Topology, Transport, VIPS,
-    backends,
+    backends, is_brief,
 };
 use serde_json::Value;
 
@@ -55,7 +56,7 @@ fn packets(cluster: &mut Cluster) -> Result<Vec<Value>> {
 fn a_connection_ends_where_it_was_said_to() -> Result<()> {
     cluster(|cluster| {
         let client = cluster.host("c1").clone();
-        let mut kinds = std::collections::BTreeSet::new();
+        let (mut kinds, mut tried) = (BTreeSet::new(), BTreeSet::new());
         for (vip, port) in
             VIPS.into_iter().flat_map(|vip| (41000..41008).map(move |port| (vip, port)))
         {
@@ -73,6 +74,11 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
                 ensure!(counted < 20, "every question was counted");
             };
             ensure!(said["record"].is_null(), "there is no connection yet: {said:#}");
+            let kind = said["way"]["kind"].as_str().unwrap_or_default();
+            kinds.insert(kind.to_owned());
+            if !tried.insert((vip, kind.to_owned())) && is_brief() {
+                continue;
+            }
 
             let expected = server(cluster, &said)?.name().to_owned();
             let patience = Duration::from_secs(5);
@@ -83,14 +89,12 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
             // Whoever has it on record says so, and where the next packet goes is still the same.
             let next = explained(cluster, "n1", from, vip)?;
             ensure!(next["way"] == said["way"], "{next:#}\nbefore:\n{said:#}");
-            let kind = said["way"]["kind"].as_str().unwrap_or_default();
             let (there, record) = match kind {
                 "forwarded" => (explained(cluster, &expected, from, vip)?, "delivered"),
                 _ => (next, kind),
             };
             ensure!(there["record"][record].is_string(), "nobody knows it: {there:#}");
             connection.echo("and it goes on")?;
-            kinds.insert(kind.to_owned());
         }
         ensure!(kinds.len() == 3, "some ways were not taken: {kinds:?}");
         Ok(())

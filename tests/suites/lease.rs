@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kube_vip_kubernetes::lease::{LeaseName, Standing, Timing};
 use lab::{
-    Agent, ApiServer, ClientGo, Contender, Contest, Dice, Host, Interval, LEASE, Lab, eventually,
-    expect_one_owner, managing,
+    Agent, ApiServer, ClientGo, Contender, Contest, Dice, Host, Interval, LEASE, Lab, brief_or,
+    eventually, expect_one_owner, managing,
 };
 
 /// As short as a Lease can be told and a busy machine can keep.
@@ -166,7 +166,7 @@ fn a_lease_is_free_at_whatever_moment_its_agents_are_told_to_end() -> Result<()>
         server.holder(LEASE)?.context("nobody holds it").map(drop)
     })?;
     let mut held = 0;
-    for round in 0..12 {
+    for round in (0..12).step_by(brief_or(2, 1)) {
         let moment = Duration::from_millis(150 * round);
         std::thread::sleep(moment);
         held += usize::from(server.holder(LEASE)?.is_some());
@@ -180,6 +180,6 @@ fn a_lease_is_free_at_whatever_moment_its_agents_are_told_to_end() -> Result<()>
         }
         agents.iter_mut().try_for_each(Agent::restart)?;
     }
-    ensure!(held > 2, "it was held {held} times only");
+    ensure!(held > brief_or(1, 2), "it was held {held} times only");
     Ok(())
 }

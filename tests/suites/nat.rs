@@ -25,10 +25,18 @@ fn both(name: &str, backends: Vec<SocketAddr>) -> Vec<Balancer> {
 
 /// A cluster in which x1 serves alone.
 fn plain(nodes: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    plain_as(nodes, Setup::default(), test)
+}
+
+fn plain_as(
+    nodes: usize,
+    setup: Setup,
+    test: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
     let lab = lab(nodes)?;
     let _server = Server::on_port(lab.host("x1"), BACKEND_PORT)?;
     let balancers = both("plain", backends([lab.host("x1")], BACKEND_PORT));
-    Cluster::start(lab, &balancers)?.explain(test)
+    Cluster::start_as(lab, &balancers, setup)?.explain(test)
 }
 
 #[test]
@@ -289,7 +297,7 @@ fn call(from: IpAddr, to: SocketAddr) -> Result<()> {
 
 #[test]
 fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
-    plain(1, |cluster| {
+    plain_as(1, Setup::with_default_limits(), |cluster| {
         let (vip, client, server) = (VIPS[0], cluster.lab.host("c1"), cluster.lab.host("x1"));
         let many = SocketAddr::from((server.v4(), 9000));
         // The servers count what they accept: a check would be one of them.

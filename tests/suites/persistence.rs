@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
     Agent, Balancer, Burst, Cluster, Config, Connection, Dice, Host, Lab, Transport, VIPS, Who,
-    Worker,
+    Worker, brief_or,
 };
 use nix::sys::signal::Signal;
 
@@ -14,7 +14,6 @@ use nix::sys::signal::Signal;
 const PORTS: [u16; 2] = [9001, 9002];
 const HOSTS: usize = 5;
 const CONNECTIONS: usize = 10_000;
-const CHANGES: usize = 200;
 /// Time between two changes: the tables of five hosts are not all swapped at once.
 const PACE: Duration = Duration::from_millis(200);
 /// Connections that are used between two changes.
@@ -98,11 +97,11 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
         let mut held = report.held;
         println!("{CONNECTIONS} connections open after {:?}", began.elapsed());
 
-        let mut dice = Dice::new(0);
+        let (mut dice, changes) = (Dice::new(0), brief_or(40, 200));
         let mut backends = Backends { serving: all.clone(), draining: vec![], all };
         let (mut used, mut kinds) = (0, [0; KINDS.len()]);
         let began = Instant::now();
-        for change in 0..CHANGES {
+        for change in 0..changes {
             let until = Instant::now() + PACE;
             kinds[backends.change(&mut dice)] += 1;
             let now = balancer(backends.serving.clone(), &backends.draining);
@@ -131,7 +130,7 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
             }
         }
         println!(
-            "{CHANGES} changes in {took:?}, {kinds:?} of {KINDS:?}: {used} uses of held connections, \
+            "{changes} changes in {took:?}, {kinds:?} of {KINDS:?}: {used} uses of held connections, \
              then all of them, none lost"
         );
         let chances = second_chances(cluster.agents.all())?;

@@ -62,6 +62,7 @@ fn all_keep(cluster: &mut Cluster, node: &str, there: bool, time: Duration) -> R
     while began.elapsed() < time {
         let after = began.elapsed();
         all_have(cluster, node, there).with_context(|| format!("after {after:?}"))?;
+        std::thread::sleep(Duration::from_millis(100));
     }
     Ok(())
 }

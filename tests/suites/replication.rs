@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
     BACKEND_PORT, Balancer, Burst, Cluster, Config, Connection, Dice, Host, Lab, Server, Setup,
-    Topology, Transport, VIPS, Who, Worker, backends, by_quorum, eventually, owner,
+    Topology, Transport, VIPS, Who, Worker, backends, brief_or, by_quorum, eventually, owner,
 };
 use nix::sys::signal::Signal;
 
@@ -226,7 +226,9 @@ const SAMPLE: usize = 20;
 /// How many changes there are; `KUBE_VIP_STRAY_CHANGES`.
 fn changes() -> usize {
     let changes = std::env::var("KUBE_VIP_STRAY_CHANGES");
-    changes.map_or(60, |changes| changes.parse().expect("KUBE_VIP_STRAY_CHANGES: a number"))
+    changes.map_or(brief_or(30, 60), |changes| {
+        changes.parse().expect("KUBE_VIP_STRAY_CHANGES: a number")
+    })
 }
 
 /// Where the backends of a host listen: three on most, one more on two of them.
@@ -360,7 +362,8 @@ fn a_port_that_is_used_again_is_not_the_connection_that_its_client_had_lost() ->
         let vip = VIPS[0];
         let keeper = cluster.lab.owner_of(vip)?;
         let other = ["n1", "n2", "n3"].into_iter().find(|name| *name != keeper).unwrap_or("n1");
-        let burst = || Burst::new((vip, 80), COUNT).ports(20_000..=20_199).hold();
+        // Below those that the kernel picks, which other connections leave in TIME-WAIT.
+        let burst = || Burst::new((vip, 80), COUNT).ports(5000..=5199).hold();
         let report = cluster.client.connect(burst())?;
         report.expect_all(COUNT)?;
         ensure!(report.by_host.contains_key(other), "{report}");

@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Burst, Cluster, Connection, Intervals, Lab, Questions, Setup, VIPS, by_quorum, eventually,
-    expect_one_answer, expect_one_owner, web,
+    Burst, Cluster, Connection, Intervals, Lab, Questions, Setup, VIPS, brief_or, by_quorum,
+    eventually, expect_one_answer, expect_one_owner, web,
 };
 
-const RESTARTS: usize = 20;
 /// Connections that are open all the time, at each VIP.
 const HELD: usize = 4000;
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -40,7 +39,8 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
         let intervals = Intervals::start(&cluster.lab)?;
         let questions = Questions::start(cluster.host("c2"), VIPS[0])?;
         let began = Instant::now();
-        for round in 0..RESTARTS {
+        let restarts: usize = brief_or(6, 20);
+        for round in 0..restarts {
             let agent = cluster.agents.on(["n1", "n2", "n3"][round % 3]);
             if round.is_multiple_of(4) {
                 agent.process().kill()?;
@@ -55,7 +55,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
             })?;
             transfer.upload(5_000_000)?;
         }
-        println!("{RESTARTS} restarts in {:?}", began.elapsed());
+        println!("{restarts} restarts in {:?}", began.elapsed());
         let questions = questions.finish()?;
         expect_one_answer(&questions)?;
         let unanswered = questions.iter().filter(|asked| asked.answered.is_empty()).count();
@@ -78,7 +78,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
 fn an_agent_that_has_only_begun_to_start_ends_soon_too() -> Result<()> {
     cluster()?.explain(|cluster| {
         let mut slowest = Duration::ZERO;
-        for moment in (0..20).map(|step| step * Duration::from_millis(50)) {
+        for moment in (0..20).step_by(brief_or(3, 1)).map(|step| step * Duration::from_millis(50)) {
             let agent = cluster.agents.on("n1");
             // Where its data plane stays, it is loaded beside that at the next start.
             agent.process().kill()?;

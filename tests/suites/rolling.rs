@@ -1,6 +1,6 @@
 //! A new version of an app: each Pod is replaced by another one while clients come.
 //!
-//! `KUBE_VIP_ROLLING` is for how many Pods (24).
+//! `KUBE_VIP_ROLLING` is for how many Pods (24, or 12 in a brief run).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use lab::{Burst, Client, Pod, Services, eventually};
+use lab::{Burst, Client, Pod, Services, brief_or, eventually};
 
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 110));
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -51,7 +51,7 @@ fn expect_all(cluster: &Services) -> Result<()> {
 #[test]
 fn a_rolling_update_loses_no_connection() -> Result<()> {
     let wanted = std::env::var("KUBE_VIP_ROLLING").ok().and_then(|text| text.parse().ok());
-    let wanted = wanted.unwrap_or(PODS);
+    let wanted = wanted.unwrap_or(brief_or(PODS / 2, PODS));
     Services::start(&[])?.explain(|cluster| {
         let start = |cluster: &mut Services, number: usize| {
             cluster.run_pod(NODES[number % NODES.len()], "web")

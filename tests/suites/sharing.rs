@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Host, Lab, Launch, PATIENCE,
-    Server, Transport, VIPS, Who, backends, eventually,
+    Server, Transport, VIPS, Who, backends, brief_or, eventually,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -103,7 +103,7 @@ fn whoever_of_two_instances_leaves_or_returns_the_other_loses_nothing() -> Resul
         first.serves(&client)?;
         second.serves(&client)?;
         // Each is in front of the other at some time: who has left comes back behind.
-        for node in ["n1", "n2", "n1"] {
+        for node in ["n1", "n2", "n1"].into_iter().take(brief_or(2, 3)) {
             for turn in 0..2 {
                 let (goes, stays) = if turn == 0 {
                     (&mut *first, &mut *second)

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Burst, Intervals, Services, eventually, expect_one_owner, who_has};
+use lab::{Burst, Intervals, Services, brief_or, eventually, expect_one_owner, who_has};
 use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -66,6 +66,7 @@ fn while_clients_come(cluster: &Services, happens: impl FnOnce() -> Result<()>) 
                     let target = SocketAddr::new(address(number), 80);
                     cluster.client.connect(Burst::new(target, 5))?.expect_all(5)?;
                     connections += 5;
+                    std::thread::sleep(Duration::from_millis(brief_or(10, 0)));
                 }
             }
             Ok(connections)

@@ -168,6 +168,23 @@ fn tail(text: &str, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
+/// The same command in a session of its own, whose share of the processors goes by this nice value (autogroups,
+/// `sched(7)`). It is killed with this process, since the terminal's signals do not reach it.
+pub(crate) fn with_priority(command: &Command, nice: i8) -> Command {
+    // Without autogroups a process can only make way by itself; one that came first would starve what it starts.
+    let own = nice.max(0);
+    let line =
+        format!(r#"{{ echo {nice} >/proc/self/autogroup; }} 2>/dev/null; exec nice -n {own} "$@""#);
+    let mut wrapped = Command::new("setpriv");
+    wrapped.args(["--pdeathsig", "KILL", "setsid", "sh", "-c", &line, "sh"]);
+    wrapped.arg(command.get_program()).args(command.get_args());
+    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    if let Some(directory) = command.get_current_dir() {
+        wrapped.current_dir(directory);
+    }
+    wrapped
+}
+
 #[cfg(test)]
 mod tests {
     use super::{belongs_to_a_toolchain, describes_our_package, tail, without_ours};

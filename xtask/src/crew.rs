@@ -12,27 +12,30 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::idle::{Idle, free_memory};
-use crate::paths;
 use crate::programs::Program;
+use crate::{child, paths};
 
 /// So many run whatever else the machine does.
 const AT_LEAST: usize = 2;
 
 /// And no more than that for each processor: most of them begin at once with what needs it most.
-const EACH_PROCESSOR: usize = 3;
+const EACH_PROCESSOR: usize = 4;
 
 /// Each failure takes one place away, down to this: a machine that has made one test late makes others late too.
 const EACH_SLOW_PROCESSOR: usize = 2;
 
 /// Another one begins while this share of the processors' time is free. What waits for a deadline of some
 /// milliseconds has to be served at once.
-const FREE: f64 = 0.3;
+const FREE: f64 = 0.15;
 
 /// And while there is so much memory: three API servers take less.
 const MEMORY: u64 = 3 << 30;
 
 /// A test that has just begun does not show yet.
 const APART: Duration = Duration::from_millis(400);
+
+/// A test's clients and servers keep the time, and count as much as its agents.
+const NICE: i8 = -10;
 
 /// Between two looks at those that run.
 const MOMENT: Duration = Duration::from_millis(10);
@@ -281,7 +284,8 @@ impl Running {
         fs::create_dir_all(logs()).with_context(|| format!("making {}", logs().display()))?;
         let file = File::create(&log).with_context(|| format!("writing {}", log.display()))?;
         let words = ["--exact", name, "--nocapture"].map(OsString::from);
-        let mut command = program.command(&[&words, &each[..]].concat());
+        let command = program.command(&[&words, &each[..]].concat());
+        let mut command = child::with_priority(&command, NICE);
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
         let child = command.spawn().with_context(|| format!("starting {name}"))?;
         Ok(Self { test: name.clone(), child, since: Instant::now(), log })

@@ -1,13 +1,13 @@
 //! `cargo xtask lint`: what a reviewer should not have to say.
 
-mod background;
-
+use std::env;
 use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use clap::ValueEnum as _;
 
-pub(crate) use self::background::Background;
+use crate::background::{Background, LOWEST};
 use crate::progress::{Step, note};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::{Kind, ToolchainArgs};
@@ -77,6 +77,26 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Starts all checks beside the tests.
+pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
+    setup::ensure(&[Need::Toolchain, Need::BpfClippy], toolchain)?;
+    let mut lint = Command::new(env::args_os().next().context("this program has no name")?);
+    lint.arg("lint");
+    if let Some(kind) = toolchain.toolchain.and_then(|kind| kind.to_possible_value()) {
+        lint.args(["--toolchain", kind.get_name()]);
+    }
+    Background::start("lint", &lint, LOWEST)
+}
+
+/// Shows their output, and says whether all passed.
+pub(crate) fn finish(lint: Background) -> Result<bool> {
+    let step = Step::start("linting", "it has run beside the tests; its output follows");
+    let (passed, output) = lint.finish()?;
+    eprint!("{output}");
+    step.done(if passed { "ok" } else { "FAILED" });
+    Ok(passed)
+}
+
 fn tables() -> Result<&'static str> {
     let read = |name: &str| {
         let path = paths::root().join(name);
@@ -113,8 +133,8 @@ fn bpf_clippy(tools: &Tools) -> Result<&'static str> {
     // cargo-clippy and its driver must be of the compiler that made core's metadata.
     cargo.env("CARGO", &toolchain.cargo);
     let bin = toolchain.rustc.with_file_name("");
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::env::join_paths(std::iter::once(bin).chain(std::env::split_paths(&path)))?;
+    let path = env::var_os("PATH").unwrap_or_default();
+    let path = env::join_paths(std::iter::once(bin).chain(env::split_paths(&path)))?;
     cargo.env("PATH", path).args(["--release", "--lib", "--bins", "--", "-D", "warnings"]);
     if toolchain.kind == Kind::Nightly {
         note("with a nightly: newer lints than the compiler of the packages has");

@@ -1,6 +1,7 @@
 //! `cargo xtask`: what a developer types.
 
 mod again;
+mod background;
 mod bench;
 mod btf;
 mod build;
@@ -30,6 +31,7 @@ mod paths;
 mod privilege;
 mod programs;
 mod progress;
+mod relay;
 mod saved;
 mod setup;
 mod show;

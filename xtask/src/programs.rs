@@ -97,10 +97,15 @@ fn without_colours(line: &str) -> String {
 }
 
 impl Program {
+    /// The name of its file, which no other one has.
+    pub(crate) fn file(&self) -> String {
+        self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     /// The name of cargo's target: the file's without the hash.
     pub(crate) fn name(&self) -> String {
-        let stem = self.path.file_stem().unwrap_or_default().to_string_lossy();
-        stem.rsplit_once('-').map_or_else(|| stem.to_string(), |(name, _)| name.to_owned())
+        let file = self.file();
+        file.rsplit_once('-').map_or(file.as_str(), |(name, _)| name).to_owned()
     }
 
     /// The program with its arguments, in its place and surroundings.

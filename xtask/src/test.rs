@@ -1,23 +1,20 @@
 //! `cargo xtask test`: everything that can be tested on one machine.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Read, Write};
-use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
+use crate::background::{Background, LOWEST};
 use crate::build::{self, Profile};
 use crate::crew::Outcome;
 use crate::programs::{Notes, Program};
 use crate::progress::{Step, note};
+use crate::relay::{Shown, Summary, run_relayed};
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{
     again, build_ebpf, chance, clusters, crew, kernels, kubernetes, lint, mutation, privilege,
-    programs,
 };
 
 /// The packages whose tests make namespaces or load programs.
@@ -39,6 +36,10 @@ const FEW: [(&str, usize); 3] = [("kernels::", 2), ("attack::", 1), ("upgrade::"
 /// None of them takes as long. What hangs is ended.
 const LONGEST: Duration = Duration::from_secs(600);
 
+/// Programs that run beside the others, with a nice value: those that only compute and look at no clock make way.
+const BESIDE: [(&str, i8); 4] =
+    [("differential", LOWEST), ("simulation", LOWEST), ("kube_vip_quorum", 0), ("loopback", 0)];
+
 /// What comes last, by itself: its tests share a cluster that needs the whole machine.
 const LAST: &str = "cluster";
 
@@ -59,6 +60,7 @@ const UPGRADES: &str =
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask test                           everything (root)
+  cargo xtask test --full                    the same with all repetitions (root)
   cargo xtask test arp                       tests with `arp` in their name (root)
   cargo xtask test services::                one suite of the lab (root)
   cargo xtask test kernels::arm -- --ignored
@@ -84,7 +86,10 @@ pub(crate) struct Args {
     /// new seed or by this one; the seed is printed, so that a failure can be repeated
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true)]
     random: Option<Option<u32>>,
-    /// For how many minutes random faults and random changes go on; one unless said
+    /// All repetitions of the lab's tests, and API servers as kubeadm sets them up; twice as long
+    #[arg(long)]
+    full: bool,
+    /// As --full, and random faults and random changes go on for so many minutes
     #[arg(long, value_name = "MINUTES")]
     soak: Option<u32>,
     /// How many packets the programs are compared with their reference model over; 300,000 unless
@@ -136,6 +141,9 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     if let Some(packets) = args.packets {
         variables.push(("KUBE_VIP_MODEL_PACKETS", packets.to_string().into()));
     }
+    if !args.full && args.soak.is_none() {
+        variables.push(("KUBE_VIP_BRIEF", "1".into()));
+    }
     if let Some(minutes) = args.soak {
         let seconds = OsString::from((60 * minutes).to_string());
         variables.push(("KUBE_VIP_CHAOS_MINUTES", minutes.to_string().into()));
@@ -161,8 +169,18 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         programs.iter().partition(|it| WAITING.contains(&it.name().as_str()) && crew::takes(it));
     let (last, first): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.name() == LAST);
     let is_everything = !args.unit && args.arguments.is_empty();
-    let linter = is_everything.then(|| lint::Background::start(args.toolchain)).transpose()?;
-    first.into_iter().try_for_each(|program| run_program(program, &mut summary))?;
+    let (mut beside, mut in_turn) = (Vec::new(), Vec::new());
+    for program in first {
+        match BESIDE.iter().find(|(name, _)| is_everything && program.name() == *name) {
+            Some(&(_, nice)) => {
+                let run = Background::start(&program.file(), &program.command(&[]), nice)?;
+                beside.push((program, run));
+            }
+            None => in_turn.push(program),
+        }
+    }
+    let linter = is_everything.then(|| lint::start(args.toolchain)).transpose()?;
+    in_turn.into_iter().try_for_each(|program| run_program(program, &mut summary))?;
     if !waiting.is_empty() {
         let step = Step::start("testing the lab", "several at once; output in target/xtask/tests");
         let longest = LONGEST + Duration::from_secs(60 * u64::from(args.soak.unwrap_or(0)));
@@ -176,7 +194,10 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
             "not run, as nobody asked for them: tests with real clusters, cargo xtask test cluster::",
         );
     }
-    match linter.map(lint::Background::finish).transpose()? {
+    for (program, run) in beside {
+        finish_program(program, run, &mut summary)?;
+    }
+    match linter.map(lint::finish).transpose()? {
         Some(true) => summary.passed += 1,
         Some(false) => summary.failed += 1,
         None => {}
@@ -198,6 +219,21 @@ fn run_program(program: &Program, summary: &mut Summary) -> Result<()> {
     let status = run_relayed(program.command(&program.arguments), summary, Shown::All)?;
     if !status.success() && summary.failed == failed {
         eprintln!("    it ended with {status} and no result; counted as one failure");
+        summary.failed += 1;
+    }
+    step.done("tested");
+    Ok(())
+}
+
+/// Waits for one that has run beside the others.
+fn finish_program(program: &Program, run: Background, summary: &mut Summary) -> Result<()> {
+    let what = format!("testing {}", program.name());
+    let step = Step::start(&what, "it has run beside the others; its output follows");
+    let (failed, (succeeded, output)) = (summary.failed, run.finish()?);
+    print!("{output}");
+    output.lines().for_each(|line| summary.line(line));
+    if !succeeded && summary.failed == failed {
+        eprintln!("    it ended with no result; counted as one failure");
         summary.failed += 1;
     }
     step.done("tested");
@@ -259,142 +295,10 @@ fn needs_other_layout(arguments: &[String]) -> bool {
     true
 }
 
-/// What has been tested.
-#[derive(Clone, Debug, Default)]
-struct Summary {
-    passed: u32,
-    failed: u32,
-}
-
-impl Summary {
-    fn add(&mut self, outcomes: &[Outcome]) {
-        let passed = outcomes.iter().filter(|outcome| outcome.passed).count() as u32;
-        self.passed += passed;
-        self.failed += outcomes.len() as u32 - passed;
-    }
-
-    /// Adds what a `test result:` line says.
-    fn line(&mut self, line: &str) {
-        let Some(result) = line.trim().strip_prefix("test result:") else { return };
-        for part in result.split(['.', ';']) {
-            let mut words = part.split_whitespace();
-            let count = words.next().and_then(|word| word.parse::<u32>().ok());
-            match (count, words.next()) {
-                (Some(count), Some("passed")) => self.passed += count,
-                (Some(count), Some("failed")) => self.failed += count,
-                _ => {}
-            }
-        }
-    }
-}
-
-/// Runs the tests, passing their output on and adding up their results.
-///
-/// Standard output and standard error are one stream, or cargo's headings land in the middle of
-/// the test runner's lines. A process that a test left behind holds the stream open; it must not
-/// hold us.
-fn run_relayed(mut command: Command, summary: &mut Summary, shown: Shown) -> Result<ExitStatus> {
-    let (mut output, input) = std::io::pipe().context("cannot make a pipe")?;
-    if std::io::stdout().is_terminal() {
-        command.env("CARGO_TERM_COLOR", "always");
-    }
-    command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
-    let name = command.get_program().to_string_lossy().into_owned();
-    let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-    // The command holds the pipe's other end; only the tests may.
-    drop(command);
-    let (sender, pieces) = mpsc::channel();
-    thread::spawn(move || {
-        let mut buffer = [0; 8192];
-        while let Ok(count @ 1..) = output.read(&mut buffer) {
-            if sender.send(buffer[..count].to_vec()).is_err() {
-                break;
-            }
-        }
-    });
-    let mut relay = Relay { shown, line: Vec::new() };
-    loop {
-        match pieces.recv_timeout(Duration::from_secs(1)) {
-            Ok(piece) => relay.piece(&piece, &mut std::io::stdout().lock(), summary)?,
-            Err(RecvTimeoutError::Disconnected) => break,
-            Err(RecvTimeoutError::Timeout) => {
-                if child.try_wait()?.is_some() {
-                    eprintln!("    a process started by the tests is still running");
-                    break;
-                }
-            }
-        }
-    }
-    Ok(child.wait()?)
-}
-
-/// What is shown of output.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shown {
-    /// All, as it comes and not by lines: a test's name is there before its result.
-    All,
-    /// All lines but those with which cargo says that it runs a program.
-    ButHeadings,
-}
-
-/// Output on its way through.
-#[derive(Debug)]
-struct Relay {
-    shown: Shown,
-    line: Vec<u8>,
-}
-
-impl Relay {
-    fn piece(&mut self, piece: &[u8], to: &mut impl Write, summary: &mut Summary) -> Result<()> {
-        let mut show = |bytes: &[u8]| {
-            to.write_all(bytes).and_then(|()| to.flush()).context("cannot write the tests' output")
-        };
-        if self.shown == Shown::All {
-            show(piece)?;
-        }
-        for byte in piece {
-            self.line.push(*byte);
-            if *byte == b'\n' {
-                let line = String::from_utf8_lossy(&self.line);
-                summary.line(&line);
-                if self.shown == Shown::ButHeadings && !programs::is_heading(&line) {
-                    show(&self.line)?;
-                }
-                self.line.clear();
-            }
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Args, Relay, Shown, Summary, needs_other_layout, selection};
+    use super::{Args, needs_other_layout, selection};
     use crate::toolchain::ToolchainArgs;
-
-    const OUTPUT: &str = "\
-running 2 tests
-test a ... ok
-test b ... FAILED
-test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 3 filtered out; finished in 0.00s
-
-test result: ok. 40 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; finished in 1.20s
-";
-
-    #[test]
-    fn results_are_summed_and_the_output_is_passed_on() {
-        let heading = "     Running unittests src/lib.rs (target/debug/deps/lab-0123)\n";
-        let output = heading.to_owned() + OUTPUT;
-        for (shown, expected) in [(Shown::All, output.as_str()), (Shown::ButHeadings, OUTPUT)] {
-            let (mut seen, mut summary) = (Vec::new(), Summary::default());
-            let mut relay = Relay { shown, line: Vec::new() };
-            for piece in output.as_bytes().chunks(7) {
-                relay.piece(piece, &mut seen, &mut summary).unwrap();
-            }
-            assert_eq!(String::from_utf8(seen).unwrap(), expected);
-            assert_eq!((summary.passed, summary.failed), (41, 1));
-        }
-    }
 
     #[test]
     fn another_layout_is_built_where_its_test_may_run() {
@@ -418,6 +322,7 @@ test result: ok. 40 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; fin
             toolchain: ToolchainArgs::default(),
             unit,
             random: None,
+            full: false,
             soak: None,
             packets: None,
             arguments: words.split_whitespace().map(str::to_owned).collect(),

@@ -1,0 +1,15 @@
+//! Brief runs: every test and every case, with fewer repetitions, so that all fit into CI's time on two cores.
+//!
+//! `cargo xtask test` asks for one unless it is given `--full`. Benchmarks and the demo never do.
+
+use std::env;
+
+/// Whether this run is brief.
+pub fn is_brief() -> bool {
+    env::var_os("KUBE_VIP_BRIEF").is_some_and(|value| !value.is_empty())
+}
+
+/// The first in a brief run, the second in a full one.
+pub fn brief_or<T>(brief: T, full: T) -> T {
+    if is_brief() { brief } else { full }
+}

@@ -1,0 +1,36 @@
+//! Work beside tests that mostly wait, on the processor time that they leave.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result};
+
+use crate::{child, paths};
+
+/// The nice value of what makes way for everything.
+pub(crate) const LOWEST: i8 = 19;
+
+/// A command that runs while others do.
+pub(crate) struct Background {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Background {
+    /// Runs `command` in its directory and with its variables; its output goes to `target/xtask/NAME.log`.
+    pub(crate) fn start(name: &str, command: &Command, nice: i8) -> Result<Self> {
+        let log = paths::target().join(format!("xtask/{name}.log"));
+        let file = File::create(&log).with_context(|| format!("writing {}", log.display()))?;
+        let mut wrapped = child::with_priority(command, nice);
+        wrapped.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        Ok(Self { child: wrapped.spawn().with_context(|| format!("starting {name}"))?, log })
+    }
+
+    /// Waits for its end: whether it succeeded, and its output.
+    pub(crate) fn finish(mut self) -> Result<(bool, String)> {
+        let waiting = || format!("waiting for the writer of {}", self.log.display());
+        let succeeded = self.child.wait().with_context(waiting)?.success();
+        Ok((succeeded, String::from_utf8_lossy(&fs::read(&self.log)?).into_owned()))
+    }
+}

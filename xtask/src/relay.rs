@@ -1,0 +1,153 @@
+//! The output of test programs on its way to the terminal, and the sum of their results.
+
+use std::io::{IsTerminal, Read, Write};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::crew::Outcome;
+use crate::programs;
+
+/// What has been tested.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Summary {
+    pub(crate) passed: u32,
+    pub(crate) failed: u32,
+}
+
+impl Summary {
+    pub(crate) fn add(&mut self, outcomes: &[Outcome]) {
+        let passed = outcomes.iter().filter(|outcome| outcome.passed).count() as u32;
+        self.passed += passed;
+        self.failed += outcomes.len() as u32 - passed;
+    }
+
+    /// Adds what a `test result:` line says.
+    pub(crate) fn line(&mut self, line: &str) {
+        let Some(result) = line.trim().strip_prefix("test result:") else { return };
+        for part in result.split(['.', ';']) {
+            let mut words = part.split_whitespace();
+            let count = words.next().and_then(|word| word.parse::<u32>().ok());
+            match (count, words.next()) {
+                (Some(count), Some("passed")) => self.passed += count,
+                (Some(count), Some("failed")) => self.failed += count,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Runs the tests, passing their output on and adding up their results.
+///
+/// Standard output and standard error are one stream, or cargo's headings land in the middle of
+/// the test runner's lines. A process that a test left behind holds the stream open; it must not
+/// hold us.
+pub(crate) fn run_relayed(
+    mut command: Command,
+    summary: &mut Summary,
+    shown: Shown,
+) -> Result<ExitStatus> {
+    let (mut output, input) = std::io::pipe().context("cannot make a pipe")?;
+    if std::io::stdout().is_terminal() {
+        command.env("CARGO_TERM_COLOR", "always");
+    }
+    command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
+    let name = command.get_program().to_string_lossy().into_owned();
+    let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+    // The command holds the pipe's other end; only the tests may.
+    drop(command);
+    let (sender, pieces) = mpsc::channel();
+    thread::spawn(move || {
+        let mut buffer = [0; 8192];
+        while let Ok(count @ 1..) = output.read(&mut buffer) {
+            if sender.send(buffer[..count].to_vec()).is_err() {
+                break;
+            }
+        }
+    });
+    let mut relay = Relay { shown, line: Vec::new() };
+    loop {
+        match pieces.recv_timeout(Duration::from_secs(1)) {
+            Ok(piece) => relay.piece(&piece, &mut std::io::stdout().lock(), summary)?,
+            Err(RecvTimeoutError::Disconnected) => break,
+            Err(RecvTimeoutError::Timeout) => {
+                if child.try_wait()?.is_some() {
+                    eprintln!("    a process started by the tests is still running");
+                    break;
+                }
+            }
+        }
+    }
+    Ok(child.wait()?)
+}
+
+/// What is shown of output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shown {
+    /// All, as it comes and not by lines: a test's name is there before its result.
+    All,
+    /// All lines but those with which cargo says that it runs a program.
+    ButHeadings,
+}
+
+/// Output on its way through.
+#[derive(Debug)]
+struct Relay {
+    shown: Shown,
+    line: Vec<u8>,
+}
+
+impl Relay {
+    fn piece(&mut self, piece: &[u8], to: &mut impl Write, summary: &mut Summary) -> Result<()> {
+        let mut show = |bytes: &[u8]| {
+            to.write_all(bytes).and_then(|()| to.flush()).context("cannot write the tests' output")
+        };
+        if self.shown == Shown::All {
+            show(piece)?;
+        }
+        for byte in piece {
+            self.line.push(*byte);
+            if *byte == b'\n' {
+                let line = String::from_utf8_lossy(&self.line);
+                summary.line(&line);
+                if self.shown == Shown::ButHeadings && !programs::is_heading(&line) {
+                    show(&self.line)?;
+                }
+                self.line.clear();
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Relay, Shown, Summary};
+
+    const OUTPUT: &str = "\
+running 2 tests
+test a ... ok
+test b ... FAILED
+test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 3 filtered out; finished in 0.00s
+
+test result: ok. 40 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; finished in 1.20s
+";
+
+    #[test]
+    fn results_are_summed_and_the_output_is_passed_on() {
+        let heading = "     Running unittests src/lib.rs (target/debug/deps/lab-0123)\n";
+        let output = heading.to_owned() + OUTPUT;
+        for (shown, expected) in [(Shown::All, output.as_str()), (Shown::ButHeadings, OUTPUT)] {
+            let (mut seen, mut summary) = (Vec::new(), Summary::default());
+            let mut relay = Relay { shown, line: Vec::new() };
+            for piece in output.as_bytes().chunks(7) {
+                relay.piece(piece, &mut seen, &mut summary).unwrap();
+            }
+            assert_eq!(String::from_utf8(seen).unwrap(), expected);
+            assert_eq!((summary.passed, summary.failed), (41, 1));
+        }
+    }
+}
