@@ -101,7 +101,11 @@ fn a_removed_route_comes_back_a_right_one_is_never_touched_and_a_stale_one_goes(
         let events = monitor(node)?;
         only.agent.process().kill()?;
         only.agent.restart_with("address", "fd99::1")?;
+        only.agent.wait_ready()?;
+        let began = Instant::now();
         expect_routes(node, "198", &all[1..])?;
+        // Five seconds for the API server and three of grace, but no resync of ten before them.
+        ensure!(began.elapsed() < Duration::from_secs(13), "gone after {:?}", began.elapsed());
         only.agent.process().kill()?;
         only.agent.restart_with("vip_cleanroutingtable", "true")?;
         expect_routes(node, "198", &all[2..])?;

@@ -154,7 +154,7 @@ impl Agent {
         // A report that cannot be sent must not make the loop spin.
         let report = report.map(|time| time.max(RETRY));
         let whole = self.whole_programs.changes_in(state.owns_any());
-        let routes = self.convergence.changes_in(state.has_routes());
+        let routes = self.convergence.changes_in(state.has_routes() || state.awaits_server());
         [self.election.summary().changes_in, report, whole, routes].into_iter().flatten().min()
     }
 

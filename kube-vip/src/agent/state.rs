@@ -17,7 +17,7 @@ use crate::dataplane::{Parameters, Sessions, Whole};
 use crate::election::{Election, Turn};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
-use crate::plan::{Desired, Routing};
+use crate::plan::{self, Desired, Routing};
 use crate::publish::{Pages, VipLocks};
 use crate::view::{Probes, View};
 
@@ -144,6 +144,11 @@ impl State {
     /// Whether the last plan had routes to announce.
     pub(super) fn has_routes(&self) -> bool {
         self.desired.announcements.routing.as_ref().is_some_and(Routing::has_routes)
+    }
+
+    /// Whether routes wait for the first check of this host's own server, which wakes nobody if it finds all well.
+    pub(super) fn awaits_server(&self) -> bool {
+        self.view.config.routing.is_some() && plan::is_server_up(&self.view).is_none()
     }
 
     /// Whether the kernel ends this host's ownership on time, also without the agent.
