@@ -113,6 +113,11 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
         }
         fourth.wait_until("n4 votes again", |status| status["quorum"]["role"] == "voter")?;
         println!("n4 votes {:?} after the files named it", began.elapsed());
+        // A file that is replaced again before it is read has never named n4.
+        eventually(GENEROUS, "n2 to read its file", || {
+            ensure!(cluster.agents.on("n2").log().contains("has changed: taken up"), "it has not");
+            Ok(())
+        })?;
         let mut config = Config::of(&cluster.lab, cluster.host("n2"), &web(&cluster.lab));
         by_quorum(&mut config);
         config.remotes.retain(|peer| peer.id != "n4");

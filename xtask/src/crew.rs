@@ -26,7 +26,7 @@ const EACH_SLOW_PROCESSOR: usize = 2;
 
 /// Another one begins while this share of the processors' time is free. What waits for a deadline of some
 /// milliseconds has to be served at once.
-const FREE: f64 = 0.15;
+const FREE: f64 = 0.25;
 
 /// And while there is so much memory: three API servers take less.
 const MEMORY: u64 = 3 << 30;
