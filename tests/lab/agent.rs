@@ -179,7 +179,7 @@ impl Agent {
     pub fn status(&self) -> Result<Value> {
         let instance = self.launch.instance.as_deref().unwrap_or("default");
         let run_dir = PathBuf::from(format!("/proc/{}/root/run/kube-vip", self.host.holder()));
-        // Starting the program costs ten times as much as its question.
+        // Starting the program costs more than its question, and waits ask often.
         let text = if is_brief() && self.program == program()? && run_dir.is_dir() {
             let mut text = Vec::new();
             publish::copy_json(&run_dir, instance, None, &mut text)?;

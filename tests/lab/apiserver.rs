@@ -50,7 +50,7 @@ rules:
 - {level: None}
 ";
 
-/// What a brief run needs of the API. Most of an API server's start goes into describing its types.
+/// What a brief run needs of the API. Each group lengthens an API server's start.
 const GROUPS: [&str; 12] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",
@@ -338,7 +338,7 @@ pub fn kubernetes_program(name: &str) -> Result<PathBuf> {
 pub(crate) fn kubernetes_command(host: &Host, name: &str) -> Result<Command> {
     let mut command = host.command(kubernetes_program(name)?);
     if is_brief() {
-        // Go's runtime would collect garbage and look for work during a third of their time.
+        // Memory for processor time: fewer garbage collections, and no threads that look for work.
         command.envs([("GOGC", "600"), ("GOMEMLIMIT", "700MiB"), ("GOMAXPROCS", "1")]);
     }
     Ok(command)

@@ -1,4 +1,4 @@
-//! Brief runs: every test and every case, with fewer repetitions, so that all fit into CI's time on two cores.
+//! Brief runs: every test, with fewer repetitions and cheaper hosts.
 //!
 //! `cargo xtask test` asks for one unless it is given `--full`. Benchmarks and the demo never do.
 

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Flood, Host, Lab, Setup, Topology,
-    Transport, VIPS, backends, brief_or,
+    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Flood, Host, Lab, Topology, Transport,
+    VIPS, backends, brief_or,
 };
 
 /// Connections that are there before, and how often each asks something.
 const ESTABLISHED: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a flood lasts.
+/// How long a flood lasts. Flow tables are smaller in a brief run, so a shorter one presses them as hard.
 fn window() -> Duration {
     Duration::from_secs(brief_or(2, 5))
 }
@@ -42,7 +42,7 @@ fn cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
         node.run(&["ip", "-6", "route", "add", "default", "via", &router.v6().to_string()])?;
     }
     let balancers = both(&lab);
-    Cluster::start_as(lab, &balancers, Setup::with_default_limits())?.explain(test)
+    Cluster::start(lab, &balancers)?.explain(test)
 }
 
 /// Who floods what.

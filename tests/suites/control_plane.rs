@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::{ControlPlane, LongWatch, User, VIPS, Visits, eventually};
+use lab::{ControlPlane, LongWatch, User, VIPS, Visits, brief_or, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -40,7 +40,7 @@ fn an_owner_whose_agent_is_gone_for_good_goes_on_serving() -> Result<()> {
         while Instant::now() < end {
             let reached = plane.reached()?;
             ensure!(reached.contains(&old), "{reached:?} are reached, {old} is not");
-            std::thread::sleep(Duration::from_millis(500));
+            std::thread::sleep(Duration::from_millis(brief_or(500, 0)));
         }
         Ok(())
     })

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, PATIENCE, Server, VIPS, Who,
+    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, PATIENCE, Server, VIPS, Who, brief_or,
     electing_over, eventually, web,
 };
 use serde_json::Value;
@@ -62,7 +62,7 @@ fn all_keep(cluster: &mut Cluster, node: &str, there: bool, time: Duration) -> R
     while began.elapsed() < time {
         let after = began.elapsed();
         all_have(cluster, node, there).with_context(|| format!("after {after:?}"))?;
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(brief_or(100, 0)));
     }
     Ok(())
 }

@@ -86,7 +86,7 @@ pub(crate) struct Args {
     /// new seed or by this one; the seed is printed, so that a failure can be repeated
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true)]
     random: Option<Option<u32>>,
-    /// All repetitions of the lab's tests, and API servers as kubeadm sets them up; twice as long
+    /// All repetitions of the lab's tests, with default table sizes and complete API servers
     #[arg(long)]
     full: bool,
     /// As --full, and random faults and random changes go on for so many minutes
