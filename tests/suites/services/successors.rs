@@ -251,11 +251,14 @@ fn an_owner_that_has_not_heard_of_another_service_is_waited_for() -> Result<()> 
         cluster.admin.delete(&format!("{SERVICES}/web-a"))?;
         std::thread::sleep(Duration::from_secs(10));
         expect_served(cluster, FIRST, 81).context("by another Lease")?;
-        cluster.agent(&owner).process().thaw()?;
 
-        let owner = cluster.lab.owner_of(SECOND.parse()?)?;
+        expect_served(cluster, SECOND, 80)?;
+        let (late, owner) = (owner, cluster.lab.owner_of(SECOND.parse()?)?);
         cluster.agent(&owner).process().freeze()?;
         cluster.admin.delete(&format!("{SERVICES}/web-c"))?;
+        // It hears at once that the Service is gone and who has had its Lease since.
+        cluster.agent(&late).process().thaw()?;
+        std::thread::sleep(Duration::from_secs(1));
         cluster.admin.apply(&named("web-d", SECOND))?;
         std::thread::sleep(Duration::from_secs(10));
         expect_served(cluster, SECOND, 80).context("the next Service")?;

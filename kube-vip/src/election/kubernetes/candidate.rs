@@ -110,6 +110,11 @@ impl Candidate {
         matches!(*self.standing.borrow(), lease::Standing::Owner { .. })
     }
 
+    /// Whether this host's last term has not run out.
+    pub(super) fn has_term(&self) -> bool {
+        self.writer.lock().has_term()
+    }
+
     /// Whether nobody else has had the Lease before this host.
     pub(super) fn is_first(&self) -> bool {
         matches!(*self.standing.borrow(), lease::Standing::Owner { epoch: 0 })
@@ -222,6 +227,12 @@ struct Held {
     term: Option<Term>,
 }
 
+impl Held {
+    fn has_term(&self) -> bool {
+        self.term.is_some_and(|term| term.until > boot_time())
+    }
+}
+
 /// A time without gaps for which this host has the Lease.
 #[derive(Clone, Copy, Debug)]
 struct Tenure {
@@ -288,7 +299,7 @@ impl kube_vip_kubernetes::Fence for Writer {
     fn offer(&self, term: lease::Term) -> io::Result<()> {
         let until = u64::try_from(term.until.as_nanos()).unwrap_or(u64::MAX);
         let mut held = self.lock();
-        let goes_on = held.term.is_some_and(|term| term.until > boot_time());
+        let goes_on = held.has_term();
         held.term = Some(Term { epoch: term.epoch, until });
         if self.guarded && !goes_on {
             self.tenure.send_modify(|tenure| {

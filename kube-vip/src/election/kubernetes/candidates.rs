@@ -327,6 +327,8 @@ fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
 /// Who has a Lease, as far as this host knows.
 fn holder(candidates: &BTreeMap<Key, Candidate>, lease: &Key) -> Holder {
     match candidates.get(lease) {
+        // An agent that stood still may get here before its elector has looked at the clock.
+        Some(candidate) if candidate.owns() && !candidate.has_term() => Holder::Nobody,
         Some(candidate) if candidate.owns() => Holder::This { first: candidate.is_first() },
         Some(candidate) if candidate.holder().is_some() => Holder::Another,
         _ => Holder::Nobody,

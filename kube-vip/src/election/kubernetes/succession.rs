@@ -136,8 +136,8 @@ impl Successions {
             (State::Goes, true) if holder() != Some(Holder::Another) => State::Goes,
             (State::Goes, true) => State::Waits { until },
             (State::Goes, false) => match holder()? {
-                Holder::Nobody => return None,
-                Holder::Another => State::Vacant { until },
+                // News of a Lease and of its Service come in any order: it may have a holder by now.
+                Holder::Nobody | Holder::Another => State::Vacant { until },
                 Holder::This { .. } => {
                     self.done.extend(old.clone());
                     State::Ours { until }
@@ -416,6 +416,16 @@ mod tests {
         let lease_of =
             |host: &Host| host.successions.lease_of(&VIP, &old).map(Option::<&_>::cloned);
         assert_eq!(lease_of(&again), Some(lease("old")), "the same Lease");
+    }
+
+    #[test]
+    fn a_deleted_services_lease_is_waited_for_though_no_holder_was_known() {
+        use Holder::{Another, Nobody};
+        let mut host = Host::new(&REPLACED, Nobody);
+        assert_eq!(host.after(1, Nobody, THIS), None);
+        assert_eq!(host.parts(Nobody, THIS), [Some(Part::Takes), Some(Part::Waits)]);
+        assert_eq!(host.after(2, Another, THIS), None, "the news of its holder was late");
+        assert_eq!(host.after(15, THIS, THIS), by("new"));
     }
 
     #[test]
