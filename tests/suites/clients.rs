@@ -9,7 +9,7 @@ use std::thread;
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
     BACKEND_PORT, Balancer, Burst, Client, Cluster, Config, Host, Lab, Setup, Transport, VIPS,
-    backends, web,
+    backends, brief_or, web,
 };
 use serde_json::Value;
 
@@ -277,7 +277,7 @@ fn hooks_outlive_a_killed_agent_are_taken_over_and_go_with_sigterm() -> Result<(
     let before = NODES.map(|node| lab.host(node).snapshot());
     let balancers = both(&lab);
     Cluster::start(lab, &balancers)?.explain(|cluster| {
-        for (node, before) in NODES.into_iter().zip(before) {
+        for (node, before) in NODES.into_iter().zip(before).take(brief_or(2, NODES.len())) {
             let host = cluster.lab.host(node).clone();
             ensure!(attached(&host)? == PROGRAMS, "{:?}", attached(&host)?);
             let mut held = Held::open(&host, (VIPS[0], 80).into(), 30)?;
@@ -288,6 +288,9 @@ fn hooks_outlive_a_killed_agent_are_taken_over_and_go_with_sigterm() -> Result<(
                 expect_even(&visit(&host, kind, (VIPS[1], port), 60)?).context("killed")?;
             }
             ensure!(held.ask()? == first, "the agent's death moved a connection");
+            // Hooks lead nobody once the agent has been gone for `clock::SILENCE`, which all of this may take.
+            cluster.agents.on(node).restart()?;
+            cluster.agents.on(node).wait_ready()?;
             // Visits go on while the next agent takes over.
             let visits = thread::scope(|scope| {
                 let visits = scope.spawn(|| visit(&host, "tcp", (VIPS[0], 80), 6000));
