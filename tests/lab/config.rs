@@ -146,7 +146,7 @@ impl fmt::Display for Config {
         }
         // The kernel fills tables of the usual size for a fifth of an agent's start.
         if is_brief() && !self.extra.contains("limits:") {
-            writeln!(out, "limits: {{flows: 16384, halfOpen: 16384, nat: 16384}}")?;
+            writeln!(out, "limits: {{flows: 16384, halfOpen: 16384, nat: 16384, backends: 2048}}")?;
         }
         if !self.balancers.is_empty() {
             writeln!(out, "loadBalancers:")?;

@@ -105,7 +105,7 @@ fn agree(place: &Path, desired: &DataPlane, seed: u64) {
     kernel.send_all_errors();
     let mut dry_runs = [false, true].map(|v6| DryRun::load(place, v6).expect("a dry run"));
     let (mut dice, mut counted) = (Dice::new(seed), BTreeMap::new());
-    for round in 0..FLOWS / 4 {
+    for round in (0..FLOWS / 4).step_by(lab::brief_or(5, 1)) {
         // Ten minutes in all: UDP goes idle.
         kernel.set_clock(1000 + round as u32 / 40);
         let packet = packet(&mut dice);

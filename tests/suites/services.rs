@@ -239,7 +239,8 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.expect_event("own", "NoEndpoints", OWN)?;
         cluster.expect_told("own", &[OWN])?;
 
-        // While only the owner changes, everybody is told the same.
+        // While only the owner changes, everybody is told the same. The port would be whose Pod is heard of first.
+        cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
         cluster.run_pod("n3", "web")?;
         cluster.expect_told("web", &WEB[..1])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
@@ -309,8 +310,9 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
         cluster.expect_all_pods(addresses()[1])?;
         for node in NODES {
             // Once after its first ones, and now.
+            let expected = 1 + usize::from(lab::loads_first_programs(node));
             let anew = cluster.agent(node).log().matches("the kernel programs are whole").count();
-            ensure!(anew == 2, "{node} has loaded its programs anew {anew} times");
+            ensure!(anew == expected, "{node} has loaded its programs anew {anew} times");
         }
         for (who, connection) in &mut open.held {
             let again = connection.who()?;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result};
 
@@ -27,10 +27,10 @@ impl Background {
         Ok(Self { child: wrapped.spawn().with_context(|| format!("starting {name}"))?, log })
     }
 
-    /// Waits for its end: whether it succeeded, and its output.
-    pub(crate) fn finish(mut self) -> Result<(bool, String)> {
+    /// Waits for its end: its status and its output.
+    pub(crate) fn finish(mut self) -> Result<(ExitStatus, String)> {
         let waiting = || format!("waiting for the writer of {}", self.log.display());
-        let succeeded = self.child.wait().with_context(waiting)?.success();
-        Ok((succeeded, String::from_utf8_lossy(&fs::read(&self.log)?).into_owned()))
+        let status = self.child.wait().with_context(waiting)?;
+        Ok((status, String::from_utf8_lossy(&fs::read(&self.log)?).into_owned()))
     }
 }

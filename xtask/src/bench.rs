@@ -46,7 +46,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let arguments: Vec<String> = json.into_iter().chain(args.arguments).collect();
     if arguments.iter().any(|argument| WITH_KUBERNETES.contains(&argument.as_str())) {
         setup::ensure(&[Need::Go], args.toolchain)?;
-        kubernetes::ensure()?;
+        kubernetes::Programs::ensure(kubernetes::Release::Newest)?;
     }
     let mut variables = Vec::new();
     if arguments.iter().any(|argument| argument == "routers") {

@@ -9,7 +9,10 @@ use crate::packages::{self, Program};
 use crate::{child, kubernetes, paths};
 
 /// How the names of these tests begin.
-const TESTS: &str = "cluster::";
+pub(crate) const TESTS: &str = "cluster::";
+
+/// The one that is part of a run of everything.
+pub(crate) const ALWAYS: &str = "cluster::making::begins_as_the_readme_says";
 
 const PROGRAMS: [Program; 4] = [
     Program { name: "containerd", package: "containerd", why: "runs containers on the nodes" },
@@ -21,9 +24,11 @@ const PROGRAMS: [Program; 4] = [
 /// Where the distribution has what connects Pods; no `PATH` leads there.
 const PLUGINS: (&str, &str) = ("/usr/lib/cni/bridge", "containernetworking-plugins");
 
-/// Installs and compiles it where such tests may run: `arguments` are those of `cargo test`.
-pub(crate) fn ensure(arguments: &[String]) -> Result<()> {
-    if !are_asked_for(arguments) {
+/// Installs it where such tests may run: `arguments` are those of `cargo test`.
+pub(crate) fn ensure(arguments: &[String], programs: &kubernetes::Programs) -> Result<()> {
+    if are_asked_for(arguments) {
+        programs.add_earlier_kubeadm()?;
+    } else if !arguments.is_empty() {
         return Ok(());
     }
     let missing = PROGRAMS.iter().filter(|program| paths::find_program(program.name).is_none());
@@ -38,8 +43,7 @@ pub(crate) fn ensure(arguments: &[String]) -> Result<()> {
             spare_the_machine();
         }
     }
-    kubernetes::ensure_nodes()?;
-    kubernetes::ensure_earlier()
+    programs.add_kubeadm()
 }
 
 /// The package has the machine itself run containerd from now on. Only the nodes need one.
@@ -53,7 +57,7 @@ fn spare_the_machine() {
 }
 
 /// Whether tests with clusters are to run: by the name of one, of all or of their program. They need the whole
-/// machine for minutes, so that they are left out otherwise.
+/// machine for minutes, so that all but [one](ALWAYS) are left out otherwise.
 pub(crate) fn are_asked_for(arguments: &[String]) -> bool {
     let mut ours = arguments.iter().take_while(|word| *word != "--").map(String::as_str);
     while let Some(word) = ours.next() {

@@ -35,7 +35,7 @@ const MEMORY: u64 = 3 << 30;
 const APART: Duration = Duration::from_millis(400);
 
 /// A test's clients and servers keep the time, and count as much as its agents.
-const NICE: i8 = -10;
+pub(crate) const NICE: i8 = -10;
 
 /// Between two looks at those that run.
 const MOMENT: Duration = Duration::from_millis(10);

@@ -47,7 +47,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let arguments: Vec<String> = given.chain(args.arguments).collect();
     if args.kubernetes {
         setup::ensure(&[Need::Go], args.toolchain)?;
-        kubernetes::ensure()?;
+        kubernetes::Programs::ensure(kubernetes::Release::Quickest)?;
     }
     let profile = if args.release { Profile::Release } else { Profile::Demo };
     if !args.release {

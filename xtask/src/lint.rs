@@ -91,7 +91,8 @@ pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
 /// Shows their output, and says whether all passed.
 pub(crate) fn finish(lint: Background) -> Result<bool> {
     let step = Step::start("linting", "it has run beside the tests; its output follows");
-    let (passed, output) = lint.finish()?;
+    let (status, output) = lint.finish()?;
+    let passed = status.success();
     eprint!("{output}");
     step.done(if passed { "ok" } else { "FAILED" });
     Ok(passed)

@@ -108,6 +108,18 @@ impl Program {
         file.rsplit_once('-').map_or(file.as_str(), |(name, _)| name).to_owned()
     }
 
+    /// The same with more arguments.
+    pub(crate) fn with(&self, arguments: &[&str]) -> Self {
+        let mut program = self.clone();
+        program.arguments.extend(arguments.iter().map(OsString::from));
+        program
+    }
+
+    /// These count instead of any of the same names.
+    pub(crate) fn add_variables(&mut self, variables: &[(&str, OsString)]) {
+        self.variables.extend(variables.iter().map(|(name, value)| (name.into(), value.clone())));
+    }
+
     /// The program with its arguments, in its place and surroundings.
     pub(crate) fn command(&self, arguments: &[OsString]) -> Command {
         let mut command = Command::new(&self.path);
@@ -137,6 +149,15 @@ impl Program {
             variables.push((name, value));
         }
         Ok(Self { path, directory, arguments, variables })
+    }
+}
+
+#[cfg(test)]
+impl Program {
+    /// One of that name, without arguments.
+    pub(crate) fn named(name: &str) -> Self {
+        let path = format!("deps/{name}-0123").into();
+        Self { path, directory: PathBuf::new(), arguments: Vec::new(), variables: Vec::new() }
     }
 }
 

@@ -79,9 +79,9 @@ const BUILD_PROGRAMS: &[Program] = &[
 /// Looks for a compiler with core for the BPF target, bpf-linker, and the programs of the test lab
 /// (ip, ethtool, tcpdump, nft, ping, sysctl, nsenter, unshare, bpftool). What is there is left
 /// alone; what is missing is installed: packages with apt-get, which needs root, and bpf-linker
-/// with `cargo install`, which does not. Then compiles Kubernetes' own programs with Go, for the tests
-/// that need a real API server, unless `KUBEBUILDER_ASSETS` or PATH has them. The other commands call the part of this they need, so
-/// running it by hand is never necessary.
+/// with `cargo install`, which does not. Then fetches Kubernetes' own programs with micromamba, or
+/// compiles them with Go, unless `KUBEBUILDER_ASSETS` or PATH has them. The other commands call the
+/// part of this they need, so running it by hand is never necessary.
 ///
 /// The compiler is, in this order: what --toolchain asks for; a rustc that brings core for
 /// bpfel-unknown-none (/usr/bin/rustc, or the one named by `KUBE_VIP_BPF_RUSTC`); a nightly with
@@ -202,8 +202,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// What tests with API servers run.
 fn compile() -> Result<()> {
-    kubernetes::ensure()?;
-    kubernetes::ensure_helm()
+    kubernetes::Programs::ensure(kubernetes::Release::Quickest)?.add_helm()
 }
 
 /// What a command needs: found, or installed. Silent when all is there.

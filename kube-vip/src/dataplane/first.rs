@@ -31,7 +31,7 @@ impl First {
     /// Begins with maps of the likely sizes; not where an earlier agent has left programs, nor where nothing can
     /// take their place later. Nobody else may begin with the same instance.
     pub fn begin(instance: &str, limits: &Limits) -> Option<Self> {
-        let pins = Pins::of(instance).filter(|pins| pins.close_to_others().is_ok());
+        let pins = Pins::of(instance).filter(|pins| are_wanted() && pins.close_to_others().is_ok());
         let pins = pins.filter(|pins| !pins.anything())?.next().ok()?;
         let limits = Limits { ipv6: false, ..limits.clone() };
         let (of, maps) = (limits.clone(), pins.clone());
@@ -71,6 +71,11 @@ impl First {
         // Nothing else is there: it is the agent's first start.
         let _ = pins.remove();
     }
+}
+
+/// The variable is for tests, which start agents by the thousand and would have the kernel look at both kinds.
+fn are_wanted() -> bool {
+    std::env::var_os("KUBE_VIP_FIRST_PROGRAMS").is_none_or(|wanted| wanted != "no")
 }
 
 fn load(limits: &Limits, pins: &Pins) -> Option<Object> {

@@ -11,6 +11,15 @@ use crate::rig::{Site, Way};
 const WHILE_NODES_JOIN: Duration = Duration::from_secs(5);
 
 #[test]
+fn begins_as_the_readme_says() -> Result<()> {
+    alone(|| {
+        let mut site = Site::new()?;
+        site.init(Way::Lease)?;
+        site.wait_ready(&NODES[..1])
+    })
+}
+
+#[test]
 fn grows_from_the_first_node_to_three_as_the_readme_says() -> Result<()> {
     on_cluster(|shared| {
         shared.growth.expect_outage_below(WHILE_NODES_JOIN)?;

@@ -1,5 +1,7 @@
 //! A release of Kubernetes: its programs, and the images that kubeadm wants.
 
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,7 +24,7 @@ const FILTERS: [&str; 6] = [
     "ip6tables-save",
 ];
 
-/// Its programs are one file, which has many names.
+/// Its programs are in one directory.
 #[derive(Debug)]
 pub(super) struct Release {
     program: PathBuf,
@@ -33,7 +35,7 @@ pub(super) struct Release {
 }
 
 impl Release {
-    /// The one that `cargo xtask test` compiles.
+    /// The one that `cargo xtask test` provides.
     pub(super) fn find() -> Result<Self> {
         let program = kubernetes_program("kubeadm")?;
         Self::with(program.clone(), program)
@@ -69,12 +71,22 @@ impl Release {
         found.map(String::as_str).context("kubeadm names no image for pause")
     }
 
+    /// The programs that Pods run; a file with many names is there once.
+    fn in_pods(&self) -> Result<Content> {
+        let mut files = BTreeMap::<u64, Vec<&str>>::new();
+        for name in IN_PODS {
+            let file = self.program(name).metadata().with_context(|| format!("finding {name}"))?;
+            files.entry(file.ino()).or_default().push(name);
+        }
+        files.values().try_fold(Content::default(), |content, names| {
+            let file = self.program(names[0]);
+            content.program(&file, names).libraries(&file)
+        })
+    }
+
     /// Packs all its images into one file.
     pub(super) fn pack(&self, to: &Path) -> Result<()> {
-        let programs = Content::default()
-            .program(&self.program, &IN_PODS)
-            .libraries(&self.program)?
-            .pack(&to.with_extension("programs"))?;
+        let programs = self.in_pods()?.pack(&to.with_extension("programs"))?;
         let (nft, conntrack) = (machine_program("nft")?, machine_program("conntrack")?);
         let iptables = machine_program("iptables")?;
         let extensions = extensions()?;

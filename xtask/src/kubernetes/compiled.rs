@@ -1,0 +1,105 @@
+//! Programs that are compiled from the Go modules in `tests/apiserver`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use super::{RELEASE, store};
+use crate::fingerprint::Fingerprint;
+use crate::progress::Step;
+use crate::{child, go, paths};
+
+/// A program that is compiled.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Build {
+    pub(super) name: &'static str,
+    /// The Go module below `tests/apiserver`.
+    module: &'static str,
+    package: &'static str,
+}
+
+/// A whole release as one program, which goes by the name that it is called by.
+pub(super) const KUBERNETES: Build =
+    Build { name: "kubernetes", module: "", package: "./kubernetes" };
+
+/// etcd by itself.
+pub(super) const ETCD: Build =
+    Build { name: "etcd", module: "", package: "go.etcd.io/etcd/server/v3" };
+
+/// A participant in elections that is client-go's own.
+pub(super) const CANDIDATE: Build = Build { name: "candidate", module: "", package: "./candidate" };
+
+/// Its libraries are of the versions that Kubernetes has, as far as it takes them, so that most of them are
+/// compiled already.
+pub(super) const HELM: Build =
+    Build { name: "helm", module: "helm", package: "helm.sh/helm/v3/cmd/helm" };
+
+/// kubeadm of the oldest release that is supported.
+pub(super) const EARLIER: Build =
+    Build { name: "kubeadm-earlier", module: "earlier", package: "k8s.io/kubernetes/cmd/kubeadm" };
+
+impl Build {
+    /// Where the program is.
+    pub(super) fn program(self) -> Result<PathBuf> {
+        Ok(self.directory()?.join(self.name))
+    }
+
+    /// The directory that has it.
+    pub(super) fn directory(self) -> Result<PathBuf> {
+        let source = paths::root().join("tests/apiserver").join(self.module);
+        let mut inputs = Fingerprint::default();
+        for file in ["go.mod", "go.sum"] {
+            inputs.file(file, &source.join(file))?;
+        }
+        if self.package.starts_with('.') {
+            inputs.tree(self.name, &source.join(self.package))?;
+        }
+        store::once(self.name, &inputs, |made| self.compile(&source, made))
+    }
+
+    fn compile(self, source: &Path, made: &Path) -> Result<()> {
+        let Self { name, package, .. } = self;
+        let go = go::ensure()?;
+        let is_release = name == KUBERNETES.name;
+        let why = if is_release { "once; it takes 10 to 25 minutes" } else { "once, for tests" };
+        let step = Step::start(&format!("compiling {name}"), why);
+        let mut compile = go::command(&go);
+        compile
+            // The compiler would spend much of its time on garbage, and on debug information that the linker drops.
+            .envs([("GOGC", "800"), ("GOMEMLIMIT", "3GiB")])
+            .args(["build", "-trimpath", "-gcflags=all=-dwarf=false"])
+            .args(["-ldflags", &format!("-s -w {}", version(source)?), "-o"])
+            .arg(made.join(name))
+            .arg(package)
+            .current_dir(source);
+        child::hidden(&mut compile, &format!("compiling {name}"), name)?;
+        // Not symbolic links: whoever resolves one would lose the name, which says what program it is.
+        for other in RELEASE.iter().filter(|_| is_release) {
+            fs::hard_link(made.join(name), made.join(other))
+                .with_context(|| format!("cannot call {name} {other} too"))?;
+        }
+        step.done("compiled");
+        Ok(())
+    }
+}
+
+/// Kubernetes' programs know their version from the linker alone; kubeadm and kubelet compare them. Other
+/// programs are told none.
+fn version(source: &Path) -> Result<String> {
+    let modules = fs::read_to_string(source.join("go.mod"))?;
+    let version = modules.lines().find_map(|line| {
+        line.trim().trim_start_matches("require ").strip_prefix("k8s.io/kubernetes ")
+    });
+    // A remark may follow.
+    let version = version.and_then(|rest| rest.split_whitespace().next());
+    let Some(version) = version else { return Ok(String::new()) };
+    let mut numbers = version.trim_start_matches('v').split('.');
+    let (major, minor) = numbers.next().zip(numbers.next()).context("a release of two numbers")?;
+    let packages = ["k8s.io/component-base/version", "k8s.io/client-go/pkg/version"];
+    let values = [("gitVersion", version), ("gitMajor", major), ("gitMinor", minor)];
+    let flags = packages.iter().flat_map(|package| {
+        values.iter().map(move |(name, value)| format!("-X {package}.{name}={value}"))
+    });
+    Ok(flags.collect::<Vec<_>>().join(" "))
+}

@@ -1,0 +1,65 @@
+//! What takes long to make and does not depend on the checkout: made once for all on this machine.
+
+use std::collections::hash_map::DefaultHasher;
+use std::env;
+use std::fs::{self, File};
+use std::hash::{Hash as _, Hasher as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result};
+
+use crate::fingerprint::Fingerprint;
+use crate::paths;
+
+/// How long a build that no checkout asks for is kept.
+const KEPT: Duration = Duration::from_hours(30 * 24);
+
+/// The directory with what is made of these inputs; `make` fills an empty one where there is none.
+pub(super) fn once(
+    name: &str,
+    inputs: &Fingerprint,
+    make: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
+    let mut hasher = DefaultHasher::new();
+    inputs.to_text().hash(&mut hasher);
+    let cache = cache()?;
+    let kept = cache.join(format!("{name}-{:016x}", hasher.finish()));
+    // Two checkouts may want it at once; the second finds it when the first is done.
+    let lock = File::create(cache.join("lock"))?;
+    lock.lock().with_context(|| format!("cannot lock {}", cache.display()))?;
+    if kept.is_dir() {
+        File::open(&kept)?.set_modified(SystemTime::now())?;
+        return Ok(kept);
+    }
+    clear(&cache)?;
+    let made = cache.join("new");
+    let _ = fs::remove_dir_all(&made);
+    fs::create_dir_all(&made)?;
+    make(&made)?;
+    fs::rename(&made, &kept).with_context(|| format!("cannot make {}", kept.display()))?;
+    Ok(kept)
+}
+
+/// Where all of it is.
+pub(crate) fn cache() -> Result<PathBuf> {
+    let named = env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
+    let home = || env::home_dir().map(|home| home.join(".cache"));
+    let directory = named.or_else(home).unwrap_or_else(paths::target).join("kube-vip");
+    fs::create_dir_all(&directory)
+        .with_context(|| format!("cannot make {}", directory.display()))?;
+    Ok(directory)
+}
+
+/// Removes builds of checkouts that are long gone.
+fn clear(cache: &Path) -> Result<()> {
+    for entry in cache.read_dir()? {
+        let entry = entry?;
+        let ours = entry.file_type()?.is_dir();
+        let old = entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEPT);
+        if ours && old {
+            fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
+}

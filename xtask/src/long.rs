@@ -1,0 +1,31 @@
+//! The tests that a run of everything has only with `--long`.
+
+/// Where they are listed.
+pub(crate) const LIST: &str = "tests/long.txt";
+
+/// Their whole names.
+pub(crate) fn tests() -> impl Iterator<Item = &'static str> {
+    let lines = include_str!("../../tests/long.txt").lines().map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use crate::paths;
+
+    #[test]
+    fn each_is_a_test() {
+        for test in super::tests() {
+            let (module, function) = test.rsplit_once("::").unwrap();
+            let module = module.replace("::", "/");
+            let files = [format!("tests/suites/{module}.rs"), format!("tests/{module}.rs")];
+            let source =
+                files.iter().find_map(|it| fs::read_to_string(paths::root().join(it)).ok());
+            let is_there =
+                source.is_some_and(|it| it.contains(&format!("#[test]\nfn {function}(")));
+            assert!(is_there, "{}: there is no test {test}", super::LIST);
+        }
+    }
+}

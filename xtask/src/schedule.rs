@@ -1,0 +1,234 @@
+//! Which test program runs when, and beside which others.
+
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::background::{Background, LOWEST};
+use crate::crew::Outcome;
+use crate::programs::Program;
+use crate::progress::{Step, note};
+use crate::relay::{Shown, Summary, run_relayed};
+use crate::{again, clusters, crew, long};
+
+/// The program with the lab's tests.
+pub(crate) const LAB: &str = "suites";
+
+/// The one with virtual machines.
+const KERNELS: &str = "kernels";
+
+/// The one whose tests share a cluster that needs the whole machine.
+const CLUSTER: &str = "cluster";
+
+/// Programs whose tests mostly wait: several of them run at once.
+const WAITING: [&str; 3] = [LAB, "chaos", KERNELS];
+
+/// Those of them that measure time or load the machine, by the beginning of their names, and how many may run
+/// at once.
+const FEW: [(&str, usize); 4] =
+    [("kernels::", 2), ("attack::", 1), ("upgrade::", 1), (clusters::TESTS, 1)];
+
+/// None of them takes as long. What hangs is ended.
+const LONGEST: Duration = Duration::from_secs(600);
+
+/// Programs that run beside the others, with a nice value: those that only compute and look at no clock make way.
+const BESIDE: [(&str, i8); 6] = [
+    ("kube_vip", crew::NICE),
+    ("differential", LOWEST),
+    ("simulation", LOWEST),
+    ("kube_vip_config", LOWEST),
+    ("kube_vip_quorum", 0),
+    ("loopback", 0),
+];
+
+/// Tests in virtual machines that only compute. They make way for the lab, and come before the rest.
+const VERIFIERS: (&str, i8) = ("kernels::verifier::", 10);
+
+/// The programs of a run.
+#[derive(Debug, Default)]
+pub(crate) struct Schedule {
+    /// From the beginning, each with its nice value.
+    beside: Vec<(Program, i8)>,
+    /// One after another, before the lab.
+    first: Vec<Program>,
+    /// Test by test.
+    lab: Vec<Program>,
+    /// While those run.
+    beside_lab: Vec<(Program, i8)>,
+    last: Vec<Program>,
+    /// There are tests with clusters that do not run.
+    leaves_clusters: bool,
+    /// So many long tests do not run.
+    left_out: usize,
+}
+
+impl Schedule {
+    /// Nothing runs in the background unless all tests do.
+    pub(crate) fn of(programs: Vec<Program>, is_everything: bool, all_clusters: bool) -> Self {
+        let mut schedule = Self::default();
+        for program in programs {
+            let name = program.name();
+            let beside = BESIDE.iter().find(|(known, _)| is_everything && name == *known);
+            if let Some(&(_, nice)) = beside {
+                schedule.beside.push((program, nice));
+            } else if name == CLUSTER && all_clusters {
+                schedule.last.push(program);
+            } else if name == CLUSTER {
+                schedule.leaves_clusters = true;
+                let one = is_everything.then(|| program.with(&["--exact", clusters::ALWAYS]));
+                schedule.lab.extend(one);
+            } else if name == KERNELS && is_everything {
+                let (tests, nice) = VERIFIERS;
+                schedule.beside_lab.push((program.with(&[tests, "--test-threads=1"]), nice));
+                schedule.lab.push(program.with(&["--skip", tests]));
+            } else if WAITING.contains(&name.as_str()) && crew::takes(&program) {
+                schedule.lab.push(program);
+            } else {
+                schedule.first.push(program);
+            }
+        }
+        schedule
+    }
+
+    /// Leaves out the [long] tests.
+    pub(crate) fn shorten(&mut self) {
+        let skips: Vec<_> = long::tests().flat_map(|test| ["--skip", test]).collect();
+        self.lab.iter_mut().for_each(|program| *program = program.with(&skips));
+        self.left_out = long::tests().count();
+    }
+
+    /// Runs them all; a test of the lab may take `soak` longer than usual.
+    pub(crate) fn run(&self, soak: Duration, summary: &mut Summary) -> Result<()> {
+        let mut beside = start(&self.beside)?;
+        self.first.iter().try_for_each(|program| run_program(program, summary))?;
+        beside.extend(start(&self.beside_lab)?);
+        if !self.lab.is_empty() {
+            let step =
+                Step::start("testing the lab", "several at once; output in target/xtask/tests");
+            summary.add(&by_themselves(&self.lab.iter().collect::<Vec<_>>(), LONGEST + soak)?);
+            step.done("tested");
+        }
+        self.last.iter().try_for_each(|program| run_program(program, summary))?;
+        beside.into_iter().try_for_each(|(program, run)| finish_program(program, run, summary))
+    }
+
+    /// Says what has not run.
+    pub(crate) fn note_the_rest(&self) {
+        if self.left_out > 0 {
+            let (count, list) = (self.left_out, long::LIST);
+            note(&format!(
+                "not run: the {count} tests in {list}; cargo xtask test --long has them"
+            ));
+        }
+        if self.leaves_clusters {
+            note("more tests with real clusters run on request: cargo xtask test cluster::");
+        }
+    }
+}
+
+fn start(programs: &[(Program, i8)]) -> Result<Vec<(&Program, Background)>> {
+    let runs = programs.iter().map(|(program, nice)| {
+        let command = program.command(&program.arguments);
+        Ok((program, Background::start(&program.file(), &command, *nice)?))
+    });
+    runs.collect()
+}
+
+/// Runs a test program as cargo would.
+fn run_program(program: &Program, summary: &mut Summary) -> Result<()> {
+    counted(program, "its output follows", summary, |summary| {
+        run_relayed(program.command(&program.arguments), summary, Shown::All)
+    })
+}
+
+/// Waits for one that has run beside the others.
+fn finish_program(program: &Program, run: Background, summary: &mut Summary) -> Result<()> {
+    counted(program, "it has run beside the others; its output follows", summary, |summary| {
+        let (status, output) = run.finish()?;
+        print!("{output}");
+        output.lines().for_each(|line| summary.line(line));
+        Ok(status)
+    })
+}
+
+/// A program that ends badly without a failed test is a failure too.
+fn counted(
+    program: &Program,
+    how: &str,
+    summary: &mut Summary,
+    run: impl FnOnce(&mut Summary) -> Result<ExitStatus>,
+) -> Result<()> {
+    let step = Step::start(&format!("testing {}", program.name()), how);
+    let failed = summary.failed;
+    let status = run(summary)?;
+    if !status.success() && summary.failed == failed {
+        eprintln!("    it ended with {status} and no result; counted as one failure");
+        summary.failed += 1;
+    }
+    step.done("tested");
+    Ok(())
+}
+
+/// Runs the tests of the lab, and a few that have failed once more.
+fn by_themselves(programs: &[&Program], longest: Duration) -> Result<Vec<Outcome>> {
+    let mut outcomes = crew::run(programs, &FEW, longest)?;
+    let again = again::worth_another(&outcomes);
+    let again: Vec<String> = again.iter().map(|outcome| outcome.test.clone()).collect();
+    let mut late = Vec::new();
+    for test in again {
+        let step = Step::start(&format!("{test} once more"), "it has failed");
+        let passed = crew::run_alone(programs, &test, longest)?.passed;
+        step.done(if passed { "passed by itself" } else { "failed again" });
+        if passed {
+            outcomes.iter_mut().filter(|it| it.test == test).for_each(|it| it.passed = true);
+            late.push(test);
+        }
+    }
+    if !late.is_empty() {
+        println!("failed among the others, passed alone: {}", late.join(", "));
+    }
+    Ok(outcomes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Schedule;
+    use crate::clusters::ALWAYS;
+    use crate::programs::Program;
+
+    fn schedule(is_everything: bool, all_clusters: bool) -> Schedule {
+        let names = ["docs", "differential", "suites", "kernels", "cluster"];
+        Schedule::of(names.map(Program::named).into(), is_everything, all_clusters)
+    }
+
+    fn lines<'a>(programs: impl IntoIterator<Item = &'a Program>) -> Vec<String> {
+        let line = |program: &Program| {
+            let words = program.arguments.iter().map(|word| format!(" {}", word.display()));
+            program.name() + &words.collect::<String>()
+        };
+        programs.into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn everything_has_each_kernel_test_once_and_one_cluster() {
+        let all = schedule(true, false);
+        let cluster = format!("cluster --exact {ALWAYS}");
+        assert_eq!(lines(&all.lab), ["suites", "kernels --skip kernels::verifier::", &cluster]);
+        assert_eq!(
+            lines(all.beside.iter().chain(&all.beside_lab).map(|(program, _)| program)),
+            ["differential", "kernels kernels::verifier:: --test-threads=1"]
+        );
+        assert_eq!(lines(&all.first), ["docs"]);
+        assert!(all.last.is_empty() && all.leaves_clusters);
+    }
+
+    #[test]
+    fn chosen_tests_run_in_the_foreground_and_clusters_on_request() {
+        let some = schedule(false, false);
+        assert_eq!(lines(&some.first), ["docs", "differential"]);
+        assert_eq!(lines(&some.lab), ["suites", "kernels"]);
+        assert!(some.beside.is_empty() && some.beside_lab.is_empty() && some.last.is_empty());
+        assert_eq!(lines(&schedule(false, true).last), ["cluster"]);
+    }
+}
