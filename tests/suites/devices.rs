@@ -9,6 +9,7 @@ use lab::{
     Agent, Burst, Cluster, Config, Connection, Host, Lab, Launch, Mac, PATIENCE, SIDE_VIP, Setup,
     Stacked, Topology, VIPS, by_quorum, electing, electing_in, eventually, owner, web, who_has,
 };
+use serde_json::Value;
 
 /// Waits until each VIP has one owner, and every node serves connections through it.
 pub(crate) fn expect_served(cluster: &Cluster) -> Result<()> {
@@ -169,6 +170,19 @@ fn a_vip_and_its_interface_change_in_one_edit() -> Result<()> {
     .with_context(|| agent.log())
 }
 
+/// Waits until n1, n2 and n3 have so many backends in each table.
+fn expect_ready_backends(cluster: &mut Cluster, counts: [usize; 3]) -> Result<()> {
+    ["n1", "n2", "n3"].into_iter().zip(counts).try_for_each(|(node, count)| {
+        let has_them = |frontend: &Value| {
+            let backends = frontend["backends"].as_array().into_iter().flatten();
+            backends.filter(|backend| backend["state"] == "ready").count() == count
+        };
+        let all_have =
+            |status: &Value| (0..VIPS.len()).all(|at| has_them(&status["frontends"][at]));
+        cluster.agents.on(node).wait_until(&format!("{count} backends"), all_have).map(drop)
+    })
+}
+
 #[test]
 fn a_client_that_was_cut_off_with_the_owner_is_served_after_the_partition() -> Result<()> {
     electing(3)?.explain(|cluster| {
@@ -180,7 +194,10 @@ fn a_client_that_was_cut_off_with_the_owner_is_served_after_the_partition() -> R
         VIPS.into_iter().try_for_each(|vip| cluster.lab.owner_other_than("n1", vip).map(drop))?;
         // The new owner's burst of announcements passes unheard.
         sleep(Duration::from_secs(3));
+        expect_ready_backends(cluster, [1, 2, 2])?;
         cluster.lab.heal()?;
+        // While tables differ a handshake may be lost: docs/design.md#when-tables-change.
+        expect_ready_backends(cluster, [3, 3, 3])?;
         expect_served(cluster)?;
         (0..30).try_for_each(|_| VIPS.into_iter().try_for_each(visit))
     })
