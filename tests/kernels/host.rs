@@ -111,6 +111,12 @@ fn everything_works_on_linux_6_12() -> Result<()> {
     everything_works_on("6.12")
 }
 
+#[test]
+#[ignore = "takes minutes"]
+fn everything_works_on_linux_6_18() -> Result<()> {
+    everything_works_on("6.18")
+}
+
 /// Not a test: the first process of a virtual machine.
 #[test]
 #[ignore = "a process of other tests"]

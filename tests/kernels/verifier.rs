@@ -80,6 +80,11 @@ fn linux_6_12_takes_every_program_and_has_room_for_more() -> Result<()> {
 }
 
 #[test]
+fn linux_6_18_takes_every_program_and_has_room_for_more() -> Result<()> {
+    expect_room_on("6.18")
+}
+
+#[test]
 fn this_machines_linux_takes_every_program_and_has_room_for_more() -> Result<()> {
     let (object, mut all) = (object()?, Vec::new());
     look(&object, &mut |figures| all.push(figures))?;

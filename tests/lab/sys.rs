@@ -39,7 +39,9 @@ pub(crate) fn inherit_nothing() -> io::Result<()> {
     const FLAGS: libc::c_uint = libc::CLOSE_RANGE_CLOEXEC;
     // SAFETY: numbers only; descriptors that are in use here stay open until the next program begins.
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, FLAGS) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    let error = (result < 0).then(io::Error::last_os_error);
+    // The flag needs Linux 5.11: close_range(2).
+    error.filter(|error| error.raw_os_error() != Some(libc::EINVAL)).map_or(Ok(()), Err)
 }
 
 /// Loads a module into the running kernel.

@@ -30,7 +30,7 @@ struct Kernel {
     /// The release of Debian that has it.
     release: &'static str,
     architecture: &'static str,
-    /// The package that depends on the newest one of the release, or that has its source.
+    /// Its package, the one that depends on the newest of the release, or the one with its source.
     package: &'static str,
 }
 
@@ -54,10 +54,11 @@ impl Kernel {
     }
 }
 
-const KERNELS: [Kernel; 3] = [
+const KERNELS: [Kernel; 4] = [
     Kernel::here("5.10", "bullseye"),
     Kernel::here("6.1", "bookworm"),
     Kernel::here("6.12", "trixie"),
+    Kernel::of("6.18", "trixie-backports", "amd64", "linux-image-6.18.15+deb13-cloud-amd64"),
 ];
 
 /// What the tests that need them are called.

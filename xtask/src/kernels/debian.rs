@@ -39,11 +39,11 @@ impl<'a> Debian<'a> {
         Ok(debian)
     }
 
-    /// Unpacks the kernel that `package` depends on; what it is called.
+    /// Unpacks the kernel that `package` depends on, or else has itself; what it is called.
     pub(super) fn unpack_kernel(&self, package: &str) -> Result<String> {
         let found = child::output(self.apt("apt-cache").args(["depends", package]))?;
         let name = found.lines().find_map(|line| line.trim().strip_prefix("Depends: linux-image"));
-        let name = format!("linux-image{}", name.context("its package depends on no kernel")?);
+        let name = name.map_or_else(|| package.to_owned(), |name| format!("linux-image{name}"));
         self.unpack_alone(&name)?;
         let root = self.directory.join(ROOT);
         // Newer releases have one directory for both.
