@@ -1,0 +1,1 @@
+//! Services beside network plugins and service proxies.

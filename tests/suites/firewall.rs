@@ -1,0 +1,1 @@
+//! Host firewalls beside the data plane.

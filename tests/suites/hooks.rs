@@ -1,0 +1,1 @@
+//! The choice of ingress hook, and programs of other products on the same interface.
