@@ -12,6 +12,16 @@
 //! A question may be followed by zeros up to any length. Behind [`Kind::Serves`] stands what user space knows.
 //! What one agent tells another ([`Kind::Hello`] and those after it) has other numbers there: one that the
 //! receiver is to repeat in place of the nonce, and the receiver's own in place of the digest; 0 is none.
+//! In place of the age it has the flags [`REPORTED`], [`NEEDS_TUNNEL`] and [`REPLIES_BLOCKED`].
+//!
+//! A [`Kind::PathProbe`] carries the receiver's digest and is followed by the sender's address (4 or 16 bytes).
+
+/// The sender has results of path probes, so the other flags are valid.
+pub const REPORTED: u32 = 1;
+/// The sender forwards to the receiver through a tunnel.
+pub const NEEDS_TUNNEL: u32 = 2;
+/// The network drops the sender's packets from a VIP.
+pub const REPLIES_BLOCKED: u32 = 4;
 
 /// Words of four bytes in a message.
 pub const WORDS: usize = 8;
@@ -53,6 +63,8 @@ pub enum Kind {
     Goodbye = 4,
     /// Mine has ports for these VIPs.
     Serves = 5,
+    /// A question from any source address. The answer goes to the peer that it names.
+    PathProbe = 6,
 }
 
 impl Kind {
@@ -64,6 +76,7 @@ impl Kind {
             3 => Some(Self::Hello),
             4 => Some(Self::Goodbye),
             5 => Some(Self::Serves),
+            6 => Some(Self::PathProbe),
             _ => None,
         }
     }
@@ -148,7 +161,7 @@ mod tests {
     proptest! {
         #[test]
         fn messages_arrive_as_they_were_sent(
-            kind in 1u8..=5, hash: u16, nonce: u64, digest: u64, age: u32, version: [u8; 3],
+            kind in 1u8..=6, hash: u16, nonce: u64, digest: u64, age: u32, version: [u8; 3],
         ) {
             let kind = Kind::of(kind).expect("one of them");
             let message = Message { kind, hash, nonce, digest, age, version };

@@ -1,5 +1,6 @@
 //! Everything that is known on this host at one moment, as plain data.
 
+mod paths;
 pub mod served;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use tokio::time::Instant;
 
+pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 
@@ -216,6 +218,8 @@ pub struct Targets {
     pub port: u16,
     /// The addresses that are asked.
     pub peers: BTreeMap<IpAddr, Target>,
+    /// The paths to verify, by those addresses.
+    pub paths: BTreeMap<IpAddr, PathTarget>,
     /// The VIPs that this host's data plane has ports of the configuration for, as the others are told.
     pub served: Option<Served>,
 }
@@ -257,6 +261,8 @@ pub struct Answer {
     pub age: u32,
     /// Packets of full size do not get there, and nobody says so.
     pub narrow: bool,
+    /// Which packets the network carries to and from it.
+    pub paths: Paths,
     /// The VIPs that it has ports of the configuration for, as far as its agent says so.
     pub served: Option<Served>,
 }
@@ -276,8 +282,8 @@ impl Probe {
     pub fn says(&self, other: &Self) -> bool {
         let timeless = |probe: &Self| match *probe {
             Self::Answered(answer) => {
-                let Answer { version, hash, digest, narrow, served, .. } = answer;
-                (1, Some((version, hash, digest, narrow, served, answer.has_agent())))
+                let Answer { version, hash, digest, narrow, served, paths, .. } = answer;
+                (1, Some((version, hash, digest, narrow, served, paths, answer.has_agent())))
             }
             Self::Pending => (0, None),
             Self::Silent => (2, None),

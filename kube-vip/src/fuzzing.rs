@@ -15,7 +15,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 use crate::config::Config;
 use crate::dataplane::cgroup::root::mounts;
 use crate::host::frames;
-pub use crate::netfilter::conntrack;
+pub use crate::netfilter::{conntrack, rule};
 pub use crate::peers::fuzzing::peer;
 pub use crate::proxy::fuzzing::http;
 use crate::publish::{Status, Style, holder_of, render};
@@ -44,6 +44,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("pool", pool),
     ("probe", probe),
     ("question", question),
+    ("rule", rule),
     ("secret", secret),
     ("settings", settings),
     ("state", state),

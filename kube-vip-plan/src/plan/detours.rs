@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::nodes::{first, link};
-use super::{Detour, NextHop, Node, Through};
+use super::{Detour, NextHop, Node, Through, paths};
 use crate::config::{Config, Forwarding};
-use crate::view::View;
+use crate::view::{PathState, View};
 
 type Detours = BTreeMap<String, Detour>;
 
@@ -63,7 +63,14 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
     let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?.index)));
     let interfaces: Vec<(&String, u32)> = interfaces.collect();
     let mut detours = Detours::new();
-    for (peer, addresses) in &config.link_addresses {
+    for peer in &config.remote_peers {
+        let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
+        if is_blocked(true) || is_blocked(false) {
+            continue;
+        }
+        let Some((peer, addresses)) = config.link_addresses.get_key_value(&peer.id) else {
+            continue;
+        };
         let usual = nodes.get(peer).and_then(|node| node.hop(true));
         for (name, index) in
             interfaces.iter().filter(|(_, it)| usual.is_none_or(|hop| hop.interface != *it))

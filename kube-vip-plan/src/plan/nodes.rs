@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::detours::asks_for_tunnels;
-use super::{NextHop, Node, Through, uplinks};
+use super::{NextHop, Node, Through, paths, uplinks};
 use crate::config::{Backend, Config, Peer, ServicePorts};
-use crate::view::{Hop, Mac, Probe, View};
+use crate::view::{Hop, Mac, PathState, Probe, View};
 
 /// The smallest MTU of IPv6 (RFC 8200 §5): a smaller one is not believed, because anybody can send
 /// the error that it is learnt from.
@@ -32,9 +32,15 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     let remote = view.config.remote_peers.iter().map(|peer| {
         // On one link with it its Ethernet address is enough for both families.
         let link = peer.addresses.iter().find_map(|address| link(view, *address));
-        let hop = |v4| link.clone().or_else(|| tunnel(view, peer, v4));
+        let hop = |v4| match &link {
+            Some(link) => {
+                Some(fallback_tunnel(view, peer, link, v4).unwrap_or_else(|| link.clone()))
+            }
+            None => tunnel(view, peer, v4),
+        };
         let (hop4, hop6) = (hop(true), hop(false));
-        let linked = link.is_some_and(|hop| !asks_for_tunnels(&view.config) && knows(view, &hop));
+        let tunnels = asks_for_tunnels(&view.config) || paths::needs_tunnel(&view.probes, peer);
+        let linked = link.is_some_and(|hop| !tunnels && knows(view, &hop));
         let (addresses, pods) = (peer.addresses.clone(), peer.pods.clone());
         (peer.id.clone(), Node { local: false, hop4, hop6, addresses, pods, linked })
     });
@@ -89,13 +95,26 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
         {
             let learnt = learnt.map_or(u32::MAX, |mtu| mtu.max(SMALLEST_MTU));
             let full = learnt.min(mtu(view, *interface));
-            let is_narrow = |probe: &&Probe| matches!(probe, Probe::Answered(a) if a.narrow);
-            let narrow = view.probes.get(&end).filter(is_narrow);
-            let mtu = if narrow.is_some() { full.min(SMALLEST_MTU) } else { full };
+            let mtu = tunnel_mtu(view, end, full);
             let (mac, interface) = (*mac, *interface);
             Some(NextHop { mac, interface, through: Through::Tunnel, mtu, full })
         }
         _ => None,
+    }
+}
+
+/// A tunnel over the link, where the network drops frames with a client's source address.
+fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
+    let end = first(&view.config.local_peer, v4).and(first(peer, v4))?;
+    let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
+    let mtu = tunnel_mtu(view, end, link.full);
+    is_blocked.then_some(NextHop { through: Through::Tunnel, mtu, ..*link })
+}
+
+fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
+    match view.probes.get(&end) {
+        Some(Probe::Answered(answer)) if answer.narrow => full.min(SMALLEST_MTU),
+        _ => full,
     }
 }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use kube_vip_common::hash::HASH_VERSION;
 
 use super::nodes::first;
-use super::{DataPlane, Node, Through};
+use super::{DataPlane, Node, Through, paths};
 use crate::config::{Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
@@ -35,7 +35,7 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
         Probe::Answered(answer) if !answer.has_agent() => {
             Some(format!("the agent of {id} has not been running for {} s or more", answer.age))
         }
-        Probe::Answered(_) => None,
+        Probe::Answered(_) => paths::obstacle(probes, peer, v4),
     }
 }
 
@@ -104,7 +104,8 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
         }
     }
     let from: Vec<IpAddr> = if remote.is_empty() { Vec::new() } else { own.collect() };
-    Targets { from, port: local.port, peers, served: served(&view.config, desired) }
+    let paths = paths::targets(view, desired);
+    Targets { from, port: local.port, peers, paths, served: served(&view.config, desired) }
 }
 
 /// In a tunnel packets of full size have to get through.

@@ -1,3 +1,4 @@
+mod paths;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -181,6 +182,7 @@ fn answer(view: &View) -> Answer {
         digest: plan(view).dataplane.digest,
         age: 0,
         narrow: false,
+        paths: Default::default(),
         served: None,
     }
 }
@@ -265,11 +267,14 @@ fn every_peer_is_asked_and_in_a_tunnel_with_full_size() {
     let mut view = view(1, &[1, 2, 3], &[], true);
     let (gateway, mac) = (address(254), Some(Mac([2, 0, 0, 0, 0, 254])));
     view.hops.insert(address(3), Hop::Routed { gateway, interface: 2, mac, mtu: Some(1400) });
+    let paths = targets(&view, &plan(&view).dataplane).paths;
+    assert!(paths[&address(2)].on_link && !paths[&address(3)].on_link);
     let ask = |size| Target { port: 10000, size };
     let expected = Targets {
         from: vec![address(1)],
         port: 10000,
         peers: [(address(2), ask(None)), (address(3), ask(Some(1400)))].into(),
+        paths,
         served: Served::new([address(100)].into_iter()),
     };
     assert_eq!(targets(&view, &plan(&view).dataplane), expected);

@@ -151,6 +151,7 @@ impl Agent {
     async fn changes_in(&self) -> Option<Duration> {
         let state = self.state.lock().await;
         let report = state.cluster.as_ref().and_then(|it| it.reporter.settles_in(Instant::now()));
+        let report = report.into_iter().chain(state.path_events.due_in(Instant::now())).min();
         // A report that cannot be sent must not make the loop spin.
         let report = report.map(|time| time.max(RETRY));
         let whole = self.whole_programs.changes_in(state.owns_any());

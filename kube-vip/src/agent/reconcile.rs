@@ -211,6 +211,12 @@ impl Agent {
         state.unserved = self.pages.apply(&state.config);
         let taken = self.vacancy.as_ref().and_then(Vacancy::notice);
         state.election_notice = taken.or_else(|| self.election.summary().notice);
+        state.firewall_warnings = self.sources.check_firewall(&view, &desired);
+        if let Some(event) = state.path_events.follow(&view, Instant::now())
+            && let Some(cluster) = &state.cluster
+        {
+            cluster.reporter.event(event);
+        }
         state.owners.note(&desired.dataplane.vips);
         (state.failures, state.view, state.desired) = (outcome.failures, view, desired);
     }

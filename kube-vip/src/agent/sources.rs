@@ -12,12 +12,13 @@ use crate::config::{Config, Peer, ServicePorts};
 use crate::peers::Said;
 use crate::plan;
 use crate::source::arp_flux::{self, Question};
+use crate::source::firewall::{self, Balanced, Warnings};
 use crate::source::health::{self, Healths};
 use crate::source::links::{self, Links};
 use crate::source::neighbours::{self, Hops};
 use crate::source::probes::{self, Notifier};
 use crate::source::service_proxy;
-use crate::view::{Check, Hop, Probes, Targets};
+use crate::view::{Check, Hop, Probes, Targets, View};
 
 /// The kernel resolves the peers that are there within this time.
 const RESOLUTION: Duration = Duration::from_millis(100);
@@ -37,6 +38,9 @@ pub(super) struct Sources {
     /// The other interfaces that answer ARP on an uplink's segment.
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
     arp_question: watch::Sender<Question>,
+    /// Host filter rules that name a balanced VIP.
+    firewall: watch::Receiver<Warnings>,
+    balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
 }
 
@@ -48,6 +52,7 @@ impl Sources {
         let checks = watch::Sender::new(plan::checks(config));
         let (targets, arp_question) = (watch::Sender::default(), watch::Sender::default());
         let (probes, notifier) = probes::follow(targets.subscribe());
+        let balanced = watch::Sender::default();
         Ok(Self {
             links: links::follow().await?,
             hops: neighbours::follow(destinations.subscribe()).await?,
@@ -60,6 +65,8 @@ impl Sources {
             said: watch::Sender::default().subscribe(),
             arp_flux: arp_flux::follow(arp_question.subscribe()),
             arp_question,
+            firewall: firewall::follow(balanced.subscribe()),
+            balanced,
             has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
@@ -82,6 +89,13 @@ impl Sources {
     /// Has these data planes probed.
     pub(super) fn probe(&self, targets: Targets) {
         update(&self.targets, targets);
+    }
+
+    /// Has the host's filter rules checked against a plan, and returns the warnings so far.
+    pub(super) fn check_firewall(&mut self, view: &View, desired: &plan::Desired) -> Vec<String> {
+        let frontends = desired.dataplane.frontends.clone();
+        update(&self.balanced, Balanced { frontends, by_nftables: view.forwards.is_some() });
+        self.firewall.borrow_and_update().values().cloned().collect()
     }
 
     pub(super) fn probes_anybody(&self) -> bool {
@@ -113,6 +127,7 @@ impl Sources {
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}
+            Ok(()) = self.firewall.changed() => {}
             else => std::future::pending().await,
         }
     }

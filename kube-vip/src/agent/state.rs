@@ -19,6 +19,7 @@ use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
 use crate::plan::{self, Desired, Routing};
 use crate::publish::{Pages, VipLocks};
+use crate::report::PathEvents;
 use crate::view::{Probes, View};
 
 /// The part that only the main loop uses.
@@ -90,6 +91,9 @@ pub(super) struct State {
     pub(super) owners: Owners,
     /// Addresses at which metrics and health cannot be served.
     pub(super) unserved: Vec<String>,
+    /// Host filter rules that name a balanced VIP.
+    pub(super) firewall_warnings: Vec<String>,
+    pub(super) path_events: PathEvents,
     pub(super) election_notice: Option<String>,
     /// `kube-vip drain` has taken this host out of the routers' paths.
     pub(super) drain_ordered: bool,
@@ -129,6 +133,8 @@ impl State {
             conflicts: Conflicts::default(),
             owners: Owners::default(),
             unserved: Vec::new(),
+            firewall_warnings: Vec::new(),
+            path_events: PathEvents::default(),
             election_notice: None,
             drain_ordered: false,
             ordered: Arc::default(),

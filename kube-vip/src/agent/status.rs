@@ -1,6 +1,7 @@
 //! The agent's state as people and programs read it.
 
 mod parts;
+mod peers;
 mod routing;
 mod services;
 
@@ -22,17 +23,16 @@ use crate::observe::owners::Changes;
 use crate::observe::process::{self, Usage};
 use crate::observe::reverse_path;
 use crate::peers::{Progress, Report};
-use crate::plan::{self, Frontend, Proxy, Through, Upstream, Way};
+use crate::plan::{self, Frontend, Proxy, Upstream, Way};
 use crate::proxy::Traffic;
 use crate::publish::{
     BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
     ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
-    FrontendStatus, HealthStatus, LeaseStatus, PeerStatus, PeerWay, ProcessStatus,
-    ProxyBackendStatus, ProxyStatus, QuorumHostStatus, QuorumRole, QuorumStatus,
-    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus, Verdict,
-    VipStatus, XdpMode,
+    FrontendStatus, HealthStatus, LeaseStatus, ProcessStatus, ProxyBackendStatus, ProxyStatus,
+    QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
+    ReplyDeviceStatus, Status, UplinkStatus, Verdict, VipStatus, XdpMode,
 };
-use crate::view::{Health, Probe};
+use crate::view::Health;
 
 /// What is true now; counters are read from the kernel at this moment.
 pub(super) fn of(state: &State) -> Status {
@@ -64,7 +64,7 @@ fn head(state: &State) -> Status {
         fence: Some(fence(state)),
         reply_devices: reply_devices(state),
         clients: clients(state),
-        peers: peers(state),
+        peers: peers::peers(state),
         quorum: state.quorum.as_ref().map(quorum),
         replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
         kubernetes: state.cluster.as_ref().map(Cluster::status),
@@ -75,6 +75,7 @@ fn head(state: &State) -> Status {
         frontends: Vec::new(),
         proxies: proxies(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
+        warnings: state.firewall_warnings.clone(),
         notices: config
             .notices
             .iter()
@@ -212,34 +213,6 @@ fn egress_mode(egress: Egress) -> EgressMode {
         Egress::Clsact => EgressMode::Clsact,
         Egress::None => EgressMode::None,
     }
-}
-
-fn peers(state: &State) -> Vec<PeerStatus> {
-    let probes = state.probes.borrow();
-    let standings = plan::standings(&state.config, state.desired.dataplane.digest, &probes);
-    let of = |(id, address, refusal): (&str, IpAddr, Option<String>)| {
-        let node = state.desired.dataplane.nodes.get(id);
-        let hop = node.and_then(|node| node.hop(address.is_ipv4()));
-        let answer = match probes.get(&address) {
-            Some(Probe::Answered(answer)) => Some(answer),
-            _ => None,
-        };
-        let version = |[major, minor, patch]: [u8; 3]| format!("{major}.{minor}.{patch}");
-        PeerStatus {
-            id: id.to_owned(),
-            address,
-            way: match hop.map(|hop| hop.through) {
-                Some(Through::Link) => PeerWay::Link,
-                Some(Through::Tunnel) => PeerWay::Tunnel,
-                Some(Through::Nat) | None => PeerWay::None,
-            },
-            mtu: hop.map(|hop| hop.mtu),
-            reason: refusal,
-            version: answer.map(|answer| version(answer.version)),
-            answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
-        }
-    };
-    standings.into_iter().map(of).collect()
 }
 
 fn clients(state: &State) -> ClientsStatus {

@@ -1,9 +1,9 @@
-//! ARP and neighbour discovery frames, byte by byte. No I/O.
+//! ARP, neighbour discovery and UDP frames, byte by byte. No I/O.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::BufMut;
-use kube_vip_common::checksum::Sum;
+use kube_vip_common::checksum::{self, Sum};
 
 use crate::view::Mac;
 
@@ -16,9 +16,11 @@ const SOLICITATION: usize = 78;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
 const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
+pub(crate) const UDP: u8 = 17;
 
 /// Every frame that says once where a VIP is: both ARP forms, because some implementations
 /// heed only the one and some only the other, or one neighbour advertisement.
@@ -138,6 +140,46 @@ fn put_discovery(
     at.put_slice(message);
 }
 
+/// A frame around an IP packet.
+pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    put_ethernet(&mut frame, destination, source, if v4 { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 });
+    frame.put_slice(packet);
+    frame
+}
+
+/// A packet between two addresses of one family (RFC 791 §3.1 with DF set, RFC 8200 §3).
+pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
+    let (mut header, addresses) = (Vec::new(), [octets(from), octets(to)].concat());
+    if to.is_ipv4() {
+        header.put_u16(0x4500);
+        header.put_u16(20 + payload.len() as u16);
+        header.put_slice(&[0, 0, 0x40, 0, ttl, protocol]);
+        header.put_u16_ne(internet_checksum(&[&header, &addresses]));
+    } else {
+        header.put_u32(0x6000_0000);
+        header.put_u16(payload.len() as u16);
+        header.put_slice(&[protocol, ttl]);
+    }
+    [&header, &addresses, payload].concat()
+}
+
+/// RFC 768.
+pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
+    let length = 8 + payload.len() as u16;
+    let header = [from.port(), to.port(), length].map(u16::to_be_bytes).concat();
+    let pseudo = [[0, UDP], length.to_be_bytes()].concat();
+    let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header, payload]);
+    [&header[..], &checksum::udp(sum).to_ne_bytes(), payload].concat()
+}
+
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets().to_vec(),
+    }
+}
+
 fn put_ethernet(at: &mut impl BufMut, destination: Mac, source: Mac, ethertype: u16) {
     at.put_slice(&destination.0);
     at.put_slice(&source.0);
@@ -154,13 +196,14 @@ fn multicast_mac(group: Ipv6Addr) -> Mac {
 fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let pseudo = [[0, 0, 0, message.len() as u8], [0, 0, 0, ICMPV6]].concat();
     let (source, destination) = (source.octets(), destination.octets());
-    let parts = [&source[..], &destination, &pseudo, message];
-    let words = parts.into_iter().flat_map(|part| part.chunks_exact(4));
-    words
-        .fold(Sum::default(), |sum, word| {
-            sum.add(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]))
-        })
-        .checksum()
+    internet_checksum(&[&source, &destination, &pseudo, message])
+}
+
+/// RFC 1071, as it lies in memory. Only the last part may have an odd length.
+fn internet_checksum(parts: &[&[u8]]) -> u16 {
+    let pairs = parts.iter().flat_map(|part| part.chunks(2));
+    let words = pairs.map(|pair| u16::from_ne_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
+    words.fold(Sum::default(), |sum, word| sum.add(word.into())).checksum()
 }
 
 #[cfg(test)]
@@ -168,6 +211,33 @@ mod tests {
     use super::*;
 
     const MAC: Mac = Mac([0x02, 0xaa, 0xbb, 0xcc, 0xdd, 0xee]);
+
+    /// The kernel delivers a datagram only if its lengths and checksums are right.
+    #[test]
+    fn the_kernel_accepts_udp_frames() {
+        use crate::host::{PacketSocket, Wire as _};
+        use crate::testing::namespace;
+        namespace::in_namespace(|| async {
+            namespace::ip(&format!("link add e0 index 70 type veth peer name e1 address {MAC}"));
+            namespace::ip("link set e1 up");
+            namespace::ip("link set e0 up");
+            namespace::ip("address add 10.0.0.1/24 dev e1");
+            namespace::ip("address add fd00::1/64 dev e1 nodad");
+            for ends in [["10.0.0.2:7", "10.0.0.1:9"], ["[fd00::2]:7", "[fd00::1]:9"]] {
+                let [from, to]: [SocketAddr; 2] = ends.map(|it| it.parse().unwrap());
+                let socket = std::net::UdpSocket::bind(to).unwrap();
+                socket.set_read_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
+                let packet = ip(from.ip(), to.ip(), UDP, 64, &udp(from, to, b"odd"));
+                let frame = ethernet(Mac([2; 6]), MAC, to.is_ipv4(), &packet);
+                // A new link needs a moment.
+                let received = (0..50).find_map(|_| {
+                    let _ = PacketSocket::open().unwrap().send(70, &frame);
+                    socket.recv_from(&mut [0; 8]).ok()
+                });
+                assert_eq!(received, Some((3, from)));
+            }
+        });
+    }
 
     /// Written out by hand from RFC 826, RFC 5227 and RFC 5944.
     #[test]

@@ -45,19 +45,35 @@ impl Attributes<'_> {
     }
 }
 
-/// The content of the first attribute of that kind.
-pub(super) fn find(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+/// Kind and content of each attribute, up to the first malformed one.
+pub(super) fn all(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     /// `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER`.
     const FLAGS: u16 = 0xc000;
-    loop {
+    std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
         let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
         let content = attributes.get(HEADER..length)?;
-        if kind & !FLAGS == wanted {
-            return Some(content);
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+        attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind & !FLAGS, content))
+    })
+}
+
+/// The content of the first attribute of that kind.
+pub(super) fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    all(attributes).find(|(kind, _)| *kind == wanted).map(|(_, content)| content)
+}
+
+pub(super) fn number(attributes: &[u8], kind: u16) -> Option<u32> {
+    Some(u32::from_be_bytes(*find(attributes, kind)?.first_chunk()?))
+}
+
+pub(super) fn text(attributes: &[u8], kind: u16) -> Option<&str> {
+    std::ffi::CStr::from_bytes_until_nul(find(attributes, kind)?).ok()?.to_str().ok()
+}
+
+/// The `NFTA_DATA_VALUE` nested in an attribute.
+pub(super) fn data(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    find(find(attributes, kind)?, 1)
 }
 
 /// Everything in netlink begins at a multiple of four bytes.

@@ -7,16 +7,21 @@
 mod attributes;
 mod batch;
 mod connections;
+mod destinations;
 mod expression;
 mod filter;
+mod ruleset;
 
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
 pub use connections::conntrack;
 pub(crate) use connections::forget;
+pub use destinations::rule;
+pub(crate) use destinations::{Action, Destinations};
 pub(crate) use expression::{
     Comparison, Expression, Meta, NEW, Refusal, Register, Tracked, Verdict,
 };
 pub(crate) use filter::{Filter, FilterError};
+pub(crate) use ruleset::Bounds;
 
 #[cfg(test)]
 mod tests;

@@ -121,6 +121,8 @@ metrics! {
     QuorumRole = Gauge "kube_vip_quorum_role" ["role"],
     /// Number of the election that made the leader whom this host follows.
     QuorumTerm = Gauge "kube_vip_quorum_term" [],
+    /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
+    PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
     /// How late another host knows of connections that are translated here.
     ReplicationLag = Gauge "kube_vip_replication_lag_seconds" ["host"],
     /// Whether another host has answered the last message about connections.
@@ -208,6 +210,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     page.put(Metric::Uplink, status.uplinks.iter().map(uplink))?;
     let kinds = DataPlaneKind::ALL.map(|(name, kind)| ([name], truth(balances(kind))));
     page.put(Metric::DataPlane, kinds)?;
+    let path = |it: &super::PeerStatus| {
+        ([it.id.clone(), it.address.to_string()], truth(it.degraded.is_some()))
+    };
+    page.put(Metric::PathDegraded, status.peers.iter().map(path))?;
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     api(&page, status)?;

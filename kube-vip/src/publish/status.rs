@@ -67,6 +67,9 @@ pub struct Status {
     pub proxies: Vec<ProxyStatus>,
     /// Packets by what became of them.
     pub counters: BTreeMap<String, u64>,
+    /// Host firewall rules that do not do what they say.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Settings that were understood and have no effect, and fallbacks that were taken.
     pub notices: Vec<String>,
 }
@@ -208,6 +211,12 @@ pub struct PeerStatus {
     pub way: PeerWay,
     /// Largest IP packet that fits on that way, in bytes, headers of a tunnel included.
     pub mtu: Option<u32>,
+    /// Probes have shown that the network carries forwarded packets that way, and the peer's replies.
+    #[serde(default)]
+    pub verified: bool,
+    /// The slower path that the network forces, with cause and remedy.
+    #[serde(default)]
+    pub degraded: Option<String>,
     /// Why nothing is forwarded to it now.
     pub reason: Option<String>,
     /// Version of its kernel programs, where it has answered.
@@ -222,7 +231,7 @@ pub struct PeerStatus {
 pub enum PeerWay {
     /// On a link that both are on.
     Link,
-    /// Behind a router, in a tunnel.
+    /// In a tunnel: behind a router, or where the link filters source addresses.
     Tunnel,
     /// Not at all.
     None,
@@ -502,8 +511,9 @@ pub(super) mod tests {
         "clients": {"processes": "host", "way": "led", "cgroup": "/sys/fs/cgroup", "reason": null},
         "peers": [
             {"id": "n2", "address": "10.77.0.12", "way": "link", "mtu": 1500, "reason": null,
-             "version": "0.1.0", "answered_ms": 400},
+             "verified": true, "degraded": null, "version": "0.1.0", "answered_ms": 400},
             {"id": "n3", "address": "10.78.0.13", "way": "tunnel", "mtu": 1400,
+             "verified": false, "degraded": null,
              "reason": "the agent of n3 has been stopped", "version": null, "answered_ms": null}],
         "quorum": {"role": "voter", "term": 7, "leader": "n2", "hosts": [
             {"id": "n1", "addresses": ["10.77.0.11:10000"], "role": "voter", "weight": 1,

@@ -27,6 +27,9 @@ pub fn render(status: &Status, style: Style) -> String {
     services(&mut out, status, style);
     frontends(&mut out, status, style);
     proxies(&mut out, &status.proxies, style);
+    for warning in &status.warnings {
+        let _ = writeln!(out, "{}: {}", not_ready("warning").paint(style), printable(warning));
+    }
     if style.wide {
         counters(&mut out, status, style);
         for notice in &status.notices {
@@ -270,7 +273,7 @@ fn peers(out: &mut String, status: &Status, style: Style) {
             Some(ms) => format!("{}.{} s ago", ms / 1000, ms % 1000 / 100),
             None => "-".to_owned(),
         };
-        let reason = peer.reason.as_deref();
+        let reason = peer.reason.as_deref().or(peer.degraded.as_deref());
         table.row([
             Cell::plain(peer.id.as_str()),
             Cell::plain(peer.address.to_string()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::events::{Event, Events};
 use kube_vip_kubernetes::label::Label;
 use kube_vip_kubernetes::services::{Services, Statuses};
 use tokio::sync::watch;
@@ -62,6 +62,11 @@ impl Reporter {
         for event in self.sessions.follow(reports) {
             self.events.tell(event);
         }
+    }
+
+    /// Queues an event.
+    pub(crate) fn event(&self, event: Event) {
+        self.events.tell(event);
     }
 
     /// How long nothing has to happen until there is something to tell.

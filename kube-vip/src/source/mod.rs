@@ -5,6 +5,7 @@ mod change;
 pub mod default_route;
 pub mod duplicates;
 pub mod file;
+pub mod firewall;
 pub mod health;
 pub mod kubernetes;
 pub mod links;

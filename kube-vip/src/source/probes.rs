@@ -8,9 +8,14 @@
 //! Anybody can send a notice in another host's name. So with what it serves each host sends a number that
 //! only the receiver gets to see, and the receiver repeats it at once. A notice without such a proof is
 //! not believed: it makes a host ask for one. Agents of before that do not prove anything are believed.
+//!
+//! Whether the network carries forwarded packets and their replies is up to [`verifier`].
 
 mod asked;
+mod hysteresis;
+mod path_wire;
 mod sockets;
+mod verifier;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,8 +27,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use self::asked::Asked;
+use self::path_wire::{PathSocket, decode_report, encode_report};
 use self::sockets::Sockets;
-use crate::view::{Probes, Served, Target, Targets};
+use crate::view::{PathReport, Probes, Served, Target, Targets};
 
 /// Speaks to the agents that are asked.
 #[derive(Clone, Debug)]
@@ -53,7 +59,15 @@ pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, No
     let (known, receiver) = watch::channel(Probes::new());
     let (notifier, notices) = mpsc::channel(1);
     let (peers, sockets) = (BTreeMap::new(), Sockets::default());
-    let asker = Asker { known, peers, served: None, leaving: false, sockets };
+    let asker = Asker {
+        known,
+        peers,
+        served: None,
+        leaving: false,
+        sockets,
+        port: 0,
+        path_socket: PathSocket::default(),
+    };
     tokio::spawn(asker.run(targets, notices));
     (receiver, Notifier(notifier))
 }
@@ -66,6 +80,9 @@ struct Asker {
     /// This host has said goodbye.
     leaving: bool,
     sockets: Sockets,
+    /// The UDP port of those sockets.
+    port: u16,
+    path_socket: PathSocket,
 }
 
 impl Asker {
@@ -76,42 +93,75 @@ impl Asker {
     ) {
         self.aim(&targets.borrow_and_update().clone());
         loop {
-            let due = self.peers.values().map(|(_, asked)| asked.due()).min();
+            let due = self.peers.values().map(|(_, asked)| asked.next_timer()).min();
             // Without peers there is nothing to wait for but other targets.
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(60));
             tokio::select! {
-                // Whoever is to be told something has to be known before.
-                biased;
-                () = self.known.closed() => return,
-                Ok(()) = targets.changed() => {
-                    let targets = targets.borrow_and_update().clone();
-                    self.aim(&targets);
-                }
-                Some((kind, done)) = notices.recv() => {
-                    self.tell(kind).await;
-                    let _ = done.send(());
-                }
-                (from, message, served) = self.sockets.receive() => {
-                    self.hear(from, &message, served).await;
-                }
-                () = sleep_until(due) => self.ask().await,
+                            // Whoever is to be told something has to be known before.
+                            biased;
+                            () = self.known.closed() => return,
+                            Ok(()) = targets.changed() => {
+                                let targets = targets.borrow_and_update().clone();
+                                self.aim(&targets);
+                            }
+                            Some((kind, done)) = notices.recv() => {
+                                self.tell(kind).await;
+                                let _ = done.send(());
+                            }
+                            (from, message, served) = self.sockets.receive() => {
+            if self.is_path_answer(from, &message) {
+            // Results change only when the round is evaluated.
+            continue;
             }
+             self.hear(from, &message, served).await;
+                            }
+                            () = sleep_until(due) => {
+            self.verify_paths();
+            self.ask().await;
+            }
+                        }
             self.publish();
         }
     }
 
     fn aim(&mut self, targets: &Targets) {
         self.sockets.bind(&targets.from, targets.port);
+        self.port = targets.port;
         self.peers.retain(|address, _| targets.peers.contains_key(address));
         let now = Instant::now();
         for (address, target) in &targets.peers {
             let new = || (*target, Asked::new(now));
-            self.peers.entry(*address).or_insert_with(new).0 = *target;
+            let (known, asked) = self.peers.entry(*address).or_insert_with(new);
+            *known = *target;
+            asked.verifier.set_target(now, targets.paths.get(address));
         }
         if self.served != targets.served {
             self.served = targets.served;
             self.peers.values_mut().for_each(|(_, asked)| asked.hasten(now));
         }
+    }
+
+    fn verify_paths(&mut self) {
+        let now = Instant::now();
+        for (address, (target, asked)) in &mut self.peers {
+            let Some((digest, source)) = asked.digest().zip(asked.verifier.source()) else {
+                continue;
+            };
+            let (from, to) = ((source, self.port).into(), (*address, target.port).into());
+            let report = asked.verifier.report(now);
+            for probe in asked.verifier.poll(now) {
+                let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
+                self.path_socket.send(probe, from, to, &message);
+            }
+            if asked.verifier.report(now) != report {
+                asked.hasten(now);
+            }
+        }
+    }
+
+    fn is_path_answer(&mut self, from: IpAddr, message: &Message) -> bool {
+        let peer = self.peers.get_mut(&from).filter(|_| message.kind == Kind::Answer);
+        peer.is_some_and(|(_, asked)| asked.verifier.answered(Instant::now(), message.nonce))
     }
 
     async fn ask(&mut self) {
@@ -120,7 +170,12 @@ impl Asker {
         for (address, (target, asked)) in &mut self.peers {
             let questions = asked.ask(now, target.size.is_some());
             if !questions.is_empty() {
-                let notice = notice(self.leaving, asked.challenge(now), asked.proof());
+                let notice = notice(
+                    self.leaving,
+                    asked.challenge(now),
+                    asked.proof(),
+                    asked.verifier.report(now),
+                );
                 self.sockets.tell((*address, target.port).into(), &notice, self.served).await;
             }
             for (nonce, wide) in questions {
@@ -137,20 +192,25 @@ impl Asker {
         let in_doubt = match message.kind {
             Kind::Answer => return asked.answered(now, message),
             // The kernel handed it up because this host's programs are not there to answer it.
-            Kind::Question => return,
+            Kind::Question | Kind::PathProbe => return,
             Kind::Hello => {
                 asked.greeted(now);
                 false
             }
             Kind::Goodbye => asked.left(now, proof),
-            Kind::Serves => asked.serves(now, served, proof),
+            Kind::Serves => {
+                if asked.proves(now, proof) {
+                    asked.verifier.reported(now, decode_report(message.age));
+                }
+                asked.serves(now, served, proof)
+            }
         };
         if message.nonce != 0 {
             asked.challenged(message.nonce);
         }
         if in_doubt || message.nonce != 0 {
             let challenge = if in_doubt { asked.challenge(now) } else { 0 };
-            let notice = notice(self.leaving, challenge, message.nonce);
+            let notice = notice(self.leaving, challenge, message.nonce, asked.verifier.report(now));
             self.sockets.tell((from, target.port).into(), &notice, self.served).await;
         }
     }
@@ -176,9 +236,9 @@ impl Asker {
 }
 
 /// What a host says of itself: it asks for `challenge` to be repeated, and repeats `proof`.
-fn notice(leaving: bool, challenge: u64, proof: u64) -> Message {
+fn notice(leaving: bool, challenge: u64, proof: u64, report: Option<PathReport>) -> Message {
     let kind = if leaving { Kind::Goodbye } else { Kind::Serves };
-    Message { digest: proof, ..message(kind, challenge) }
+    Message { digest: proof, age: encode_report(report), ..message(kind, challenge) }
 }
 
 fn message(kind: Kind, nonce: u64) -> Message {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
-use crate::view::{Answer, Probe, Served};
+use super::verifier::Verifier;
+use crate::view::{Answer, Paths, Probe, Served};
 
 /// Between two questions, on average.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -34,6 +35,7 @@ const CHALLENGE: Duration = Duration::from_secs(2);
 
 /// An address that is asked.
 pub(super) struct Asked {
+    pub(super) verifier: Verifier,
     since: Instant,
     due: Instant,
     /// Silence means nothing before.
@@ -80,6 +82,7 @@ impl Asked {
     /// Named now, and asked at once.
     pub(super) fn new(now: Instant) -> Self {
         Self {
+            verifier: Verifier::new(now),
             since: now,
             due: now,
             judged_from: now + PATIENCE,
@@ -148,7 +151,16 @@ impl Asked {
             self.wide_lost = 0;
         }
         let Message { hash, digest, age, version, .. } = *message;
-        let answer = Answer { at: now, version, hash, digest, age, narrow: false, served: None };
+        let answer = Answer {
+            at: now,
+            version,
+            hash,
+            digest,
+            age,
+            narrow: false,
+            paths: Paths::default(),
+            served: None,
+        };
         self.answer = Some(answer);
         self.state = State::Answered;
         self.greeted = false;
@@ -201,7 +213,8 @@ impl Asked {
         self.wanted
     }
 
-    fn proves(&mut self, now: Instant, proof: u64) -> bool {
+    /// Whether a notice with this proof is authentic.
+    pub(super) fn proves(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, now: this, before } = self.challenge;
         let proves =
             proof != 0 && (proof == this || proof == before) && now - since < 2 * CHALLENGE;
@@ -241,13 +254,25 @@ impl Asked {
         !proves
     }
 
+    /// The digest of its data plane, while that answers. Paths are verified only then.
+    pub(super) fn digest(&self) -> Option<u64> {
+        self.answer.as_ref().filter(|_| self.state == State::Answered).map(|it| it.digest)
+    }
+
+    /// When a question or a round of path probes is due.
+    pub(super) fn next_timer(&self) -> Instant {
+        let paths = self.digest().and(self.verifier.due());
+        paths.map_or(self.due(), |paths| paths.min(self.due()))
+    }
+
     /// What is known now.
     pub(super) fn probe(&self) -> Probe {
         match (self.state, self.answer) {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
                 let served = self.served.map(|(_, served)| served);
-                Probe::Answered(Answer { narrow: self.wide_lost >= WIDE_LOST, served, ..answer })
+                let (narrow, paths) = (self.wide_lost >= WIDE_LOST, self.verifier.paths());
+                Probe::Answered(Answer { narrow, paths, served, ..answer })
             }
             (State::Left, _) => Probe::Left,
             _ => Probe::Silent,

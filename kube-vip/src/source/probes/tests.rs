@@ -262,7 +262,7 @@ fn aimed(
     port: u16,
 ) -> (watch::Sender<Targets>, watch::Receiver<Targets>) {
     let peers = BTreeMap::from([(to, Target { port, size: None })]);
-    watch::channel(Targets { from: vec![from], port, peers, served: None })
+    watch::channel(Targets { from: vec![from], port, peers, ..Targets::default() })
 }
 
 #[tokio::test]

@@ -1,0 +1,67 @@
+use super::*;
+use crate::view::PathState::{Blocked, Open, Unknown};
+use crate::view::{PathReport, Paths};
+
+fn with_paths(paths: Paths) -> View {
+    let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
+    view.probes = [(address(2), Probe::Answered(Answer { paths, ..answer(&view) }))].into();
+    view
+}
+
+#[test]
+fn the_path_is_direct_then_tunnel_then_nat() {
+    for (direct, tunnel, replies_blocked, expected) in [
+        (Unknown, Unknown, false, Through::Link),
+        (Open, Unknown, false, Through::Link),
+        (Blocked, Unknown, false, Through::Tunnel),
+        (Blocked, Open, false, Through::Tunnel),
+        (Blocked, Blocked, false, Through::Nat),
+        (Blocked, Open, true, Through::Nat),
+        (Open, Unknown, true, Through::Nat),
+    ] {
+        let report = Some(PathReport { needs_tunnel: false, replies_blocked });
+        let paths = Paths { direct, tunnel, report, ..Paths::default() };
+        let view = with_paths(paths);
+        let through = match way_of(&view, "10.0.0.2:80") {
+            Way::Peer => plan(&view).dataplane.nodes["n2"].hop(true).unwrap().through,
+            Way::Nat(_) => Through::Nat,
+            other => panic!("{paths:?}: {other:?}"),
+        };
+        assert_eq!(through, expected, "{paths:?}");
+        let degraded = degradation(&view.probes, &view.config.remote_peers[0], true);
+        assert_eq!(degraded.is_some(), expected != Through::Link, "{paths:?}");
+        let healthy = with_paths(Paths::default());
+        let probed = |view: &View| targets(view, &plan(view).dataplane).paths;
+        assert_eq!(probed(&view), probed(&healthy), "a blocked path is still probed");
+    }
+}
+
+#[test]
+fn a_tunnel_on_the_link_is_accepted_only_on_request() {
+    for needs_tunnel in [false, true] {
+        let report = Some(PathReport { needs_tunnel, replies_blocked: false });
+        let view = with_paths(Paths { direct: Open, report, ..Paths::default() });
+        assert_eq!(plan(&view).dataplane.nodes["n2"].linked, !needs_tunnel);
+    }
+}
+
+#[test]
+fn a_family_without_tunnel_endpoints_is_not_forwarded() {
+    let view = with_paths(Paths { direct: Blocked, tunnel: Open, ..Paths::default() });
+    let (digest, peer) = (plan(&view).dataplane.digest, &view.config.remote_peers[0]);
+    assert_eq!(peers::obstacle(digest, &view.probes, peer, true), None);
+    assert!(peers::obstacle(digest, &view.probes, peer, false).is_some());
+}
+
+#[test]
+fn only_hosts_that_reply_from_a_vip_probe_from_it() {
+    let vips = |view: &View| {
+        let target = targets(view, &plan(view).dataplane).paths.remove(&address(2))?;
+        Some(target.vips.iter().map(|it| it.0).collect::<Vec<_>>())
+    };
+    assert_eq!(vips(&view(1, &[1, 2], &[(2, 80)], false)), Some(vec![]));
+    let mut follower = view(1, &[1, 2], &[(1, 80)], false);
+    assert_eq!(vips(&follower), Some(vec![address(100)]));
+    Arc::make_mut(&mut follower.config).load_balancers[0].forwarding = Forwarding::Masquerade;
+    assert_eq!(vips(&follower), None);
+}

@@ -1,0 +1,44 @@
+//! The status of peers and of the paths to them.
+
+use std::net::IpAddr;
+
+use crate::agent::state::State;
+use crate::plan::{self, Through};
+use crate::publish::{PeerStatus, PeerWay};
+use crate::view::{PathState, Probe};
+
+pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
+    let probes = state.probes.borrow();
+    let standings = plan::standings(&state.config, state.desired.dataplane.digest, &probes);
+    let of = |(id, address, refusal): (&str, IpAddr, Option<String>)| {
+        let node = state.desired.dataplane.nodes.get(id);
+        let hop = node.and_then(|node| node.hop(address.is_ipv4()));
+        let answer = match probes.get(&address) {
+            Some(Probe::Answered(answer)) => Some(answer),
+            _ => None,
+        };
+        let version = |[major, minor, patch]: [u8; 3]| format!("{major}.{minor}.{patch}");
+        // Paths are those of the last plan, so that they agree with `way`.
+        let planned = &state.view.probes;
+        let peer = state.config.remote_peers.iter().find(|peer| peer.id == id);
+        let verified = matches!(planned.get(&address), Some(Probe::Answered(it))
+            if [it.paths.direct, it.paths.tunnel].contains(&PathState::Open)
+                && it.paths.report.is_some_and(|report| !report.replies_blocked));
+        PeerStatus {
+            id: id.to_owned(),
+            address,
+            way: match hop.map(|hop| hop.through) {
+                Some(Through::Link) => PeerWay::Link,
+                Some(Through::Tunnel) => PeerWay::Tunnel,
+                Some(Through::Nat) | None => PeerWay::None,
+            },
+            mtu: hop.map(|hop| hop.mtu),
+            verified,
+            degraded: peer.and_then(|peer| plan::degradation(planned, peer, address.is_ipv4())),
+            reason: refusal,
+            version: answer.map(|answer| version(answer.version)),
+            answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
+        }
+    };
+    standings.into_iter().map(of).collect()
+}

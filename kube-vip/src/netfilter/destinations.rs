@@ -1,0 +1,267 @@
+//! Which destinations a filter rule names, from its expressions.
+//!
+//! Only single addresses count: a prefix that contains a VIP usually contains its backends too. A port or protocol
+//! condition that is not understood matches everything.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+
+use super::attributes::{all, data, find, number, text};
+use super::ruleset::{Bounds, join_intervals, read_elements};
+
+/// The size of `struct nft_regs`.
+const REGISTER_BYTES: usize = 80;
+
+/// What a rule does with the packets that it names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Accept,
+    Deny,
+    /// A jump, a return or a verdict map.
+    Other,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Field {
+    Address4,
+    Address6,
+    Port,
+    Protocol,
+}
+
+impl Field {
+    fn length(self) -> usize {
+        match self {
+            Self::Address4 => 4,
+            Self::Address6 => 16,
+            Self::Port => 2,
+            Self::Protocol => 1,
+        }
+    }
+
+    fn is_address(self) -> bool {
+        matches!(self, Self::Address4 | Self::Address6)
+    }
+}
+
+/// Fields by their byte offsets.
+type Layout = Vec<(usize, Field)>;
+
+enum Operand<'a> {
+    Values(Vec<Bounds>),
+    Set(&'a str),
+}
+
+/// The conditions of a filter rule on a packet's destination.
+pub(crate) struct Destinations {
+    pub(crate) action: Action,
+    conditions: Vec<(Layout, Rc<[Bounds]>)>,
+}
+
+impl Destinations {
+    /// Nothing for a rule without a verdict or a destination address. `elements` lists a set. `with_original`: a match
+    /// on conntrack's original destination counts too.
+    pub(crate) fn read(
+        expressions: &[u8],
+        with_original: bool,
+        mut elements: impl FnMut(&str) -> Rc<[Bounds]>,
+    ) -> Option<Self> {
+        let mut parser = Parser { with_original, ..Parser::default() };
+        for (_, expression) in all(expressions) {
+            parser.expression(text(expression, 1)?, find(expression, 2).unwrap_or_default());
+        }
+        let action = parser.action.map(|it| if parser.negates { Action::Other } else { it })?;
+        parser.conditions.iter().flat_map(|it| &it.0).find(|it| it.1.is_address())?;
+        let conditions = parser.conditions.into_iter().map(|(layout, operand)| match operand {
+            Operand::Values(values) => (layout, values.into()),
+            Operand::Set(name) => (layout, elements(name)),
+        });
+        Some(Self { action, conditions: conditions.collect() })
+    }
+
+    pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
+        let mut addresses = BTreeSet::new();
+        for (layout, values) in &self.conditions {
+            for field in layout.iter().filter(|it| it.1.is_address()) {
+                addresses
+                    .extend(values.iter().filter_map(|it| single_address(&range(it, *field)?)));
+            }
+        }
+        addresses
+    }
+
+    pub(crate) fn matches(&self, address: IpAddr, protocol: u8, port: u16) -> bool {
+        let holds = |bounds: &Bounds, field: &(usize, Field)| {
+            range(bounds, *field).is_none_or(|range| match field.1 {
+                Field::Address4 | Field::Address6 => single_address(&range) == Some(address),
+                Field::Port => range.contains(&&port.to_be_bytes()[..]),
+                Field::Protocol => range.contains(&&[protocol][..]),
+            })
+        };
+        self.conditions.iter().all(|(layout, values)| {
+            values.iter().any(|bounds| layout.iter().all(|field| holds(bounds, field)))
+        })
+    }
+}
+
+/// Nothing if the field lies beyond the compared bytes.
+fn range((first, last): &Bounds, (at, field): (usize, Field)) -> Option<RangeInclusive<&[u8]>> {
+    let end = at + field.length();
+    Some(first.get(at..end)?..=last.get(at..end)?)
+}
+
+fn single_address(range: &RangeInclusive<&[u8]>) -> Option<IpAddr> {
+    let bytes = Some(*range.start()).filter(|first| first == range.end())?;
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+#[derive(Default)]
+struct Parser<'a> {
+    with_original: bool,
+    registers: Layout,
+    conditions: Vec<(Layout, Operand<'a>)>,
+    /// The rule applies to all addresses but those it names.
+    negates: bool,
+    action: Option<Action>,
+}
+
+impl<'a> Parser<'a> {
+    /// Attribute numbers are those of `enum nft_NAME_attributes`.
+    fn expression(&mut self, name: &str, body: &'a [u8]) -> Option<()> {
+        let between = |first, last| {
+            Some(Operand::Values(vec![(data(body, first)?.to_vec(), data(body, last)?.to_vec())]))
+        };
+        match name {
+            "payload" => self.payload(body)?,
+            // `NFT_META_L4PROTO`.
+            "meta" => {
+                self.load(register(body, 1)?, (number(body, 2)? == 16).then_some(Field::Protocol))
+            }
+            "ct" => {
+                // `NFT_CT_PROTO_DST`, `NFT_CT_DST_IP` and `NFT_CT_DST_IP6`, in `IP_CT_DIR_ORIGINAL`.
+                let field = match (number(body, 2)?, find(body, 3)) {
+                    (12, Some([0])) => Some(Field::Port),
+                    (20, Some([0])) => Some(Field::Address4),
+                    (22, Some([0])) => Some(Field::Address6),
+                    _ => None,
+                };
+                self.load(register(body, 1)?, field.filter(|_| self.with_original));
+            }
+            "bitwise" => self.load(register(body, 2)?, None),
+            "cmp" => {
+                let value = data(body, 3)?.to_vec();
+                let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
+                // `NFT_CMP_EQ`, `NEQ`, then `LT` and `LTE`, then `GT` and `GTE`.
+                let (bounds, negated) = match number(body, 2)? {
+                    operator @ (0 | 1) => ((value.clone(), value), operator == 1),
+                    2 | 3 => ((lowest, value), false),
+                    _ => ((value, highest), false),
+                };
+                self.compare(register(body, 1)?, Operand::Values(vec![bounds]), negated);
+            }
+            "range" => self.compare(register(body, 1)?, between(3, 4)?, number(body, 2)? != 0),
+            "lookup" => {
+                let negated = number(body, 5).is_some_and(|flags| flags & 1 != 0);
+                self.compare(register(body, 2)?, Operand::Set(text(body, 1)?), negated);
+                if number(body, 3)? == 0 {
+                    self.action = Some(Action::Other);
+                }
+            }
+            "immediate" => {
+                // `NFTA_DATA_VERDICT` with `NF_DROP` or `NF_ACCEPT`.
+                self.action = Some(match number(find(find(body, 2)?, 2)?, 1)? {
+                    0 => Action::Deny,
+                    1 => Action::Accept,
+                    _ => Action::Other,
+                });
+            }
+            "reject" => self.action = Some(Action::Deny),
+            "target" if text(body, 1)? == "REJECT" => self.action = Some(Action::Deny),
+            "match" => {
+                let ports = iptables_ports(text(body, 1)?, find(body, 3)?)?;
+                self.conditions.push((vec![(0, Field::Port)], Operand::Values(ports)));
+            }
+            // It may have overwritten any register.
+            _ => self.registers.clear(),
+        }
+        Some(())
+    }
+
+    /// Concatenations are loaded from left to right, so whatever lies behind a load is stale.
+    fn load(&mut self, register: usize, field: Option<Field>) {
+        self.registers.retain(|(at, _)| *at < register);
+        self.registers.extend(field.map(|field| (register, field)));
+    }
+
+    fn payload(&mut self, body: &[u8]) -> Option<()> {
+        const NETWORK: u32 = 1;
+        const TRANSPORT: u32 = 2;
+        let register = register(body, 1)?;
+        self.load(register, None);
+        // `nft` may merge the loads of a source and a destination.
+        let (offset, field) = match (number(body, 2)?, number(body, 3)?, number(body, 4)?) {
+            (NETWORK, 16, 4) => (0, Field::Address4),
+            (NETWORK, 12, 8) => (4, Field::Address4),
+            (NETWORK, 24, 16) => (0, Field::Address6),
+            (NETWORK, 6 | 9, 1) => (0, Field::Protocol),
+            (TRANSPORT, 2, 2) => (0, Field::Port),
+            (TRANSPORT, 0, 4) => (2, Field::Port),
+            _ => return None,
+        };
+        self.registers.push((register + offset, field));
+        Some(())
+    }
+
+    fn compare(&mut self, register: usize, operand: Operand<'a>, negated: bool) {
+        let fields = self.registers.iter().filter(|it| !negated || it.1.is_address());
+        let layout: Layout =
+            fields.filter_map(|(at, field)| Some((at.checked_sub(register)?, *field))).collect();
+        if !layout.is_empty() {
+            self.negates |= negated;
+            self.conditions.push((layout, operand));
+        }
+    }
+}
+
+/// The byte offset of a register (`nft_parse_register`, `net/netfilter/nf_tables_api.c`).
+fn register(body: &[u8], attribute: u16) -> Option<usize> {
+    let offset = match number(body, attribute)? as usize {
+        wide @ 0..=4 => wide * 16,
+        narrow => (narrow - 4).checked_mul(4)?,
+    };
+    (offset < REGISTER_BYTES).then_some(offset)
+}
+
+/// The destination ports in `struct xt_tcp`, `xt_udp` or `xt_multiport_v1`, unless they are inverted.
+fn iptables_ports(name: &str, info: &[u8]) -> Option<Vec<Bounds>> {
+    const INVERTED: u8 = 2;
+    let port = |at: usize| {
+        Some(u16::from_ne_bytes(*info.get(at..)?.first_chunk()?).to_be_bytes().to_vec())
+    };
+    match name {
+        "tcp" if info.get(11)? & INVERTED == 0 => Some(vec![(port(4)?, port(6)?)]),
+        "udp" if info.get(8)? & INVERTED == 0 => Some(vec![(port(4)?, port(6)?)]),
+        "multiport" if (info.first()?, info.get(47)?) == (&1, &0) => {
+            let entry = |index: usize| {
+                let last = index + usize::from(*info.get(32 + index)? != 0);
+                Some((port(2 + 2 * index)?, port(2 + 2 * last)?))
+            };
+            (0..usize::from(*info.get(1)?)).map(entry).collect()
+        }
+        _ => None,
+    }
+}
+
+/// For fuzzers: the expressions of a rule, and the elements of any set that it uses.
+pub fn rule(bytes: &[u8]) {
+    let elements: Rc<[Bounds]> = join_intervals(read_elements(bytes).collect()).into();
+    let expressions = find(bytes, 4).unwrap_or(bytes);
+    if let Some(rule) = Destinations::read(expressions, true, |_| Rc::clone(&elements)) {
+        for address in rule.addresses() {
+            rule.matches(address, 6, 80);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Read-only queries of the ruleset.
+
+use super::attributes::{self, Attributes};
+use super::batch::request;
+use super::{Filter, FilterError};
+
+/// `NFNL_SUBSYS_NFTABLES` in the upper byte, then `NFT_MSG_GETTABLE`, `GETRULE`, `GETSETELEM` and `GETGEN`.
+const GET_TABLE: u16 = 10 << 8 | 1;
+const GET_RULE: u16 = 10 << 8 | 7;
+const GET_ELEMENTS: u16 = 10 << 8 | 13;
+const GET_GENERATION: u16 = 10 << 8 | 16;
+/// The largest part of a dump (`netlink_recvmsg`, `net/netlink/af_netlink.c`).
+const PART: usize = 32 << 10;
+
+/// The families that filter IP packets: `NFPROTO_…` and the name in `nft`.
+const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (5, "netdev"), (10, "ip6")];
+
+/// A table of any program.
+pub(crate) struct ListedTable {
+    number: u8,
+    pub(crate) family: &'static str,
+    pub(crate) name: String,
+}
+
+/// A rule as the kernel lists it.
+pub(crate) struct ListedRule<'a> {
+    pub(crate) chain: &'a str,
+    pub(crate) handle: u64,
+    pub(crate) expressions: &'a [u8],
+}
+
+/// The inclusive bounds of a set element; equal for a single value.
+pub(crate) type Bounds = (Vec<u8>, Vec<u8>);
+
+impl Filter {
+    /// A number that changes with every change of the ruleset.
+    pub(crate) fn generation(&self) -> Result<Option<u32>, FilterError> {
+        let mut generation = None;
+        let query = request(GET_GENERATION, libc::NLM_F_ACK as u16, 0, |_| ());
+        self.dump(&query, PART, |message| generation = attributes::number(message, 1))?;
+        Ok(generation)
+    }
+
+    pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, FilterError> {
+        let mut tables = Vec::new();
+        for (number, family) in FAMILIES {
+            self.dump(&listing(GET_TABLE, number, &[]), PART, |message| {
+                // `NFT_TABLE_F_DORMANT`.
+                let is_active = attributes::number(message, 2).is_none_or(|flags| flags & 1 == 0);
+                let name = attributes::text(message, 1).filter(|_| is_active);
+                tables.extend(name.map(|it| ListedTable { number, family, name: it.to_owned() }));
+            })?;
+        }
+        Ok(tables)
+    }
+
+    pub(crate) fn rules(
+        &self,
+        table: &ListedTable,
+        mut each: impl FnMut(ListedRule<'_>),
+    ) -> Result<(), FilterError> {
+        self.dump(&listing(GET_RULE, table.number, &[&table.name]), PART, |message| {
+            if let Some(chain) = attributes::text(message, 2)
+                && let Some(handle) = attributes::find(message, 3).and_then(<[u8]>::first_chunk)
+                && let Some(expressions) = attributes::find(message, 4)
+            {
+                each(ListedRule { chain, handle: u64::from_be_bytes(*handle), expressions });
+            }
+        })
+    }
+
+    pub(crate) fn elements(
+        &self,
+        table: &ListedTable,
+        set: &str,
+    ) -> Result<Vec<Bounds>, FilterError> {
+        let mut elements = Vec::new();
+        self.dump(&listing(GET_ELEMENTS, table.number, &[&table.name, set]), PART, |message| {
+            elements.extend(read_elements(message));
+        })?;
+        Ok(join_intervals(elements))
+    }
+}
+
+/// A dump request. The table's name is attribute 1, and a set's is 2.
+fn listing(kind: u16, family: u8, names: &[&str]) -> Vec<u8> {
+    request(kind, libc::NLM_F_DUMP as u16, family, |out: &mut Attributes<'_>| {
+        for (attribute, name) in (1..).zip(names) {
+            out.text(attribute, name);
+        }
+    })
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ListedElement {
+    key: Vec<u8>,
+    /// False for the first key behind an interval (`NFT_SET_ELEM_INTERVAL_END`).
+    is_member: bool,
+    /// `NFTA_SET_ELEM_KEY_END`, which intervals of concatenations use instead.
+    last: Option<Vec<u8>>,
+}
+
+pub(super) fn read_elements(message: &[u8]) -> impl Iterator<Item = ListedElement> {
+    attributes::all(attributes::find(message, 3).unwrap_or_default()).filter_map(|(_, element)| {
+        Some(ListedElement {
+            key: attributes::data(element, 1)?.to_vec(),
+            is_member: attributes::number(element, 3).is_none_or(|flags| flags & 1 == 0),
+            last: attributes::data(element, 10).map(<[u8]>::to_vec),
+        })
+    })
+}
+
+pub(super) fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
+    elements.sort_unstable();
+    let has_intervals = elements.iter().any(|it| !it.is_member);
+    let members = elements.iter().enumerate().filter(|(_, it)| it.is_member);
+    let bounds = members.map(|(index, element)| {
+        let last = match (&element.last, elements.get(index + 1)) {
+            (Some(last), _) => last.clone(),
+            _ if !has_intervals => element.key.clone(),
+            (None, Some(next)) => predecessor(&next.key),
+            (None, None) => vec![u8::MAX; element.key.len()],
+        };
+        (element.key.clone(), last)
+    });
+    bounds.collect()
+}
+
+fn predecessor(key: &[u8]) -> Vec<u8> {
+    let mut key = key.to_vec();
+    for byte in key.iter_mut().rev() {
+        *byte = byte.wrapping_sub(1);
+        if *byte != u8::MAX {
+            break;
+        }
+    }
+    key
+}

@@ -1,0 +1,95 @@
+//! Degraded paths to peers, as log lines and events of the Node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube_vip_kubernetes::events::{Event, Subject};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::plan;
+use crate::view::{Probe, View};
+
+/// One filter degrades the paths to all peers within this time, which makes one event.
+const SETTLE: Duration = Duration::from_secs(5);
+
+/// What has been reported of degraded paths.
+#[derive(Default)]
+pub struct PathEvents {
+    /// The description of each degraded path, by peer.
+    degraded: BTreeMap<String, String>,
+    reported: BTreeSet<String>,
+    due: Option<Instant>,
+}
+
+impl PathEvents {
+    /// Logs changes, and returns an event if one is due.
+    pub(crate) fn follow(&mut self, view: &View, now: Instant) -> Option<Event> {
+        let mut degraded = BTreeMap::new();
+        for peer in &view.config.remote_peers {
+            let before = self.degraded.get(&peer.id);
+            let mut probes = peer.addresses.iter().filter_map(|it| view.probes.get(it));
+            let answers = probes.all(|it| matches!(it, Probe::Answered(_)));
+            let of = |v4| plan::degradation(&view.probes, peer, v4);
+            // A path does not recover by its peer going down.
+            let current = of(true).or_else(|| of(false)).or(before.filter(|_| !answers).cloned());
+            match &current {
+                _ if current.as_ref() == before => {}
+                Some(description) => warn!("{description}"),
+                None => info!("the path to {} is no longer degraded", peer.id),
+            }
+            degraded.extend(current.map(|it| (peer.id.clone(), it)));
+        }
+        self.update(degraded, now)
+    }
+
+    fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
+        self.degraded = degraded;
+        let has_news = self.degraded.keys().any(|peer| !self.reported.contains(peer))
+            || self.degraded.is_empty() && !self.reported.is_empty();
+        self.due = has_news.then(|| self.due.unwrap_or(now + SETTLE));
+        self.due.take_if(|due| *due <= now)?;
+        let new = self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer));
+        let (reason, note) = match new {
+            Some((_, text)) => {
+                ("PathDegraded", format!("{text} (peers affected: {})", self.degraded.len()))
+            }
+            None => ("PathRestored", "no path to a peer is degraded any more".to_owned()),
+        };
+        self.reported = self.degraded.keys().cloned().collect();
+        Some(Event {
+            about: Subject::Node,
+            warning: new.is_some(),
+            reason,
+            action: "Forward",
+            note,
+        })
+    }
+
+    /// The time until the next event is due.
+    pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
+        self.due.map(|due| due - now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_that_degrade_together_make_one_event() {
+        let (mut events, start) = (PathEvents::default(), Instant::now());
+        let mut at = |seconds, peers: &[&str]| {
+            let degraded = peers.iter().map(|it| ((*it).to_owned(), "blocked".to_owned()));
+            let event = events.update(degraded.collect(), start + Duration::from_secs(seconds));
+            event.map(|it| it.reason)
+        };
+        assert_eq!(at(0, &["n2"]), None);
+        assert_eq!(at(2, &["n2", "n3"]), None);
+        assert_eq!(at(5, &["n2", "n3"]), Some("PathDegraded"));
+        assert_eq!(at(50, &["n3"]), None);
+        assert_eq!(at(60, &[]), None);
+        assert_eq!(at(65, &[]), Some("PathRestored"));
+        assert_eq!(at(99, &[]), None);
+    }
+}

@@ -1,0 +1,113 @@
+//! Rules written by the real tools, each test in its own network namespace.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use super::*;
+use crate::testing::namespace::in_namespace;
+
+fn load(command: &[&str], input: &str) {
+    let child = Command::new(command[0]).args(&command[1..]).stdin(Stdio::piped()).spawn();
+    let mut child = child.unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    assert!(child.wait().unwrap().success(), "{input}");
+}
+
+fn nft(input: &str) {
+    load(&["nft", "-f", "-"], input);
+}
+
+fn balanced() -> Balanced {
+    let frontend = |vip: &str| ((vip.parse().unwrap(), 443, Protocol::Tcp), Arc::default());
+    Balanced { frontends: ["10.0.0.64", "fd00::64"].map(frontend).into(), by_nftables: false }
+}
+
+fn warnings(balanced: &Balanced) -> Warnings {
+    scan(&Filter::open().unwrap(), balanced).unwrap()
+}
+
+/// Rule number N is in the chain cN.
+fn expect(rules: &[(bool, &str)]) {
+    let found = warnings(&balanced());
+    for (number, (warns, rule)) in rules.iter().enumerate() {
+        let warned = found.keys().any(|(chain, _)| chain.ends_with(&format!(" c{number}")));
+        assert_eq!(warned, *warns, "{rule}");
+    }
+}
+
+#[test]
+fn nftables_rules_that_name_a_balanced_port_are_found() {
+    const RULES: &[(bool, &str)] = &[
+        (true, "ip daddr 10.0.0.64 tcp dport 443 accept"),
+        (true, "ip6 daddr fd00::64 ct state new counter reject"),
+        (true, "ip saddr 10.0.0.7 ip daddr 10.0.0.64 tcp sport 9 tcp dport 443 drop"),
+        (true, "ip daddr { 10.0.0.1, 10.0.0.64 } tcp dport { 80, 400-500 } accept"),
+        (true, "ip daddr { 10.1.0.0/16, 10.0.0.64 } tcp dport 1-1024 accept"),
+        (true, "ip daddr . tcp dport { 10.0.0.64 . 443 } accept"),
+        (true, "ip daddr . tcp dport { 10.0.0.64 . 400-500 } accept"),
+        (true, "ip daddr vmap { 10.0.0.64 : drop }"),
+        (true, "ip daddr != 10.0.0.64 drop"),
+        (true, "ip daddr 10.0.0.64 tcp dport != 22 drop"),
+        (true, "ct original ip daddr 10.0.0.64 accept"),
+        (false, "ip daddr 10.0.0.64 tcp dport 22 accept"),
+        (false, "ip daddr 10.0.0.64 tcp dport { 22, 400-442, 444-65535 } accept"),
+        (false, "ip daddr 10.0.0.64 tcp dport 1000-2000 accept"),
+        (false, "ip daddr 10.0.0.64 udp dport 443 accept"),
+        (false, "ip daddr 10.0.0.64 ip protocol icmp accept"),
+        (false, "ip daddr . tcp dport { 10.0.0.64 . 22, 10.0.0.1 . 443 } accept"),
+        (false, "ip daddr 10.0.0.64/26 accept"),
+        (false, "ip daddr { 10.0.0.0/26, 10.2.0.0/16 } accept"),
+        (false, "ip daddr { 10.0.0.64/26, 10.2.0.0/16 } accept"),
+        (false, "ip saddr 10.0.0.64 accept"),
+        (false, "ip daddr 10.0.0.64 counter"),
+        (false, "ip daddr 10.0.0.64 dnat ip to 10.0.0.1"),
+    ];
+    in_namespace(|| async {
+        let chains =
+            RULES.iter().enumerate().map(|(n, it)| format!("chain c{n} {{ {}; }}\n", it.1));
+        nft(&format!("table inet host {{\n{}}}\n", chains.collect::<String>()));
+        expect(RULES);
+        let with_conntrack = warnings(&Balanced { by_nftables: true, ..balanced() });
+        assert_eq!(with_conntrack.len(), warnings(&balanced()).len() - 1);
+    });
+}
+
+#[test]
+fn iptables_rules_that_name_a_balanced_port_are_found() {
+    const RULES: &[(bool, &str)] = &[
+        (true, "-p tcp --dport 443 -j ACCEPT"),
+        (true, "-s 10.0.0.7 -p tcp --syn -m comment --comment text -j REJECT"),
+        (true, "-p tcp -m multiport --dports 22,400:500 -j DROP"),
+        (false, "-p tcp -m multiport --dports 22,500:600 -j DROP"),
+        (false, "-p tcp --dport 22 -j ACCEPT"),
+        (false, "-p udp --dport 443 -j ACCEPT"),
+    ];
+    in_namespace(|| async {
+        let rules = RULES.iter().enumerate();
+        let rules = rules.map(|(n, it)| format!("-N c{n}\n-A c{n} -d 10.0.0.64 {}\n", it.1));
+        load(&["iptables-nft-restore"], &format!("*filter\n{}COMMIT\n", rules.collect::<String>()));
+        expect(RULES);
+    });
+}
+
+#[test]
+fn managed_rules_are_skipped_and_an_unchanged_ruleset_is_not_scanned() {
+    in_namespace(|| async {
+        for (table, chain, count) in [
+            ("nat", "any", 20_000),
+            ("kube-proxy", "services", 1),
+            ("kube-vip-default.balance", "input", 1),
+            ("filter", "KUBE-EXTERNAL-SERVICES", 5000),
+            ("filter", "cali-pi-policy", 1),
+        ] {
+            let rules = "ip daddr 10.0.0.64 tcp dport 443 drop\n".repeat(count);
+            nft(&format!("table ip {table} {{ chain {chain} {{\n{rules}}}\n}}\n"));
+        }
+        let ((generation, found), cost) = timed(|| rescan(&balanced(), None).unwrap().unwrap());
+        println!("a scan takes {cost:?}");
+        assert_eq!(found, Warnings::new());
+        assert_eq!(rescan(&balanced(), generation).unwrap(), None);
+        nft("table ip filter { chain INPUT { ip daddr 10.0.0.64 drop; }; }\n");
+        assert_eq!(rescan(&balanced(), generation).unwrap().unwrap().1.len(), 1);
+    });
+}

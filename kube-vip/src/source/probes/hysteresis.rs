@@ -1,0 +1,67 @@
+//! The state of one path from a series of probe results: quick to block, slow to reopen.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::view::PathState;
+
+/// Consecutive losses that block a path. A round loses its probe but not its control with a probability of at most
+/// 1/4 at any rate of random loss, so chance does this once in a million rounds at worst.
+pub(super) const MAX_LOSSES: u32 = 10;
+/// A blocked path must work this long before it is used again. Each relapse doubles the time.
+pub(super) const MIN_HOLD: Duration = Duration::from_secs(10);
+const MAX_HOLD: Duration = Duration::from_secs(320);
+
+#[derive(Default)]
+pub(super) struct Hysteresis {
+    state: PathState,
+    losses: u32,
+    passing_since: Option<Instant>,
+    reopened: Option<Instant>,
+    hold: Duration,
+}
+
+impl Hysteresis {
+    pub(super) fn state(&self) -> PathState {
+        self.state
+    }
+
+    /// Whether the path is in use although its last probe was lost.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.state != PathState::Blocked && self.losses > 0
+    }
+
+    /// Whether the path is blocked, or was so recently that the data plane may still avoid it.
+    pub(super) fn was_blocked(&self, now: Instant) -> bool {
+        self.state == PathState::Blocked || self.reopened.is_some_and(|at| now - at < MIN_HOLD)
+    }
+
+    pub(super) fn passed(&mut self, now: Instant) {
+        self.losses = 0;
+        let since = *self.passing_since.get_or_insert(now);
+        match self.state {
+            PathState::Blocked if now - since < self.hold => {}
+            PathState::Blocked => (self.state, self.reopened) = (PathState::Open, Some(now)),
+            PathState::Unknown | PathState::Open => self.state = PathState::Open,
+        }
+    }
+
+    pub(super) fn lost(&mut self, now: Instant, limit: u32) {
+        self.losses = self.losses.saturating_add(1);
+        // A single loss is chance, and would keep a long hold from ever ending.
+        if self.losses > 1 {
+            self.passing_since = None;
+        }
+        if self.losses >= limit && self.state != PathState::Blocked {
+            let is_relapse = self.reopened.is_some_and(|at| now - at < MAX_HOLD);
+            self.hold = if is_relapse { MAX_HOLD.min(self.hold * 2) } else { MIN_HOLD };
+            self.state = PathState::Blocked;
+        }
+    }
+
+    /// The control probe was lost, so the losses so far may have nothing to do with this path.
+    pub(super) fn inconclusive(&mut self) {
+        self.losses = 0;
+    }
+}
