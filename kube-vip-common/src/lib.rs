@@ -14,6 +14,7 @@ pub mod backend;
 pub mod checksum;
 pub mod client;
 pub mod clock;
+pub mod device;
 pub mod event;
 pub mod filter;
 pub mod flow;

@@ -7,6 +7,7 @@ use crate::affinity::Affinity;
 use crate::backend::Backend;
 use crate::client::{ClientEnd, ClientKey};
 use crate::clock::Clock;
+use crate::device::Device;
 use crate::event::{Event, EventTime};
 use crate::filter::Filter;
 use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
@@ -44,6 +45,7 @@ pod!(
     ClientKey,
     Clock,
     Count,
+    Device,
     Endpoint4,
     Endpoint6,
     Event,

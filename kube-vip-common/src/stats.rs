@@ -174,6 +174,10 @@ reasons! {
     ClientUnrecorded = "client_unrecorded",
     /// An ICMP error that was not sent, since there have just been very many: dropped.
     ErrorLimited = "error_limited",
+    /// A frame for a balanced port, addressed to another host and flooded here by a switch: dropped.
+    Flooded = "flooded",
+    /// The kernel failed to update a checksum or resize a reply at TC ingress: dropped.
+    RewriteFailed = "rewrite_failed",
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use kube_vip_common::vip::Vip;
 
 use crate::helpers::boot_time;
 use crate::maps::{self, SETTINGS};
-use crate::{ownership, stage};
+use crate::ownership;
 
 const NANOSECONDS: u64 = 1_000_000_000;
 
@@ -37,9 +37,15 @@ const OVER: u8 = 3;
 /// No network namespace has this number.
 const NOWHERE: u64 = u64::MAX;
 
-/// Who minds the programs now. For [`stage::abandoned`], which all others ask.
+/// The state of the agent, as a global function that the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn abandoned() -> u32 {
+    check().into()
+}
+
 #[inline(always)]
-pub(crate) fn check() -> u8 {
+fn check() -> u8 {
     let touched = maps::clock();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
         return MINDED;
@@ -80,13 +86,13 @@ fn lead_nobody(settings: &mut Settings) {
 /// Whether others may say whose a VIP is.
 #[inline(always)]
 pub(crate) fn believes_all() -> bool {
-    stage::abandoned() != MINDED.into()
+    abandoned() != MINDED.into()
 }
 
 /// Whether the kernel is to answer who asks for a VIP.
 #[inline(always)]
 pub(crate) fn leaves_answers(vip: &Vip) -> bool {
-    match stage::abandoned() as u8 {
+    match abandoned() as u8 {
         MINDED | ALONE => false,
         GONE => !ownership::owned(vip),
         _ => true,
@@ -111,7 +117,7 @@ pub(crate) fn lets_speak(vip: &Vip, speaker: Speaker) -> bool {
     if speaker == Speaker::Agent {
         return owned;
     }
-    match stage::abandoned() as u8 {
+    match abandoned() as u8 {
         MINDED => owned,
         ALONE | GONE if speaker == Speaker::Kernel && owned => true,
         ALONE if speaker == Speaker::Kernel => false,
@@ -131,5 +137,5 @@ fn step_aside() {
         unsafe { (*settings).abandoned_after = SILENCE };
     }
     // That is how long it has been by now.
-    stage::abandoned();
+    abandoned();
 }

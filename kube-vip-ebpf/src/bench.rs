@@ -23,9 +23,12 @@ use network_types::arp::ArpHdr;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::tcp::TcpHdr;
-use programs::egress::Action;
-use programs::frame::{Cursor, Frame};
-use programs::{count, helpers, stage};
+use programs::egress::{Action, clamp, error, unusual};
+use programs::family::{V4, V6};
+use programs::frame::Cursor;
+use programs::hook::{Headroom, Hook};
+use programs::packet::Packet;
+use programs::{count, ingress};
 
 /// What the frame is made again.
 #[repr(C)]
@@ -66,14 +69,14 @@ enum Client {
 /// Makes the frame what it was, but for another flow. Without a number for it, flows are counted
 /// where no stage on the measured ways looks: in the sequence number.
 #[inline(always)]
-fn renew<F: Frame>(frame: &F, client: Client, number: Option<u32>) -> Option<()> {
-    renew_within::<F, false>(frame, client, number)
+fn renew(frame: Packet<'_, impl Hook>, client: Client, number: Option<u32>) -> Option<()> {
+    renew_within::<false>(frame, client, number)
 }
 
 /// The same, of a packet that may be inside another one.
 #[inline(always)]
-fn renew_within<F: Frame, const TUNNEL: bool>(
-    frame: &F,
+fn renew_within<const TUNNEL: bool>(
+    mut frame: Packet<'_, impl Hook>,
     client: Client,
     number: Option<u32>,
 ) -> Option<()> {
@@ -81,7 +84,7 @@ fn renew_within<F: Frame, const TUNNEL: bool>(
     /// read in the order they lie in memory.
     const STRIDE: u32 = 0x9e37_79b1;
     let original = ORIGINAL.get(0)?;
-    let mut cursor = Cursor::new(frame);
+    let mut cursor = Cursor::new(&mut frame);
     *cursor.take()? = original.ethernet;
     if original.family == 0 {
         *cursor.take()? = original.arp;
@@ -135,39 +138,39 @@ pub fn floor_xdp(_: XdpContext) -> u32 {
 }
 
 #[xdp]
-pub fn null_xdp(ctx: XdpContext) -> u32 {
-    renew(&ctx, Client::Source, None);
+pub fn null_xdp(mut ctx: XdpContext) -> u32 {
+    renew(Packet::xdp(&mut ctx), Client::Source, None);
     XDP_PASS
 }
 
 #[xdp]
 pub fn run_xdp(mut ctx: XdpContext) -> u32 {
-    let action = programs::xdp::handle(&mut ctx);
-    renew(&ctx, Client::Source, None);
+    let action = ingress::handle(&mut Packet::xdp(&mut ctx));
+    renew(Packet::xdp(&mut ctx), Client::Source, None);
     number(action)
 }
 
 /// What a program alone on its interface answers. No other may be called: what comes behind has to run.
 #[inline(always)]
-fn number(action: programs::xdp::Action) -> u32 {
-    if action == programs::xdp::Action::Next { XDP_PASS } else { action as u32 }
+fn number(action: ingress::Action) -> u32 {
+    if action == ingress::Action::Next { XDP_PASS } else { action as u32 }
 }
 
 /// The same for packets that come out longer or shorter.
 #[xdp]
 pub fn resized_xdp(mut ctx: XdpContext) -> u32 {
-    let action = programs::xdp::handle(&mut ctx);
+    let action = ingress::handle(&mut Packet::xdp(&mut ctx));
     if let Some(original) = ORIGINAL.get(0) {
-        helpers::grow_head(&mut ctx, original.missing);
+        Packet::xdp(&mut ctx).adjust_head(Headroom::Bytes(original.missing));
     }
-    renew_within::<_, true>(&ctx, Client::Source, None);
+    renew_within::<true>(Packet::xdp(&mut ctx), Client::Source, None);
     number(action)
 }
 
 /// As the agent loads it.
 #[xdp(frags)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
-    let action = programs::xdp::handle(&mut ctx);
+    let action = ingress::handle(&mut Packet::xdp(&mut ctx));
     programs::next::answer(&ctx, action)
 }
 
@@ -177,15 +180,15 @@ pub fn floor_egress(_: TcContext) -> i32 {
 }
 
 #[classifier]
-pub fn null_egress(ctx: TcContext) -> i32 {
-    renew(&ctx, Client::Destination, None);
+pub fn null_egress(mut ctx: TcContext) -> i32 {
+    renew(Packet::tc(&mut ctx), Client::Destination, None);
     Action::Next as i32
 }
 
 #[classifier]
-pub fn run_egress(ctx: TcContext) -> i32 {
+pub fn run_egress(mut ctx: TcContext) -> i32 {
     let action = programs::egress::handle(&ctx);
-    renew(&ctx, Client::Destination, None);
+    renew(Packet::tc(&mut ctx), Client::Destination, None);
     action as i32
 }
 
@@ -198,9 +201,9 @@ pub fn kube_vip_egress(ctx: TcContext) -> i32 {
 /// Sends one frame after the other, each of the next flow. The pages of frames are used again with
 /// whatever their last receiver left in them, so all of the headers is written.
 #[xdp]
-pub fn generate_xdp(ctx: XdpContext) -> u32 {
+pub fn generate_xdp(mut ctx: XdpContext) -> u32 {
     let number = count::next(&LIVE, MADE) as u32;
-    renew(&ctx, Client::Source, Some(number));
+    renew(Packet::xdp(&mut ctx), Client::Source, Some(number));
     XDP_TX
 }
 
@@ -226,104 +229,104 @@ pub fn bounce_xdp(_: XdpContext) -> u32 {
 
 /// Programs that are one global function each, so that the verifier says what that one takes.
 macro_rules! alone {
-    ($($name:ident: $stage:ident($($argument:expr),*);)+) => {
+    ($($name:ident: $stage:expr $(, $argument:expr)*;)+) => {
         $(#[xdp]
-        pub fn $name(ctx: XdpContext) -> u32 {
-            stage::$stage(ctx.ctx, $($argument),*) as u32
+        pub fn $name(mut ctx: XdpContext) -> u32 {
+            $stage(&mut Packet::xdp(&mut ctx), $($argument),*) as u32
         })+
     };
 }
 
 alone! {
-    only_unusual4: unusual4(0);
-    only_unusual6: unusual6(0);
-    only_located4: located4(0);
-    only_located6: located6(0);
-    only_follow4: follow4(0);
-    only_follow6: follow6(0);
-    only_remember4: remember4(0);
-    only_remember6: remember6(0);
-    only_nat_error4: nat_error4(0);
-    only_nat_error6: nat_error6(0);
-    only_error4: error4(0);
-    only_error6: error6(0);
-    only_open4: open4(0);
-    only_open6: open6(0);
-    only_begin4: begin4(0);
-    only_begin6: begin6(0);
-    only_recorded4: recorded4(0);
-    only_recorded6: recorded6(0);
-    only_stray4: stray4(0);
-    only_stray6: stray6(0);
-    only_uncopied4: uncopied4(0);
-    only_uncopied6: uncopied6(0);
-    only_second4: second4(0);
-    only_second6: second6(0);
-    only_decapsulate4: decapsulate4(0);
-    only_decapsulate6: decapsulate6(0);
-    only_tunnel4: tunnel4(0);
-    only_tunnel6: tunnel6(0);
-    only_probe4: probe4(0);
-    only_probe6: probe6(0);
-    only_unbalanced4: unbalanced4(0);
-    only_unbalanced6: unbalanced6(0);
-    only_guarded4: guarded4(0);
-    only_guarded6: guarded6(0);
-    only_refuse4: refuse4(0);
-    only_refuse6: refuse6(0);
-    only_locate4: locate4(0);
-    only_locate6: locate6(0);
-    only_nat4: nat4(0);
-    only_nat6: nat6(0);
-    only_left4: left4(0);
-    only_left6: left6(0);
-    only_nat_open4: nat_open4(0);
-    only_nat_open6: nat_open6(0);
-    only_nat_seek4: nat_seek4(0);
-    only_nat_seek6: nat_seek6(0);
-    only_nat_begin4: nat_begin4(0);
-    only_nat_begin6: nat_begin6(0);
-    only_nat_reply4: nat_reply4(0);
-    only_nat_reply6: nat_reply6(0);
-    only_pop_tags: pop_tags();
-    only_push_tags: push_tags(0, XDP_PASS);
-    only_arp: arp();
-    only_nd: nd();
+    only_unusual4: ingress::unusual::run::<V4>, 0;
+    only_unusual6: ingress::unusual::run::<V6>, 0;
+    only_located4: ingress::located::run::<V4>, 0;
+    only_located6: ingress::located::run::<V6>, 0;
+    only_follow4: ingress::fragments::follow::<V4>, 0;
+    only_follow6: ingress::fragments::follow::<V6>, 0;
+    only_remember4: ingress::fragments::remember::<V4>, 0;
+    only_remember6: ingress::fragments::remember::<V6>, 0;
+    only_nat_error4: ingress::nat_error::run::<V4>, 0;
+    only_nat_error6: ingress::nat_error::run::<V6>, 0;
+    only_error4: ingress::error::run::<V4>, 0;
+    only_error6: ingress::error::run::<V6>, 0;
+    only_open4: ingress::open::run::<V4>, 0;
+    only_open6: ingress::open::run::<V6>, 0;
+    only_begin4: ingress::begin::run::<V4>, 0;
+    only_begin6: ingress::begin::run::<V6>, 0;
+    only_recorded4: ingress::recorded::run::<V4>, 0;
+    only_recorded6: ingress::recorded::run::<V6>, 0;
+    only_stray4: ingress::stray::run::<V4>, 0;
+    only_stray6: ingress::stray::run::<V6>, 0;
+    only_uncopied4: ingress::uncopied::run::<V4>, 0;
+    only_uncopied6: ingress::uncopied::run::<V6>, 0;
+    only_second4: ingress::second::run::<V4>, 0;
+    only_second6: ingress::second::run::<V6>, 0;
+    only_decapsulate4: ingress::decapsulate::run::<V4>, 0;
+    only_decapsulate6: ingress::decapsulate::run::<V6>, 0;
+    only_tunnel4: ingress::tunnel::run::<V4>, 0;
+    only_tunnel6: ingress::tunnel::run::<V6>, 0;
+    only_probe4: ingress::probe::run::<V4>, 0;
+    only_probe6: ingress::probe::run::<V6>, 0;
+    only_unbalanced4: ingress::unbalanced::run::<V4>, 0;
+    only_unbalanced6: ingress::unbalanced::run::<V6>, 0;
+    only_guarded4: ingress::guarded::run::<V4>, 0;
+    only_guarded6: ingress::guarded::run::<V6>, 0;
+    only_refuse4: ingress::refuse::run::<V4>, 0;
+    only_refuse6: ingress::refuse::run::<V6>, 0;
+    only_locate4: ingress::locate::run::<V4>, 0;
+    only_locate6: ingress::locate::run::<V6>, 0;
+    only_nat4: ingress::nat::run::<V4>, 0;
+    only_nat6: ingress::nat::run::<V6>, 0;
+    only_left4: ingress::left::run::<V4>, 0;
+    only_left6: ingress::left::run::<V6>, 0;
+    only_nat_open4: ingress::nat_open::run::<V4>, 0;
+    only_nat_open6: ingress::nat_open::run::<V6>, 0;
+    only_nat_seek4: ingress::nat_seek::run::<V4>, 0;
+    only_nat_seek6: ingress::nat_seek::run::<V6>, 0;
+    only_nat_begin4: ingress::nat_begin::run::<V4>, 0;
+    only_nat_begin6: ingress::nat_begin::run::<V6>, 0;
+    only_nat_reply4: ingress::nat_reply::run::<V4>, 0;
+    only_nat_reply6: ingress::nat_reply::run::<V6>, 0;
+    only_pop_tags: ingress::vlan::pop;
+    only_push_tags: ingress::vlan::push, 0, XDP_PASS;
+    only_arp: ingress::arp::run;
+    only_nd: ingress::nd::run;
 }
 
 #[classifier]
 pub fn only_behind_tags(ctx: TcContext) -> i32 {
-    stage::behind_tags(ctx.skb.skb) as i32
+    unusual::behind_tags(ctx.skb.skb) as i32
 }
 
 #[classifier]
 pub fn only_clamp4(ctx: TcContext) -> i32 {
-    stage::clamp4(ctx.skb.skb) as i32
+    clamp::clamp4(ctx.skb.skb) as i32
 }
 
 #[classifier]
 pub fn only_clamp6(ctx: TcContext) -> i32 {
-    stage::clamp6(ctx.skb.skb) as i32
+    clamp::clamp6(ctx.skb.skb) as i32
 }
 
 #[classifier]
 pub fn only_error_leaving4(ctx: TcContext) -> i32 {
-    stage::error_leaving4(ctx.skb.skb, 14)
+    error::error_leaving4(ctx.skb.skb, 14)
 }
 
 #[classifier]
 pub fn only_error_leaving6(ctx: TcContext) -> i32 {
-    stage::error_leaving6(ctx.skb.skb, 14)
+    error::error_leaving6(ctx.skb.skb, 14)
 }
 
 #[classifier]
 pub fn only_unusual_reply4(ctx: TcContext) -> i32 {
-    stage::unusual_reply4(ctx.skb.skb, 14)
+    unusual::unusual_reply4(ctx.skb.skb, 14)
 }
 
 #[classifier]
 pub fn only_unusual_reply6(ctx: TcContext) -> i32 {
-    stage::unusual_reply6(ctx.skb.skb, 14)
+    unusual::unusual_reply6(ctx.skb.skb, 14)
 }
 
 #[unsafe(link_section = "license")]

@@ -3,6 +3,7 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 
+use crate::hook::Hook;
 use crate::maps::{BACKEND_STATS, FRONTEND_STATS, STATS};
 
 /// Counts one packet for a reason.
@@ -48,18 +49,18 @@ pub fn call(reason: Reason) {
 
 /// Counts what arrived for a frontend.
 #[inline(always)]
-pub fn frontend(id: u32, bytes: u64) {
+pub fn frontend(ctx: impl Hook, id: u32, bytes: u64) {
     if let Some(traffic) = FRONTEND_STATS.get_ptr_mut(id) {
         // SAFETY: as in `reason`.
-        add(unsafe { &mut *traffic }, 1, bytes);
+        add(unsafe { &mut *traffic }, ctx.segments(), bytes);
     }
 }
 
 /// Counts what went to a backend.
 #[inline(always)]
-pub fn sent(id: u32, bytes: u64) {
+pub fn sent(ctx: impl Hook, id: u32, bytes: u64) {
     if let Some(traffic) = backend(id) {
-        add(&mut traffic.sent, 1, bytes);
+        add(&mut traffic.sent, ctx.segments(), bytes);
     }
 }
 

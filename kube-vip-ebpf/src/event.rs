@@ -1,17 +1,17 @@
 //! Tells the agent of rare things, at most one of a kind per interval.
 
-use aya_ebpf::programs::XdpContext;
 use kube_vip_common::address::{Address, MacAddress};
 use kube_vip_common::event::{CLIENT_ELSEWHERE, Event, EventTime, INTERVAL, PORTS_EXHAUSTED};
 use kube_vip_common::stats::Reason;
 
 use crate::helpers::boot_time;
+use crate::hook::Hook;
 use crate::maps::{EVENT_TIMES, EVENTS};
 use crate::{count, log};
 
 /// Somebody at `mac` claims the VIP `address`.
 #[inline(always)]
-pub fn conflict(ctx: &XdpContext, kind: u32, address: Address, mac: [u8; 6]) {
+pub fn conflict(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) {
     count::reason(Reason::AddressConflict);
     if tell(ctx, kind, address, mac) {
         log::rare(ctx, Reason::AddressConflict, mac);
@@ -20,20 +20,20 @@ pub fn conflict(ctx: &XdpContext, kind: u32, address: Address, mac: [u8; 6]) {
 
 /// No port was found for another translated connection to the backend at `address`.
 #[inline(always)]
-pub fn ports_exhausted(ctx: &XdpContext, address: Address) {
+pub fn ports_exhausted(ctx: impl Hook, address: Address) {
     count::reason(Reason::NatPortsExhausted);
     tell(ctx, PORTS_EXHAUSTED, address, [0; 6]);
 }
 
 /// A packet of a client's translated connection has come from another place on the link than those before.
 #[inline(always)]
-pub fn client_elsewhere(ctx: &XdpContext, address: Address) {
+pub fn client_elsewhere(ctx: impl Hook, address: Address) {
     tell(ctx, CLIENT_ELSEWHERE, address, [0; 6]);
 }
 
 /// Whether the kind was due.
 #[inline(always)]
-fn tell(ctx: &XdpContext, kind: u32, address: Address, mac: [u8; 6]) -> bool {
+fn tell(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) -> bool {
     let time = boot_time();
     // Two CPUs may both find the interval over: two events instead of one do no harm.
     let due = EVENT_TIMES.get(kind).is_some_and(|last| time.wrapping_sub(last.time) >= INTERVAL);
@@ -41,7 +41,7 @@ fn tell(ctx: &XdpContext, kind: u32, address: Address, mac: [u8; 6]) -> bool {
         count::reason(Reason::EventSuppressed);
         return false;
     }
-    let ifindex = ctx.ingress_ifindex() as u32;
+    let ifindex = ctx.ifindex();
     let event = Event { time, kind, ifindex, address, mac: MacAddress::new(mac), pad: 0 };
     if EVENTS.output(event, 0).is_err() {
         count::reason(Reason::EventSuppressed);

@@ -1,9 +1,9 @@
 //! Bytes of a packet as references that are checked once.
 //!
 //! A [`Cursor`] walks a frame from its start and hands out headers that never overlap; they borrow
-//! the context, so nothing can keep one across a change of the frame's length.
+//! the [`Packet`], so nothing can keep one across a change of the frame's length.
 
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::programs::TcContext;
 use kube_vip_common::client::ClientKey;
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use kube_vip_common::fragment::FragmentKey;
@@ -15,68 +15,8 @@ use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
 
-use crate::stage;
-
-/// Something that has a frame: where it starts and ends.
-pub trait Frame {
-    /// First byte.
-    fn start(&self) -> usize;
-    /// Behind the last byte that can be read directly.
-    fn end(&self) -> usize;
-    /// Steps over IPv6 extension headers, see [`crate::family::V6`]: by a function of its own, so that
-    /// the verifier walks every chain once and not at every place that meets one.
-    fn extensions(&self, start: usize, next: u8) -> u64;
-}
-
-/// Reads a word of a context. Volatile, because LLVM would otherwise read it before a call and hand
-/// the number to the function called: there the verifier does not know it for a packet's address.
-macro_rules! word {
-    ($context:expr, $field:ident) => {
-        // SAFETY: the context is valid for the program's whole run.
-        unsafe { (&raw const (*$context).$field).read_volatile() as usize }
-    };
-}
-
-impl Frame for XdpContext {
-    #[inline(always)]
-    fn start(&self) -> usize {
-        word!(self.ctx, data)
-    }
-
-    #[inline(always)]
-    fn end(&self) -> usize {
-        word!(self.ctx, data_end)
-    }
-
-    #[inline(always)]
-    fn extensions(&self, start: usize, next: u8) -> u64 {
-        stage::extensions(self.ctx, start as u64, next.into())
-    }
-}
-
-impl Frame for TcContext {
-    #[inline(always)]
-    fn start(&self) -> usize {
-        word!(self.skb.skb, data)
-    }
-
-    #[inline(always)]
-    fn end(&self) -> usize {
-        word!(self.skb.skb, data_end)
-    }
-
-    #[inline(always)]
-    fn extensions(&self, start: usize, next: u8) -> u64 {
-        stage::extensions_leaving(self.skb.skb, start as u64, next.into())
-    }
-}
-
-/// The same context once more, for a stage that is a function of its own: such a one takes it by
-/// value, in a register, because the verifier does not follow a context through memory.
-#[inline(always)]
-pub fn again(ctx: &mut XdpContext) -> XdpContext {
-    XdpContext::new(ctx.ctx)
-}
+use crate::hook::{Frame, Hook};
+use crate::packet::Packet;
 
 /// Types that can lie anywhere in a frame.
 ///
@@ -238,34 +178,67 @@ unsafe impl Key<4> for Endpoint6 {}
 // SAFETY: as above.
 unsafe impl Key<4> for ClientKey {}
 
-/// A place in a frame that moves towards its end.
-pub struct Cursor<'a> {
+/// A position in a frame that moves towards its end.
+pub struct Cursor<'a, const WRITES: bool = true> {
     at: usize,
     end: usize,
-    /// What tells the fragments of a packet from others between the same two, where the cursor has
-    /// stepped over the header that says it.
+    /// The identification of a fragment, once the cursor has passed the header that holds it.
     pub fragment: u32,
     frame: core::marker::PhantomData<&'a mut [u8]>,
 }
 
 impl<'a> Cursor<'a> {
-    /// At the start of the frame, which stays borrowed while headers of it are.
+    /// At the start of the packet, which stays borrowed while its headers are.
     #[inline(always)]
-    pub fn new<F: Frame>(frame: &'a F) -> Self {
+    pub fn new(packet: &'a mut Packet<'_, impl Hook>) -> Self {
+        // SAFETY: the packet is borrowed exclusively.
+        unsafe { Self::unchecked(packet.context()) }
+    }
+
+    /// The next bytes as a header, unless the frame ends before.
+    #[inline(always)]
+    pub fn take<T: Wire>(&mut self) -> Option<&'a mut T> {
+        // SAFETY: inside the frame; aligned and valid by `Wire`; handed out once, because the cursor moves on.
+        self.advance::<T>().map(|at| unsafe { &mut *at })
+    }
+}
+
+impl<'a> Cursor<'a, false> {
+    /// At the start of a packet that is only read.
+    #[inline(always)]
+    pub fn read(ctx: &'a TcContext) -> Self {
+        // SAFETY: a `Packet` would borrow the context exclusively.
+        unsafe { Self::unchecked(ctx) }
+    }
+
+    /// The next bytes as a header, unless the frame ends before.
+    #[inline(always)]
+    pub fn take<T: Wire>(&mut self) -> Option<&'a T> {
+        // SAFETY: inside the frame; aligned and valid by `Wire`. The verifier refuses any use after a helper has
+        // changed the packet.
+        self.advance::<T>().map(|at| unsafe { &*at })
+    }
+}
+
+impl<const WRITES: bool> Cursor<'_, WRITES> {
+    /// At the start of a frame.
+    ///
+    /// # Safety
+    ///
+    /// The bytes that it will take or peek at must not be borrowed in a conflicting way.
+    #[inline(always)]
+    pub(crate) unsafe fn unchecked(frame: impl Frame) -> Self {
         Self { at: frame.start(), end: frame.end(), fragment: 0, frame: core::marker::PhantomData }
     }
 
-    /// The next bytes as a header, or nothing where the frame ends before.
     #[inline(always)]
-    pub fn take<T: Wire>(&mut self) -> Option<&'a mut T> {
+    fn advance<T>(&mut self) -> Option<*mut T> {
         let at = self.at;
         if at + size_of::<T>() > self.end {
             return None;
         }
         self.at = at + size_of::<T>();
-        // SAFETY: inside the frame by the check above; aligned and valid by `Wire`; handed out
-        // only once, because the cursor has moved on.
-        Some(unsafe { &mut *(at as *mut T) })
+        Some(at as *mut T)
     }
 
     /// The next bytes as a header, which stay next.
@@ -280,16 +253,10 @@ impl<'a> Cursor<'a> {
 
     /// Where it is, in bytes from the frame's start.
     #[inline(always)]
-    pub fn offset<F: Frame>(&self, frame: &F) -> usize {
+    pub fn offset(&self, frame: impl Frame) -> usize {
         // At once: the frame's start is half a register to LLVM, and kept until later it would be
         // stored as such, which the verifier does not allow with an address.
         core::hint::black_box(self.at - frame.start())
-    }
-
-    /// How many bytes of the frame it has left behind.
-    #[inline(always)]
-    pub fn place<F: Frame>(&self, frame: &F) -> u64 {
-        (self.at - frame.start()) as u64
     }
 
     /// Leaves bytes out. Whether they exist is seen at the next `take`.
@@ -301,18 +268,4 @@ impl<'a> Cursor<'a> {
         // SAFETY: reads a local variable.
         self.at = unsafe { core::ptr::read_volatile(&raw const at) };
     }
-}
-
-/// Length of the frame in bytes, Ethernet header included, given that of its packet by its own word:
-/// of a frame in several buffers (`xdp.frags`) only the first can be seen.
-#[inline(always)]
-pub fn length<F: Frame>(frame: &F, packet: u32) -> u64 {
-    let (seen, told) = (visible(frame), u64::from(packet) + size_of::<EthHdr>() as u64);
-    if seen > told { seen } else { told }
-}
-
-/// Bytes that can be read directly.
-#[inline(always)]
-pub fn visible<F: Frame>(frame: &F) -> u64 {
-    (frame.end() - frame.start()) as u64
 }

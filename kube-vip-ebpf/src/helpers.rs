@@ -5,8 +5,10 @@ use core::ffi::c_void;
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::Global;
 use aya_ebpf::helpers::generated as raw;
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::programs::TcContext;
 use kube_vip_common::checksum::Sum;
+
+use crate::hook::{Hook, Raw};
 
 /// Nanoseconds of `CLOCK_BOOTTIME`. About 30 ns: only on rare paths.
 ///
@@ -65,12 +67,16 @@ pub fn connection_refused() {
 ///
 /// Minimum kernel: 4.20.
 #[inline(always)]
-pub fn is_awaited<const WORDS: usize>(ctx: &XdpContext, tuple: &[u64; WORDS], length: u32) -> bool {
+pub fn is_awaited<const WORDS: usize>(ctx: impl Hook, tuple: &[u64; WORDS], length: u32) -> bool {
     /// `BPF_F_CURRENT_NETNS`: that of the interface.
     const HERE: u64 = u64::MAX;
     /// `TCP_ESTABLISHED`, which is said of UDP too (Linux net/ipv4/datagram.c).
     const CONNECTED: u32 = 1;
-    let (ctx, tuple) = (ctx.as_ptr(), tuple.as_ptr().cast_mut().cast());
+    let ctx = match ctx.raw() {
+        Raw::Xdp(ctx) => ctx.cast(),
+        Raw::Tc(ctx) => ctx.cast(),
+    };
+    let tuple = tuple.as_ptr().cast_mut().cast();
     // SAFETY: the context is the program's own; the helper reads `length` bytes, which callers have.
     let socket = unsafe { raw::bpf_sk_lookup_udp(ctx, tuple, length, HERE, 0) };
     if socket.is_null() {
@@ -81,34 +87,6 @@ pub fn is_awaited<const WORDS: usize>(ctx: &XdpContext, tuple: &[u64; WORDS], le
     // SAFETY: the reference that the helper gave, which nobody uses any more.
     unsafe { raw::bpf_sk_release(socket.cast()) };
     state == CONNECTED
-}
-
-/// Brings the frame to `length` bytes, all of them in its first buffer, by moving its end; `packet` is
-/// the length of what it carries now, as in [`length`](crate::frame::length). Fails where there is no
-/// room, and where the packet was not as long as it said.
-///
-/// Minimum kernel: 4.18 to shrink, 5.8 to grow.
-#[inline(always)]
-pub fn set_length(ctx: &mut XdpContext, packet: u32, length: u64) -> Option<()> {
-    let delta = length as i64 - crate::frame::length(ctx, packet) as i64;
-    if delta != 0 {
-        // SAFETY: the context is the program's own; `&mut` ends every borrow of the frame.
-        let result = unsafe { raw::bpf_xdp_adjust_tail(ctx.ctx, delta as i32) };
-        if result != 0 {
-            return None;
-        }
-    }
-    (crate::frame::visible(ctx) == length).then_some(())
-}
-
-/// Makes room for `bytes` before the frame's first byte, or takes so many away where it is negative.
-///
-/// Minimum kernel: 4.10.
-#[inline(always)]
-pub fn grow_head(ctx: &mut XdpContext, bytes: i32) -> Option<()> {
-    // SAFETY: as in `set_length`.
-    let result = unsafe { raw::bpf_xdp_adjust_head(ctx.ctx, -bytes) };
-    (result == 0).then_some(())
 }
 
 /// Sends the frame out through another interface; the value is what the program returns.

@@ -1,30 +1,33 @@
-//! The kernel side of kube-vip: what arrives ([`xdp`]), what leaves ([`egress`]), and what processes
+//! The kernel side of kube-vip: what arrives ([`ingress`], at XDP or [`tc`]), what leaves ([`egress`]), and what processes
 //! of this host ask for ([`cgroup`]).
 //!
 //! Each stage is a file and can be read alone. Packet bytes are reached through [`frame`], maps
-//! through [`maps`]; most `unsafe` code is in those two.
+//! through [`maps`]; most `unsafe` code is in those two and in [`hook`].
 #![no_std]
 #![expect(
     clippy::needless_pass_by_value,
-    reason = "a stage that is a function of its own takes the context in a register, see frame::again"
+    reason = "a stage that is a function of its own takes the context in a register, see Packet::reborrow"
 )]
 
 mod abandoned;
 pub mod cgroup;
 pub mod count;
+mod device;
 pub mod egress;
 mod ethertype;
 pub mod event;
 pub mod family;
 pub mod frame;
 pub mod helpers;
+pub mod hook;
+pub mod ingress;
 pub mod log;
 pub mod maps;
 pub mod next;
 pub mod ownership;
+pub mod packet;
 pub mod record;
-pub mod stage;
-pub mod xdp;
+pub mod tc;
 
 /// Programs cannot panic: the verifier refuses what could get here.
 #[cfg(not(test))]

@@ -11,6 +11,7 @@
 use aya_ebpf::macros::{cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, TcContext, XdpContext};
 use kube_vip_ebpf as programs;
+use programs::packet::Packet;
 
 /// What arrives on an uplink. Frames in several buffers too: all that is read or written is in the
 /// first one, which has the headers.
@@ -19,16 +20,24 @@ use kube_vip_ebpf as programs;
 #[xdp(frags)]
 #[inline(always)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
-    let action = programs::xdp::handle(&mut ctx);
+    let action = programs::ingress::handle(&mut Packet::xdp(&mut ctx));
     programs::next::answer(&ctx, action)
 }
 
-/// The same until the agent has loaded that one.
+/// The same balancer at TC ingress.
+#[classifier]
+#[inline(always)]
+pub fn kube_vip_tc(mut ctx: TcContext) -> i32 {
+    programs::tc::handle(&mut ctx)
+}
+
+/// Never attached. Loading it shows whether the kernel takes several buffers, and a tail call beside a function,
+/// without the cost of verifying `kube_vip_xdp` on hosts that use TC.
 #[xdp(frags)]
 #[inline(always)]
-pub fn kube_vip_first(mut ctx: XdpContext) -> u32 {
-    let action = programs::xdp::handle_first(&mut ctx);
-    programs::next::answer(&ctx, action)
+pub fn kube_vip_check(mut ctx: XdpContext) -> u32 {
+    programs::ingress::vlan::pop(&mut Packet::xdp(&mut ctx));
+    programs::next::answer(&ctx, programs::ingress::Action::Next)
 }
 
 /// What leaves through an uplink.

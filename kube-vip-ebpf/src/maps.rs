@@ -13,6 +13,7 @@ use kube_vip_common::affinity::{self, Affinity};
 use kube_vip_common::backend::Backend;
 use kube_vip_common::client::{ClientEnd, ClientKey};
 use kube_vip_common::clock::Clock;
+use kube_vip_common::device::Device;
 use kube_vip_common::event::{Event, EventTime, KINDS};
 use kube_vip_common::filter::{FILTERS, Filter, WORDS};
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
@@ -32,7 +33,6 @@ use kube_vip_common::vip::Vip;
 use crate::family::Record;
 use crate::frame::{Key, numbers, octets};
 use crate::helpers::{boot_time, look_up};
-use crate::stage;
 
 /// `BPF_F_INNER_MAP` (Linux 5.10): tables of different lengths fit into one outer map.
 const INNER_MAP: usize = 0x1000;
@@ -100,6 +100,14 @@ pub static PEER_IPS: HashMap<Address, Peer, 512> = HashMap::new();
 /// Interface index → own Ethernet address there.
 #[btf_map]
 pub static UPLINKS: HashMap<u32, Uplink, 64> = HashMap::new();
+
+/// Interface index → how it differs from a plain Ethernet uplink.
+#[btf_map]
+pub static DEVICES: HashMap<u32, Device, 256> = HashMap::new();
+
+/// VIP → the Ethernet address of its macvlan. The uplink below sees ARP and ND requests first, and answers them.
+#[btf_map]
+pub static VIP_MACS: HashMap<Address, Uplink, { lease::LEASES }, NO_PREALLOC> = HashMap::new();
 
 /// Interface index → the XDP program of the next instance there. Uplinks with higher numbers cannot be
 /// shared.
@@ -321,6 +329,30 @@ pub fn own_mac(ifindex: u32) -> Option<[u8; 6]> {
     unsafe { UPLINKS.get(ifindex).map(|uplink| uplink.mac.octets) }
 }
 
+/// The Ethernet address with which a request for a VIP is answered on an uplink.
+#[inline(always)]
+pub fn vip_mac(vip: &Address, ifindex: u32) -> Option<[u8; 6]> {
+    // SAFETY: as in `own_mac`.
+    unsafe { VIP_MACS.get(vip).or_else(|| UPLINKS.get(ifindex)).map(|uplink| uplink.mac.octets) }
+}
+
+/// The flags of an interface in `DEVICES`.
+#[inline(always)]
+pub fn device_flags(ifindex: u32) -> u32 {
+    // SAFETY: one word, copied.
+    unsafe { DEVICES.get(ifindex).map_or(0, |device| device.flags) }
+}
+
+/// The bond that an interface is a port of, or else the interface itself.
+#[inline(always)]
+pub fn bond_or_self(ifindex: u32) -> u32 {
+    // SAFETY: one word, copied.
+    match unsafe { DEVICES.get(ifindex).map_or(0, |device| device.bond) } {
+        0 => ifindex,
+        bond => bond,
+    }
+}
+
 /// The slot of a frontend's client, where the client's address alone chooses it: its own, unless the
 /// client stays with a backend that was in there before.
 #[inline(always)]
@@ -371,7 +403,7 @@ pub fn leaves_udp() -> bool {
 #[inline(always)]
 pub fn empty_filters() {
     for part in 0..FILTERS * WORDS / PART {
-        stage::empty_part(part as u32);
+        empty_part(part as u32);
     }
 }
 
@@ -379,16 +411,18 @@ pub fn empty_filters() {
 const PART: usize = 64;
 
 /// Empties that part of all the words in `FILTER`.
-#[inline(always)]
-pub fn empty_part(part: u32) {
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn empty_part(part: u32) -> u32 {
     const PARTS: u32 = (WORDS / PART) as u32;
-    let Some(filter) = FILTER.get_ptr_mut(part / PARTS) else { return };
+    let Some(filter) = FILTER.get_ptr_mut(part / PARTS) else { return 0 };
     let first = (part % PARTS) as usize * PART;
     for word in first..first + PART {
         // SAFETY: the element stays allocated, and `word` is within it. Volatile, or LLVM would make
         // a memset of this, which there is none of.
         unsafe { (&raw mut (*filter).words[word]).write_volatile(0) };
     }
+    0
 }
 
 /// The number of a try to find a port; two CPUs may get the same, and find the port taken.

@@ -5,8 +5,8 @@ use aya_ebpf::Global;
 use aya_ebpf::bindings::xdp_action::XDP_PASS;
 use aya_ebpf::programs::XdpContext;
 
+use crate::ingress::Action;
 use crate::maps::NEXT;
-use crate::xdp::Action;
 
 /// 0 where the kernel lets no program with functions end in another one; set by the agent when it loads
 /// the programs.

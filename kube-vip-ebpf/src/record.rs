@@ -4,10 +4,12 @@
 use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, ENDS, RESET, is_over};
 use kube_vip_common::frontend::CLIENT_AFFINITY;
 use kube_vip_common::nat::Signs;
+use kube_vip_common::settings::REPLICATES;
+use kube_vip_common::stats::Reason;
 
+use crate::count;
 use crate::family::{Family, Ports, Record as _, Records};
-use crate::maps::{self, BACKENDS};
-use crate::xdp::nat;
+use crate::maps::{self, BACKENDS, SETTINGS};
 
 /// The backend of a connection that is known here, by the tuple client → VIP.
 #[inline(always)]
@@ -80,7 +82,16 @@ fn tell<F: Family>(flow: &F::Tuple) {
     let (_, vip, ports) = F::tuple_parts(flow);
     let frontend = maps::frontend(F::frontend_key(vip, ports));
     if frontend.is_some_and(|frontend| frontend.flags & CLIENT_AFFINITY != 0) {
-        nat::tell::<F>(flow);
+        replicate::<F>(flow);
+    }
+}
+
+/// Tells the agent of a flow that has begun or come a step further, where other hosts are to know.
+#[inline(always)]
+pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
+    let replicates = SETTINGS.get(0).is_some_and(|settings| settings.flags & REPLICATES != 0);
+    if replicates && !F::nat_tell(flow) {
+        count::reason(Reason::NatUntold);
     }
 }
 
@@ -170,7 +181,7 @@ pub fn answered<F: Family>(reply: &F::Tuple, acknowledgement: u32) {
 /// What the client of a half-open connection will acknowledge, as [`sequence`] has it; 0 while the
 /// backend has not answered.
 ///
-/// [`sequence`]: crate::xdp::transport::sequence
+/// [`sequence`]: crate::family::sequence
 #[inline(always)]
 pub fn answer<F: Family>(reply: &F::Tuple) -> u64 {
     maps::read(F::half(), reply, F::Endpoint::answer).unwrap_or(0)

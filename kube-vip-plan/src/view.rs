@@ -171,6 +171,12 @@ pub struct Link {
     pub other_names: Vec<String>,
     /// The number of the interface that it stands on, where that is in the same network namespace.
     pub parent: Option<u32>,
+    /// The index of the bond or bridge that it is a port of.
+    pub controller: Option<u32>,
+    /// The driver of a physical device; empty if unknown.
+    pub driver: String,
+    /// Its packets begin with the IP header.
+    pub lacks_ethernet: bool,
 }
 
 /// The way to an address, as routes and neighbours have it now.

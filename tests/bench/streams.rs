@@ -35,7 +35,7 @@ struct Line {
 }
 
 pub(crate) fn topology() -> Result<Topology> {
-    Topology::bridge(2, 1)?.with(PLAIN)
+    Ok(Topology::bridge(2, 1)?.with(PLAIN)?.native())
 }
 
 /// Over veth, or in a virtual machine over virtio.
@@ -57,13 +57,13 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let mut cluster = Cluster::start_as(lab, &balancers, Setup::default())?;
     let mut rows = compare(&format!("{driver}, native"), &cluster.lab, plan)?;
     for node in cluster.lab.nodes() {
-        let config = Config { xdp_mode: "generic", ..Config::of(&cluster.lab, node, &balancers) };
+        let config = Config { xdp_mode: "tc", ..Config::of(&cluster.lab, node, &balancers) };
         let agent = cluster.agents.on(node.name());
         agent.rewrite(&config)?;
-        agent.wait_until("generic XDP", |status| status["uplinks"][0]["xdp"] == "generic")?;
+        agent.wait_until("TC ingress", |status| status["uplinks"][0]["xdp"] == "tc")?;
     }
     cluster.agents.on(OWNER).wait_for(&balancers)?;
-    rows.extend(compare(&format!("{driver}, generic"), &cluster.lab, plan)?);
+    rows.extend(compare(&format!("{driver}, TC"), &cluster.lab, plan)?);
     Ok(rows)
 }
 

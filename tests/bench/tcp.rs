@@ -1,6 +1,7 @@
 //! Real TCP between hosts of the lab: through the VIP, straight to the backend, and through a host
 //! that balances with nftables. One backend, so that all three end at the same place. A backend on the
-//! VIP's owner shows the programs' cost without that of the second hop.
+//! VIP's owner shows the programs' cost without that of the second hop. All links have veth's default
+//! offloads, and the agents choose their hook.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -8,7 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use lab::{BACKEND_PORT, Balancer, Burst, Client, Cluster, Connection, Host, Lab, Transport, VIPS};
+use lab::{
+    BACKEND_PORT, Balancer, Burst, Client, Cluster, Connection, Host, Lab, Server, Transport, VIPS,
+};
 
 use crate::measure::Samples;
 use crate::progress;
@@ -18,6 +21,8 @@ use crate::report::Row;
 const OWNER: &str = "n1";
 const BACKEND: &str = "n2";
 const NFT: &str = "x1";
+/// A server without an agent.
+const PLAIN: &str = "x2";
 
 /// Connections of one burst, and of those that ask again and again.
 const BURST: usize = 400;
@@ -56,7 +61,7 @@ pub(crate) struct Line {
 }
 
 pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
-    let topology = lab::Topology::bridge(2, 1)?.with(NFT)?;
+    let topology = lab::Topology::bridge(2, 1)?.with(NFT)?.with(PLAIN)?.untouched();
     let lab = Lab::new(&topology)?;
     let backend: SocketAddr = (lab.host(BACKEND).v4(), BACKEND_PORT).into();
     let on_owner: SocketAddr = (lab.host(OWNER).v4(), BACKEND_PORT).into();
@@ -65,8 +70,11 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         Balancer::new("own", Transport::Tcp, 81, vec![on_owner]),
     ];
     let nft = balance_with_nftables(lab.host(NFT), backend)?;
+    let _server = Server::on_port(lab.host(PLAIN), BACKEND_PORT)?;
+    let plain = (lab.host(PLAIN).v4(), BACKEND_PORT).into();
     let cluster = Cluster::start(lab, &balancers)?;
     let mut lines = [
+        Line::new("straight to a host without an agent", plain),
         Line::new("straight to the backend", backend),
         Line::new("through the VIP", (VIPS[0], 80).into()),
         Line::new("through nftables DNAT", nft),
@@ -74,12 +82,18 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         Line::new("through the VIP to the owner", (VIPS[0], 81).into()),
     ];
     compare(&mut lines, &cluster.client, cluster.host("c1"), plan)?;
-    let [straight, vip, nftables, straight_to_owner, to_owner] = &lines;
+    let [plain, straight, vip, nftables, straight_to_owner, to_owner] = &lines;
     let mut rows: Vec<Row> = [straight, vip, nftables].into_iter().flat_map(Line::rows).collect();
     let judged = |rows: [Row; 3]| rows.into_iter().zip(TARGETS).map(|(row, it)| row.at_least(it));
     rows.extend(judged(vip.ratios(straight, "straight")));
     rows.extend(judged(to_owner.ratios(straight_to_owner, "straight, backend on the owner")));
-    rows.extend(vip.ratios(nftables, "nftables"));
+    let [connections, requests, stream] = vip.ratios(nftables, "nftables");
+    rows.extend([connections, requests, stream.at_least(1.0)]);
+    rows.extend(
+        straight
+            .ratios_as(plain, "unrelated traffic, with ÷ without an agent")
+            .map(|row| row.at_least(0.95)),
+    );
     Ok(rows)
 }
 
@@ -140,6 +154,10 @@ impl Line {
 
     /// By how much this way is faster than another one.
     pub(crate) fn ratios(&self, other: &Self, name: &str) -> [Row; 3] {
+        self.ratios_as(other, &format!("VIP ÷ {name}"))
+    }
+
+    fn ratios_as(&self, other: &Self, label: &str) -> [Row; 3] {
         let each: [(&str, &[f64], &[f64]); 3] = [
             ("connections", &self.connections, &other.connections),
             ("requests", &self.requests, &other.requests),
@@ -147,7 +165,7 @@ impl Line {
         ];
         each.map(|(what, ours, theirs)| {
             let rounds = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
-            Row::of(format!("{what}: VIP ÷ {name}"), "×", &rounds.collect())
+            Row::of(format!("{what}: {label}"), "×", &rounds.collect())
         })
     }
 }

@@ -68,7 +68,7 @@ fn balancers(lab: &Lab) -> Vec<Balancer> {
 fn build(paint: &Paint) -> Result<(Lab, Vec<Process>)> {
     paint.title("Four hosts and a client on one bridge, each with a network of its own");
     let began = Instant::now();
-    let lab = Lab::new(&Topology::bridge(SERVERS.len() - 1, 1)?.and(PLAIN)?)?;
+    let lab = Lab::new(&Topology::bridge(SERVERS.len() - 1, 1)?.and(PLAIN)?.native())?;
     let took = began.elapsed();
     let servers = SERVERS.map(|name| start_server(lab.host(name)));
     let servers = servers.into_iter().collect::<Result<Vec<_>>>()?;

@@ -123,9 +123,9 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
 }
 
 fn serves(system: &Container, client: &Client) -> Result<()> {
-    eventually(PATIENCE, "both backends serve by XDP", || {
+    eventually(PATIENCE, "both backends serve by eBPF", || {
         let status: Value = serde_json::from_str(&system.shell("kube-vip status -o json")?)?;
-        ensure!(status["ready"] == true && status["uplinks"][0]["xdp"] == "native", "{status:#}");
+        ensure!(status["ready"] == true && status["uplinks"][0]["xdp"] == "tc", "{status:#}");
         for vip in VIPS {
             owner(client.host(), vip)?;
             let report = client.connect(Burst::new((vip, 80), 40))?;

@@ -297,18 +297,18 @@ fn lives_on(agent: &mut Agent, client: &Host) -> Result<()> {
     go_on("with the next agent")
 }
 
-/// Where a driver takes no program the network stack runs it, and `status` says so.
+/// Where a driver takes no program TC ingress runs the balancer, and `status` says so.
 fn falls_back(agent: &mut Agent, config: &Config, client: &Host) -> Result<()> {
     let node = agent.host().clone();
     node.shell("ip addr flush dev eth0; ip link set eth0 down")?;
     use_card(&node, "eth1")?;
     agent.rewrite(config)?;
-    let status = wait(agent, "a generic program", |status| {
+    let status = wait(agent, "the TC hook", |status| {
         let uplink = &status["uplinks"][0];
-        status["ready"] == true && uplink["name"] == "eth1" && uplink["xdp"] == "generic"
+        status["ready"] == true && uplink["name"] == "eth1" && uplink["xdp"] == "tc"
     })?;
     let reason = status["uplinks"][0]["reason"].as_str().unwrap_or_default();
     println!("the driver's refusal: {reason}");
     ensure!(reason.contains("xdp-native"), "the reason is not said: {reason:?}");
-    balances(agent, client, SECOND).context("with a generic program")
+    balances(agent, client, SECOND).context("at TC ingress")
 }

@@ -3,6 +3,7 @@
 #[path = "."]
 mod kernels {
     mod arm;
+    mod cards;
     mod confined;
     mod host;
     mod pages;

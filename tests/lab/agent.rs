@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kube_vip::publish;
 use serde_json::Value;
 
-use crate::brief::{is_brief, loads_first_programs};
+use crate::brief::is_brief;
 use crate::config::{Balancer, Config};
 use crate::host::Host;
 use crate::process::Process;
@@ -116,9 +116,6 @@ impl Launch {
             }
             None => host.command(program),
         };
-        if !loads_first_programs(host.name()) {
-            command.env("KUBE_VIP_FIRST_PROGRAMS", "no");
-        }
         command.env("NO_COLOR", "1").envs(self.environment.iter().cloned());
         command
     }

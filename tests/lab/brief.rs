@@ -13,9 +13,3 @@ pub fn is_brief() -> bool {
 pub fn brief_or<T>(brief: T, full: T) -> T {
     if is_brief() { brief } else { full }
 }
-
-/// Whether a host's agent begins with the first programs and changes to the whole ones while it serves. In a brief
-/// run only n1's does, since the verifier takes more time than anything else in the lab.
-pub fn loads_first_programs(host: &str) -> bool {
-    !is_brief() || host == "n1"
-}

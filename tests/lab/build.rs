@@ -10,7 +10,7 @@ use crate::frame::Mac;
 use crate::host::{Addresses, Host};
 use crate::reaper::Reaper;
 use crate::sys;
-use crate::topology::{Spec, Topology};
+use crate::topology::{Offloads, Spec, Topology};
 
 /// The virtual addresses tests on one bridge use.
 pub const VIPS: [IpAddr; 2] = [
@@ -28,12 +28,23 @@ pub struct Lab {
     wire: Host,
     core: Option<Host>,
     reaper: Reaper,
+    offloads: Offloads,
 }
 
 impl Lab {
     /// Nodes n1.. and clients c1.. on one bridge.
     pub fn bridge(nodes: usize, clients: usize) -> Result<Self> {
         Self::new(&Topology::bridge(nodes, clients)?)
+    }
+
+    /// The same for [native XDP](Topology::native).
+    pub fn native(nodes: usize, clients: usize) -> Result<Self> {
+        Self::new(&Topology::bridge(nodes, clients)?.native())
+    }
+
+    /// Whether its links are made for native XDP.
+    pub fn is_native(&self) -> bool {
+        self.offloads == Offloads::Native
     }
 
     /// Builds what `topology` describes.
@@ -50,7 +61,7 @@ impl Lab {
         let hosts = specs()
             .map(|spec| Host::start(&reaper, &spec.name, spec.addresses))
             .collect::<Result<Vec<_>>>()?;
-        let lab = Self { hosts, wire, core, reaper };
+        let lab = Self { hosts, wire, core, reaper, offloads: topology.offloads };
         // Links take these over when they are made.
         lab.core.iter().try_for_each(|core| before_links(core, true))?;
         lab.hosts
@@ -125,18 +136,33 @@ impl Lab {
             for spec in segment {
                 let host = self.host(&spec.name);
                 join(&mut batch, &bridge, &spec.name, "eth0", host.holder(), spec.addresses.mac)?;
-                ports.push(spec.name.clone());
+                ports.push((spec.name.clone(), host, "eth0".to_owned()));
             }
             if let Some(core) = &self.core {
                 let port = format!("core{number}");
                 let mac = Addresses::on(number as u8 + 1, 1).mac;
                 join(&mut batch, &bridge, &port, &format!("eth{number}"), core.holder(), mac)?;
-                ports.push(port);
+                ports.push((port, core, format!("eth{number}")));
             }
         }
         self.wire.feed(&["ip", "-batch", "-"], &batch)?;
-        self.wire.in_net(|| ports.iter().try_for_each(|port| plain_frames(port)))?;
-        if topology.bare { Ok(()) } else { self.wire.pass_through_xdp(&ports) }
+        ports.iter().try_for_each(|(port, host, link)| self.set_offloads(port, host, link))
+    }
+
+    /// Configures the cable between a port of the wire and a link of a host.
+    pub(crate) fn set_offloads(&self, port: &str, host: &Host, link: &str) -> Result<()> {
+        match self.offloads {
+            Offloads::Native => {
+                self.wire.in_net(|| plain_frames(port))?;
+                self.wire.pass_through_xdp(&[port.to_owned()])?;
+                host.in_net(|| plain_frames(link))
+            }
+            Offloads::Mixed if !["n1", "n2"].contains(&host.name()) => {
+                self.wire.in_net(|| Ok(sys::set_offload(port, sys::TX_CHECKSUM, false)?))?;
+                host.in_net(|| Ok(sys::set_offload(link, sys::RX_CHECKSUM, false)?))
+            }
+            Offloads::Mixed | Offloads::Default => Ok(()),
+        }
     }
 
     fn set_up_core(&self, core: &Host, segments: usize) -> Result<()> {
@@ -145,8 +171,7 @@ impl Lab {
             let addresses = Addresses::on(number as u8 + 1, 1);
             uplink(&mut batch, &format!("eth{number}"), &addresses)?;
         }
-        core.feed(&["ip", "-batch", "-"], &batch)?;
-        core.in_net(|| (0..segments).try_for_each(|number| plain_frames(&format!("eth{number}"))))
+        core.feed(&["ip", "-batch", "-"], &batch)
     }
 }
 
@@ -190,8 +215,7 @@ fn set_up_host(host: &Host, spec: &Spec, routed: bool) -> Result<()> {
             router.v4, router.v6
         )?;
     }
-    host.feed(&["ip", "-batch", "-"], &batch)?;
-    host.in_net(|| plain_frames("eth0"))
+    host.feed(&["ip", "-batch", "-"], &batch)
 }
 
 fn uplink(batch: &mut String, link: &str, addresses: &Addresses) -> Result<()> {

@@ -43,6 +43,17 @@ impl Cluster {
         Self::start(lab, &balancers)?.explain(test)
     }
 
+    /// As [`run`](Self::run), with native XDP.
+    pub fn run_native(
+        nodes: usize,
+        balancers: impl FnOnce(&Lab) -> Vec<Balancer>,
+        test: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let lab = Lab::native(nodes, 1)?;
+        let balancers = balancers(&lab);
+        Self::start(lab, &balancers)?.explain(test)
+    }
+
     /// Puts agents, servers and a client into a lab that is prepared already.
     pub fn start(lab: Lab, balancers: &[Balancer]) -> Result<Self> {
         Self::start_as(lab, balancers, Setup::default())

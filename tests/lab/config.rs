@@ -20,7 +20,7 @@ pub struct Config {
     pub interface: &'static str,
     /// Whether this host owns the virtual addresses as long as nothing else decides.
     pub start_as_leader: bool,
-    /// `native` unless said: every port of the wire has a program, so that works.
+    /// `auto` by default, and `native` in a lab that is made for it.
     pub xdp_mode: &'static str,
     /// Whose sockets on the host are led to backends; `host` unless said.
     pub local_clients: &'static str,
@@ -82,7 +82,7 @@ impl Config {
             vips: VIPS.to_vec(),
             interface: "eth0",
             start_as_leader: host.name() == "n1",
-            xdp_mode: "native",
+            xdp_mode: if lab.is_native() { "native" } else { "auto" },
             local_clients: "host",
             gratuitous_arp: true,
             balancers: balancers.to_vec(),

@@ -1,4 +1,4 @@
-//! XDP programs that are not ours, small enough to be written by hand.
+//! XDP and TC programs that are not ours, small enough to be written by hand.
 
 use std::ffi::CString;
 use std::io::Write as _;
@@ -10,6 +10,10 @@ use nix::net::if_::if_nametoindex;
 use crate::frame::Mac;
 use crate::host::Host;
 use crate::sys;
+
+/// Opcodes (RFC 9669).
+const SET: u8 = 0xb7;
+const EXIT: u8 = 0x95;
 
 /// What a foreign program does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +41,15 @@ impl Host {
         self.in_net(|| {
             let index = if_nametoindex(interface).context("looking for the interface")?;
             sys::attach_xdp(index, &program.instructions()).context("attaching an XDP program")
+        })
+    }
+
+    /// Puts programs at the front of both TCX chains that end them with `TC_ACT_OK`, as Cilium's do.
+    pub fn foreign_tcx(&self, interface: &str) -> Result<[OwnedFd; 2]> {
+        let accept = [instruction(SET, 0, 0, 0, 0), instruction(EXIT, 0, 0, 0, 0)];
+        self.in_net(|| {
+            let index = if_nametoindex(interface).context("looking for the interface")?;
+            Ok([sys::attach_tcx(index, true, &accept)?, sys::attach_tcx(index, false, &accept)?])
         })
     }
 
@@ -80,11 +93,9 @@ impl Foreign {
         const LOAD_HALF: u8 = 0x69;
         const STORE_HALF: u8 = 0x6b;
         const COPY: u8 = 0xbf;
-        const SET: u8 = 0xb7;
         const ADD: u8 = 0x07;
         const JUMP_IF_GREATER: u8 = 0x2d;
         const JUMP_UNLESS_IS: u8 = 0x55;
-        const EXIT: u8 = 0x95;
         const XDP_PASS: u32 = 2;
         const XDP_TX: u32 = 3;
 

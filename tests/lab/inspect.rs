@@ -8,6 +8,7 @@ use std::ops::Sub;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use aya::programs::{SchedClassifier, TcAttachType};
 
 use crate::frame::Mac;
 use crate::host::Host;
@@ -88,6 +89,18 @@ impl Host {
         let text = self.run(&["ip", "-j", "link", "show", "dev", interface])?;
         let links: serde_json::Value = serde_json::from_str(&text)?;
         Ok(links[0]["xdp"]["prog"]["id"].as_u64())
+    }
+
+    /// Whether a balancer is attached to an interface, at any hook.
+    pub fn has_balancer(&self, interface: &str) -> Result<bool> {
+        let at_tcx = self.in_net(|| {
+            Ok(SchedClassifier::query_tcx(interface, TcAttachType::Ingress).unwrap_or_default().1)
+        })?;
+        Ok(at_tcx.iter().any(|it| it.name() == b"kube_vip_tc")
+            || self.xdp_program(interface)?.is_some()
+            || self
+                .run(&["tc", "filter", "show", "dev", interface, "ingress"])?
+                .contains("kube_vip_tc"))
     }
 
     /// Paths of everything pinned in this host's bpffs.

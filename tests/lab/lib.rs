@@ -83,7 +83,7 @@ pub use admin::Admin;
 pub use agent::{Agent, Launch, PATIENCE, other_program, program};
 pub use agents::{Agents, Setup};
 pub use apiserver::{ApiServer, kubernetes_program};
-pub use brief::{brief_or, is_brief, loads_first_programs};
+pub use brief::{brief_or, is_brief};
 pub use build::{Lab, SIDE_VIP, VIPS};
 pub use capture::{Capture, Captured};
 pub use client::{Burst, Client};

@@ -1,6 +1,7 @@
 //! Links beyond the one each host begins with: a second network, devices on top of eth0, overlays.
 
 use std::fmt::Write as _;
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
@@ -8,6 +9,7 @@ use anyhow::Result;
 use crate::build::{Lab, join, plain_frames};
 use crate::frame::Mac;
 use crate::host::Host;
+use crate::sys;
 
 /// Numbers of the networks that do not belong to the topology.
 const SIDE: u8 = 200;
@@ -58,6 +60,11 @@ impl Host {
         Mac([0x02, 0x77, SIDE, 0, 0, self.v4().octets()[3]])
     }
 
+    /// Creates a device with these `IFF_` flags of `TUNSETIFF`, and returns its non-blocking other end.
+    pub fn tun(&self, name: &str, flags: libc::c_int) -> Result<File> {
+        self.in_net(|| Ok(sys::open_tun(name, flags)?))
+    }
+
     /// Puts a device on eth0 that takes over its addresses and its MAC address.
     pub fn stack(&self, device: Stacked) -> Result<()> {
         let (name, mac, v4, v6) = (device.name(), self.mac(), self.v4(), self.v6());
@@ -95,15 +102,13 @@ impl Lab {
             ports.push(port);
         }
         self.wire().feed(&["ip", "-batch", "-"], &batch)?;
-        self.wire().in_net(|| ports.iter().try_for_each(|port| plain_frames(port)))?;
-        self.wire().pass_through_xdp(&ports)?;
-        for host in hosts.iter().map(|name| self.host(name)) {
+        for (host, port) in hosts.iter().map(|name| self.host(name)).zip(&ports) {
             let [v4, v6] = host.side_addresses();
             let batch = format!(
                 "link set eth1 up\naddr add {v4}/24 dev eth1\naddr add {v6}/64 dev eth1 nodad\n"
             );
             host.feed(&["ip", "-batch", "-"], &batch)?;
-            host.in_net(|| plain_frames("eth1"))?;
+            self.set_offloads(port, host, "eth1")?;
         }
         Ok(())
     }
@@ -134,7 +139,6 @@ impl Lab {
                 write!(line, "; bridge fdb append 00:00:00:00:00:00 dev {name} dst {to}")?;
             }
             host.shell(&line)?;
-            host.in_net(|| plain_frames(name))?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Result;
 
-use crate::build::{Lab, join, plain_frames};
+use crate::build::{Lab, join};
 use crate::frame::Mac;
 use crate::host::{Addresses, Host};
 use crate::server::Server;
@@ -90,7 +90,6 @@ impl Lab {
         // kube-proxy may lead a Pod to itself.
         writeln!(batch, "link set {link} type bridge_slave hairpin on")?;
         node.feed(&["ip", "-batch", "-"], &batch)?;
-        node.in_net(|| plain_frames(&link))?;
         let Addresses { v4, v6, .. } = own;
         let batch = format!(
             "link set lo up\nlink set eth0 up\naddr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad\n\
@@ -98,7 +97,6 @@ impl Lab {
             gateway.v4, gateway.v6
         );
         host.feed(&["ip", "-batch", "-"], &batch)?;
-        host.in_net(|| plain_frames("eth0"))?;
         let places: [SocketAddr; 2] = [(v4, port).into(), (v6, port).into()];
         Ok(Pod { server: Server::start(&host, &places)?, worker: None, host, node })
     }

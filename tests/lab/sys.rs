@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::mem::{MaybeUninit, size_of};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -12,6 +13,8 @@ use socket2::Socket;
 
 /// What `ETHTOOL_STXCSUM` of linux/ethtool.h is: checksum offload of what is sent.
 pub(crate) const TX_CHECKSUM: u32 = 0x17;
+/// `ETHTOOL_SRXCSUM`: checksum offload of what is received.
+pub(crate) const RX_CHECKSUM: u32 = 0x15;
 /// What `ETHTOOL_SGRO` of linux/ethtool.h is: generic receive offload.
 pub(crate) const GRO: u32 = 0x2c;
 
@@ -113,6 +116,29 @@ pub(crate) fn receive_frame(socket: &Socket, buffer: &mut [u8]) -> io::Result<(u
 pub(crate) fn set_offload(interface: &str, command: u32, on: bool) -> io::Result<()> {
     let socket = Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)?;
     let mut value = EthtoolValue { command, data: u32::from(on) };
+    let mut request = interface_request(interface)?;
+    request.ifr_ifru.ifru_data = (&raw mut value).cast();
+    // SAFETY: the request and the value it points to outlive the call, and the commands of
+    // this module read an ethtool_value.
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// Creates a tun or tap device, which exists for as long as the file is open.
+pub(crate) fn open_tun(name: &str, flags: libc::c_int) -> io::Result<File> {
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
+    let mut request = interface_request(name)?;
+    request.ifr_ifru.ifru_flags = (flags | libc::IFF_NO_PI) as libc::c_short;
+    // SAFETY: the request outlives the call.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(file) }
+}
+
+fn interface_request(interface: &str) -> io::Result<libc::ifreq> {
     // SAFETY: all zeroes is a valid ifreq.
     let mut request: libc::ifreq = unsafe { MaybeUninit::zeroed().assume_init() };
     if interface.len() >= request.ifr_name.len() {
@@ -121,37 +147,48 @@ pub(crate) fn set_offload(interface: &str, command: u32, on: bool) -> io::Result
     for (to, from) in request.ifr_name.iter_mut().zip(interface.bytes()) {
         *to = from as libc::c_char;
     }
-    request.ifr_ifru.ifru_data = (&raw mut value).cast();
-    // SAFETY: the request and the value it points to outlive the call, and the two commands of
-    // this module read an ethtool_value.
-    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL, &raw mut request) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    Ok(request)
 }
 
 /// Puts an XDP program on an interface for as long as the result is kept.
 ///
 /// To be called inside the network the interface is in.
 pub(crate) fn attach_xdp(index: u32, instructions: &[u64]) -> io::Result<OwnedFd> {
-    const PROG_LOAD: u32 = 5;
-    const LINK_CREATE: u32 = 28;
     const PROG_TYPE_XDP: u32 = 6;
-    const ATTACH_TYPE_XDP: u32 = 37;
+    const ATTACH_TYPE_XDP: u64 = 37;
     const HAS_FRAGS: u64 = 1 << 5;
-    let license = c"GPL";
-    let mut load = [0_u64; 16];
-    load[0] = u64::from(PROG_TYPE_XDP) | (instructions.len() as u64) << 32;
-    load[1] = instructions.as_ptr() as u64;
-    load[2] = license.as_ptr() as u64;
     // For frames in several buffers: else the device could not have a large MTU. Minimum kernel: 5.18.
-    load[5] = HAS_FRAGS << 32;
-    let program = bpf(PROG_LOAD, &load).or_else(|_| {
-        load[5] = 0;
-        bpf(PROG_LOAD, &load)
-    })?;
-    let mut link = [0_u64; 16];
-    link[0] = program.as_raw_fd() as u64 | u64::from(index) << 32;
-    link[1] = u64::from(ATTACH_TYPE_XDP);
-    bpf(LINK_CREATE, &link)
+    let program = load(PROG_TYPE_XDP, HAS_FRAGS, instructions)
+        .or_else(|_| load(PROG_TYPE_XDP, 0, instructions))?;
+    link(&program, index, ATTACH_TYPE_XDP)
+}
+
+/// Puts a TC program at the front of an interface's TCX chain for as long as the result is kept.
+pub(crate) fn attach_tcx(index: u32, ingress: bool, instructions: &[u64]) -> io::Result<OwnedFd> {
+    const PROG_TYPE_SCHED_CLS: u32 = 3;
+    const TCX_INGRESS: u64 = 46;
+    const TCX_EGRESS: u64 = 47;
+    const BEFORE: u64 = 1 << 3;
+    let program = load(PROG_TYPE_SCHED_CLS, 0, instructions)?;
+    link(&program, index, if ingress { TCX_INGRESS } else { TCX_EGRESS } | BEFORE << 32)
+}
+
+fn load(kind: u32, flags: u64, instructions: &[u64]) -> io::Result<OwnedFd> {
+    const PROG_LOAD: u32 = 5;
+    let mut attributes = [0_u64; 16];
+    attributes[0] = u64::from(kind) | (instructions.len() as u64) << 32;
+    attributes[1] = instructions.as_ptr() as u64;
+    attributes[2] = c"GPL".as_ptr() as u64;
+    attributes[5] = flags << 32;
+    bpf(PROG_LOAD, &attributes)
+}
+
+fn link(program: &OwnedFd, index: u32, type_and_flags: u64) -> io::Result<OwnedFd> {
+    const LINK_CREATE: u32 = 28;
+    let mut attributes = [0_u64; 16];
+    attributes[0] = program.as_raw_fd() as u64 | u64::from(index) << 32;
+    attributes[1] = type_and_flags;
+    bpf(LINK_CREATE, &attributes)
 }
 
 /// Keeps what a descriptor stands for under a path in a bpffs, for as long as that is mounted.

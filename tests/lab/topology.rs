@@ -15,7 +15,18 @@ use crate::host::Addresses;
 pub struct Topology {
     pub(crate) segments: Vec<Vec<Spec>>,
     pub(crate) routed: bool,
-    pub(crate) bare: bool,
+    pub(crate) offloads: Offloads,
+}
+
+/// How the links treat checksums and large segments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Offloads {
+    /// All hosts send with veth's defaults. The links to all but n1 and n2 segment packets and complete checksums,
+    /// which those hosts verify: a path of default veths would accept any checksum.
+    Mixed,
+    Default,
+    /// Every link carries wire frames, and takes what native XDP sends.
+    Native,
 }
 
 /// One host to be made.
@@ -32,7 +43,7 @@ impl Topology {
         let names =
             (1..=nodes).map(|i| format!("n{i}")).chain((1..=clients).map(|i| format!("c{i}")));
         let segment = names.map(|name| Spec::new(&name, 0)).collect::<Result<_>>()?;
-        Ok(Self { segments: vec![segment], routed: false, bare: false })
+        Ok(Self { segments: vec![segment], routed: false, offloads: Offloads::Mixed })
     }
 
     /// One more host on the last segment.
@@ -54,7 +65,7 @@ impl Topology {
             .zip(1..)
             .map(|(group, number)| group.iter().map(|name| Spec::new(name, number)).collect())
             .collect::<Result<_>>()?;
-        Ok(Self { segments, routed: true, bare: false })
+        Ok(Self { segments, routed: true, offloads: Offloads::Mixed })
     }
 
     /// The MAC addresses of all hosts.
@@ -70,11 +81,14 @@ impl Topology {
         Ok(self)
     }
 
-    /// Without XDP programs at the wire's end of each link: as with any veth, what a host's native
-    /// program sends is lost then.
-    pub fn bare(mut self) -> Self {
-        self.bare = true;
-        self
+    /// With links like those of physical cards, and with native XDP in [`Config::of`](crate::Config::of).
+    pub fn native(self) -> Self {
+        Self { offloads: Offloads::Native, ..self }
+    }
+
+    /// With veth's defaults on every link.
+    pub fn untouched(self) -> Self {
+        Self { offloads: Offloads::Default, ..self }
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use kube_vip_common::stats::Reason;
 
+use crate::compare::kernel::Hook;
 use crate::compare::run::Rig;
 use crate::compare::{kernel, shrink};
 use crate::generate::{Sequence, Step};
@@ -44,6 +45,7 @@ const NEVER: &[Reason] = &[
     Reason::ClientExcluded,
     Reason::ClientUnrecorded,
     Reason::ErrorLimited,
+    Reason::RewriteFailed,
 ];
 
 #[test]
@@ -76,9 +78,18 @@ fn say(text: &str) {
 
 #[test]
 fn programs_do_what_the_model_does() {
+    compare(Hook::Xdp);
+}
+
+#[test]
+fn the_tc_hook_does_what_the_model_does() {
+    compare(Hook::Tc);
+}
+
+fn compare(hook: Hook) {
     let packets = variable("KUBE_VIP_MODEL_PACKETS").map_or(PACKETS, |packets| packets as usize);
     let first = variable("KUBE_VIP_MODEL_SEED").unwrap_or(1);
-    let mut rig = Rig::new(&kernel::object());
+    let mut rig = Rig::new(&kernel::object(), hook);
     let (start, mut told) = (Instant::now(), Instant::now());
     let (mut done, mut sequences) = (0, 0);
     let mut reasons: BTreeMap<Reason, u64> = BTreeMap::new();
@@ -107,7 +118,7 @@ fn programs_do_what_the_model_does() {
         }
     }
     say(&format!(
-        "model and programs agree over {done} packets in {sequences} sequences, {:.1?}",
+        "{hook:?}: model and programs agree over {done} packets in {sequences} sequences, {:.1?}",
         start.elapsed()
     ));
     verdicts.iter().for_each(|(verdict, count)| say(&format!("  {count:>9}  {verdict}")));

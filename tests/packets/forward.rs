@@ -73,7 +73,7 @@ fn flooded_frames_are_for_their_receiver_to_forward() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Peer])));
     for packet in FAMILIES.into_iter().flat_map(packets) {
         let frame = packet.link(CLIENT, STRANGER).frame();
-        kernel.xdp(&frame).untouched(&frame);
+        kernel.xdp(&frame).dropped(&[Reason::Flooded]);
     }
 }
 
@@ -155,7 +155,7 @@ fn peer_on_another_uplink() {
     const OTHER: Mac = Mac([2, 0, 0, 0, 1, 1]);
     let mut desired = peer_behind(Some((PEER, IFINDEX + 1)));
     let (index, mac) = (IFINDEX + 1, OTHER);
-    let uplink = Uplink { index, mac, xdp: XdpMode::Auto, reason: None };
+    let uplink = Uplink { index, mac, xdp: XdpMode::Auto, ..Default::default() };
     desired.uplinks.insert("eth1".to_owned(), uplink);
     let mut kernel = Kernel::new(&desired);
     for packet in FAMILIES.into_iter().flat_map(packets) {
@@ -164,7 +164,7 @@ fn peer_on_another_uplink() {
         kernel.xdp(&packet.frame()).is(Verdict::Redirect, &expected.frame(), &[]);
         // A switch floods it: whom it is for sends it on.
         let flooded = packet.link(CLIENT, Mac([2, 0, 0, 0, 0, 0x55])).frame();
-        kernel.xdp(&flooded).untouched(&flooded);
+        kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
     }
 }
 

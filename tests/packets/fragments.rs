@@ -116,9 +116,12 @@ fn forwarded_where_the_first_went() {
         let (pieces, out) = (frames(&cut(&packet, size)), frames(&cut(&out, size)));
         all(&mut kernel, &pieces, Verdict::Transmit, &out, &[]);
         // Flooded ones are their receiver's.
-        for piece in cut(&packet, size) {
+        for (index, piece) in cut(&packet, size).into_iter().enumerate() {
             let frame = piece.link(CLIENT, STRANGER).frame();
-            kernel.xdp(&frame).untouched(&frame);
+            match index {
+                0 => kernel.xdp(&frame).dropped(&[Reason::Flooded]),
+                _ => kernel.xdp(&frame).untouched(&frame),
+            }
         }
     }
     let mut desired: DataPlane = elsewhere(everywhere(&[At::Peer]));

@@ -14,7 +14,7 @@ use aya::maps::{HashMap, Map, MapData, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions};
 use kube_vip::config::{Config, Limits, TransportAddr};
 use kube_vip::dataplane::{
-    ClockWriter, Fence, Key, Mirror, Records, Session, Term, Travels, World, counters, event,
+    ClockWriter, Fence, Hook, Key, Mirror, Records, Session, Term, Travels, World, counters, event,
     server,
 };
 use kube_vip::file::SAMPLE;
@@ -42,13 +42,29 @@ use super::pool::Programs;
 /// Interface index that test runs arrive on: the loopback of the namespace.
 pub(crate) const IFINDEX: u32 = 1;
 
+/// Makes the tests send arriving frames into the TC program; see [`super::tc`].
+pub(crate) const AT_TC: &str = "KUBE_VIP_PACKETS_AT_TC";
+
+/// The hook under test.
+pub(crate) fn hook() -> Hook {
+    if std::env::var_os(AT_TC).is_some() { Hook::Tc } else { Hook::Xdp }
+}
+
 /// What a program says, XDP's words for both.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Eq)]
 pub(crate) enum Verdict {
     Drop,
     Pass,
     Transmit,
     Redirect,
+}
+
+/// TC has one verdict for both ways out, and a test run does not show the interface.
+impl PartialEq for Verdict {
+    fn eq(&self, other: &Self) -> bool {
+        let leaves = |verdict: &Self| matches!(verdict, Self::Transmit | Self::Redirect);
+        *self as u8 == *other as u8 || leaves(self) && leaves(other) && hook() == Hook::Tc
+    }
 }
 
 /// What became of a frame.
@@ -101,7 +117,7 @@ impl Outcome {
 
 /// A loaded set of programs and maps.
 pub(crate) struct Kernel {
-    object: Programs,
+    pub(crate) object: Programs,
     changes: Option<[RingBuf<MapData>; 2]>,
     mirror: Mirror,
     fence: Fence,
@@ -252,13 +268,24 @@ impl Kernel {
         Outcome { verdict, frame: out, counted }
     }
 
-    /// Sends a frame into the XDP program.
+    /// Sends a frame into the balancer.
     pub(crate) fn xdp(&mut self, frame: &[u8]) -> Outcome {
         self.outcome(frame, Self::run_xdp)
     }
 
-    /// Sends a frame into the XDP program and reads no counters, which is faster.
+    /// Sends a frame into the balancer and reads no counters, which is faster.
     pub(crate) fn run_xdp(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
+        // A test run refuses an skb that ends within its IP header (net/bpf/test_run.c).
+        let shortest = match frame[12..] {
+            [0x08, 0x00, ..] => 34,
+            [0x86, 0xdd, ..] => 54,
+            _ => 15,
+        };
+        if hook() == Hook::Tc && frame.len() >= shortest {
+            let program = self.object.tc().expect("program");
+            let (value, out) = run(frame, |options| program.test_run(options));
+            return (tc_verdict(value), out);
+        }
         let program = self.object.xdp().expect("program");
         let (value, out) = run(frame, |options| program.test_run(options));
         let verdict = match value {
@@ -280,13 +307,7 @@ impl Kernel {
     pub(crate) fn run_egress(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
         let program = self.object.egress().expect("program");
         let (value, out) = run(frame, |options| program.test_run(options));
-        // TCX_NEXT and TCX_DROP.
-        let verdict = match value.cast_signed() {
-            -1 => Verdict::Pass,
-            2 => Verdict::Drop,
-            other => panic!("verdict {other}"),
-        };
-        (verdict, out)
+        (tc_verdict(value), out)
     }
 
     /// Sends a frame into the TC egress program, as an agent with kernel programs sends what it announces.
@@ -397,6 +418,16 @@ impl Kernel {
             events.extend(event(&item));
         }
         events
+    }
+}
+
+/// `TCX_NEXT`, `TCX_DROP` and `TCX_REDIRECT`.
+pub(crate) fn tc_verdict(value: u32) -> Verdict {
+    match value.cast_signed() {
+        -1 => Verdict::Pass,
+        2 => Verdict::Drop,
+        7 => Verdict::Redirect,
+        other => panic!("verdict {other}"),
     }
 }
 

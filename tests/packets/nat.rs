@@ -280,7 +280,7 @@ fn other_hosts_hand_their_packets_to_the_owner() {
             let handed = packet.clone().link(PEER, HOST).ttl(MARK);
             kernel.xdp(&handed.frame()).dropped(&[Reason::NatNotOwner]);
             let flooded = packet.link(CLIENT, STRANGER).frame();
-            kernel.xdp(&flooded).untouched(&flooded);
+            kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
         }
         let ack = tcp_from(v6, SOURCE, ACK, b"").frame();
         assert!(kernel.xdp(&ack).counted.contains_key(&Reason::NoFlowReset));
@@ -348,16 +348,16 @@ fn a_server_that_moves_on_the_link_is_followed_and_a_client_only_by_the_agents_w
 }
 
 #[test]
-fn flooded_frames_are_left_alone() {
+fn flooded_frames_are_not_translated() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
         for _ in 0..2 {
             let flooded = tcp_from(v6, SOURCE, SYN, b"").link(CLIENT, STRANGER).frame();
-            kernel.xdp(&flooded).untouched(&flooded);
+            kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
             open(&mut kernel, v6, SOURCE);
             let reply = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), SOURCE);
             let flooded = reply.link(PLAIN, STRANGER).frame();
-            kernel.xdp(&flooded).passed(&flooded, &[]);
+            kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
         }
     }
 }

@@ -9,9 +9,9 @@ use std::sync::Mutex;
 use std::{io, thread};
 
 use aya::maps::{MapData, MapType};
-use kube_vip::dataplane::Object;
+use kube_vip::dataplane::{Hook, Object};
 
-use super::kernel::LIMITS;
+use super::kernel::{LIMITS, hook};
 
 static IDLE: Mutex<Vec<Object>> = Mutex::new(Vec::new());
 
@@ -25,7 +25,7 @@ impl Programs {
     /// Those with `pins` are loaded for one test alone.
     pub(crate) fn get(pins: Option<&PathBuf>) -> Self {
         let idle = pins.is_none().then(|| IDLE.lock().expect("the pool").pop()).flatten();
-        let load = || Object::load(&LIMITS, pins).expect("programs load (root needed)");
+        let load = || Object::load_for(hook(), &LIMITS, pins).expect("programs load (root needed)");
         Self { object: Some(idle.unwrap_or_else(load)), is_pinned: pins.is_some() }
     }
 }
@@ -64,10 +64,13 @@ impl Drop for Programs {
 
 /// The maps that the programs use.
 fn map_ids(object: &mut Object) -> BTreeSet<u32> {
-    let xdp = object.xdp().expect("program").info();
+    let ingress = match hook() {
+        Hook::Xdp => object.xdp().expect("program").info(),
+        Hook::Tc => object.tc().expect("program").info(),
+    };
     let egress = object.egress().expect("program").info();
     let of = |info: aya::programs::ProgramInfo| info.map_ids().expect("ids").unwrap_or_default();
-    [xdp, egress].into_iter().flat_map(|info| of(info.expect("information"))).collect()
+    [ingress, egress].into_iter().flat_map(|info| of(info.expect("information"))).collect()
 }
 
 /// Commands (`enum bpf_cmd`, include/uapi/linux/bpf.h).

@@ -134,6 +134,6 @@ fn others_frames_are_left_to_them() {
     let mut kernel = Kernel::new(&held(only(OUTSIDE[0], everywhere(&[At::Pod(1)]))));
     for packet in FAMILIES.into_iter().flat_map(|v6| first(v6, SOURCE)) {
         let flooded = packet.link(CLIENT, STRANGER).frame();
-        kernel.xdp(&flooded).untouched(&flooded);
+        kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
     }
 }

@@ -176,7 +176,7 @@ fn frames_flooded_by_a_switch_are_left_to_their_receiver() {
     kernel.apply(&all_at(HERE));
     for v6 in FAMILIES {
         let flooded = segment(v6).link(CLIENT, PEER).frame();
-        kernel.xdp(&flooded).untouched(&flooded);
+        kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
     }
 }
 

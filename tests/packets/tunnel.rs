@@ -36,7 +36,7 @@ fn behind_router(interface: u32, mtu: u32) -> Option<NextHop> {
 }
 
 /// The peer, which has all backends, is behind a router.
-fn routed(mut desired: DataPlane, interface: u32, mtu: u32) -> DataPlane {
+pub(crate) fn routed(mut desired: DataPlane, interface: u32, mtu: u32) -> DataPlane {
     let peer = desired.nodes.get_mut("peer").expect("peer");
     (peer.hop4, peer.hop6) = (behind_router(interface, mtu), behind_router(interface, mtu));
     desired

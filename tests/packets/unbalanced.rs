@@ -77,7 +77,9 @@ fn flooded_frames_are_for_their_receiver_to_answer() {
     // Else a bystander would reset a connection between others.
     for desired in [held, elsewhere, nowhere, own_addresses] {
         for backends in [vec![], vec![At::Pod(1)]] {
-            let mut kernel = Kernel::owning(&desired(everywhere(&backends)));
+            let desired = desired(everywhere(&backends));
+            let is_own = desired.frontends.values().any(|it| it.host_address);
+            let mut kernel = Kernel::owning(&desired);
             for v6 in FAMILIES {
                 let mut packets = vec![
                     Packet::tcp(v6, (40000, SSH), SYN, b""),
@@ -93,7 +95,12 @@ fn flooded_frames_are_for_their_receiver_to_answer() {
                 for packet in packets {
                     for from in [CLIENT, PEER] {
                         let frame = packet.clone().link(from, STRANGER).ttl(240).frame();
-                        kernel.xdp(&frame).untouched(&frame);
+                        // On a host's own address, what a client sends and no backend takes is left to the kernel.
+                        if packet.ports.1 == PORT && (from == PEER || !is_own) {
+                            kernel.xdp(&frame).dropped(&[Reason::Flooded]);
+                        } else {
+                            kernel.xdp(&frame).untouched(&frame);
+                        }
                     }
                 }
             }

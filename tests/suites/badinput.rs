@@ -87,7 +87,7 @@ const CASES: [Case; 21] = [
     },
     Case {
         what: "a mode that is none",
-        from: "xdpMode: native",
+        from: "xdpMode: auto",
         to: "xdpMode: offload",
         named: &["xdpMode", "offload", "native"],
     },
@@ -288,7 +288,7 @@ fn a_vip_of_another_instance_on_this_host_is_refused() -> Result<()> {
 
 #[test]
 fn a_second_instance_with_another_vip_shares_the_interface() -> Result<()> {
-    let lab = Lab::bridge(1, 1)?;
+    let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let before = node.snapshot()?;
     let start = |name: &str, number| -> Result<Agent> {

@@ -1,4 +1,4 @@
-//! Kernels without TCX: the egress program at a clsact qdisc.
+//! Kernels without TCX: the TC programs at a clsact qdisc.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn replies_are_rewritten_at_clsact() -> Result<()> {
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         for name in ["n1", "n2"] {
             let uplink = cluster.agents.on(name).status()?["uplinks"][0].clone();
-            ensure!(uplink["egress"] == "clsact" && uplink["xdp"] == "native", "{uplink}");
+            ensure!(uplink["egress"] == "clsact" && uplink["xdp"] == "tc", "{uplink}");
             ensure!(filters(cluster.host(name))? == 1, "{name} has not one filter");
             let hooks = cluster.host(name).run(&["bpftool", "net", "show", "dev", "eth0"])?;
             ensure!(!hooks.contains("tcx"), "{hooks}");
@@ -123,7 +123,7 @@ fn a_qdisc_of_ours_stays_while_somebody_else_uses_it() -> Result<()> {
     let mut agent = Agent::start_as(node, &config, &launch())?;
     agent.wait_until("held", clsact)?;
     node.shell("tc filter add dev eth0 ingress bpf bytecode '1,6 0 0 0' classid 1:1")?;
-    let theirs = || node.run(&["tc", "filter", "show", "dev", "eth0", "ingress"]);
+    let theirs = || node.shell("tc filter show dev eth0 ingress | grep bytecode");
     let before = theirs()?;
     ensure!(!before.is_empty());
     ensure!(agent.stop()?.success(), "{}", agent.log());

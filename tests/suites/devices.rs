@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, Burst, Cluster, Config, Connection, Host, Lab, Launch, Mac, PATIENCE, SIDE_VIP, Setup,
-    Stacked, Topology, VIPS, by_quorum, electing, electing_in, eventually, owner, web, who_has,
+    Stacked, VIPS, by_quorum, electing, electing_in, eventually, owner, web, who_has,
 };
 use serde_json::Value;
 
@@ -40,7 +40,7 @@ fn move_vips(cluster: &mut Cluster, node: &str) -> Result<()> {
 }
 
 fn recreate_uplink(launch: Launch) -> Result<()> {
-    let lab = Lab::new(&Topology::bridge(3, 1)?.bare())?;
+    let lab = Lab::bridge(3, 1)?;
     lab.nodes().try_for_each(|node| node.stack(Stacked::Macvlan))?;
     let adapt = |config: &mut Config| {
         by_quorum(config);
@@ -222,7 +222,7 @@ fn a_second_card_on_the_same_switch_does_not_answer_for_the_vip() -> Result<()> 
 
 #[test]
 fn the_card_below_a_macvlan_does_not_answer_for_the_vip() -> Result<()> {
-    let lab = Lab::new(&Topology::bridge(1, 1)?.bare())?;
+    let lab = Lab::bridge(1, 1)?;
     lab.host("n1").stack(Stacked::Macvlan)?;
     lab.host("n1").shell("ip addr add 10.77.9.11/24 dev eth0")?;
     let adapt = |config: &mut Config| (config.interface, config.xdp_mode) = ("mv0", "auto");

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, BACKEND_PORT, Balancer, Burst, Cluster, Config, Connection, Lab, Launch, Refusal,
-    Server, Setup, Topology, Transport, VIPS, backends, eventually, owner, web,
+    Server, Setup, Transport, VIPS, backends, eventually, owner, web,
 };
 use serde_json::Value;
 
@@ -55,19 +55,20 @@ fn sent_to_peers(status: &Value, vip: std::net::IpAddr) -> Vec<Value> {
 }
 
 #[test]
-fn a_veth_is_served_in_generic_mode_with_a_reason_and_everything_works() -> Result<()> {
-    let lab = Lab::new(&Topology::bridge(3, 1)?.bare())?;
+fn a_veth_is_served_at_tc_with_a_reason_and_everything_works() -> Result<()> {
+    let lab = Lab::bridge(3, 1)?;
     let mut balancers = web(&lab);
     balancers.push(Balancer::new("dns", Transport::Udp, 53, backends(lab.nodes(), BACKEND_PORT)));
-    let setup = Setup { adapt: |config| config.xdp_mode = "auto", ..Setup::default() };
-    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
+    Cluster::start(lab, &balancers)?.explain(|cluster| {
         for name in NODES {
             let uplink = cluster.agents.on(name).status()?["uplinks"][0].clone();
-            ensure!(uplink["xdp"] == "generic" && uplink["egress"] == "tcx", "{name}: {uplink}");
+            ensure!(uplink["xdp"] == "tc" && uplink["egress"] == "tcx", "{name}: {uplink}");
             let reason = text(&uplink["reason"], "reason")?;
             ensure!(reason.contains("veth") && reason.contains("xdpMode: native"), "{reason}");
             let log = cluster.agents.on(name).log();
-            ensure!(log.contains("WARN") && log.contains(reason), "not in the log: {log}");
+            ensure!(log.contains(reason), "not in the log: {log}");
+            // Generic XDP would slow down all traffic of the host.
+            ensure!(cluster.host(name).xdp_program("eth0")?.is_none());
         }
         let client = cluster.host("c1").clone();
         for vip in VIPS {
@@ -108,7 +109,7 @@ fn without_xdp_the_kernel_answers_and_status_says_that_nothing_is_balanced() -> 
     let mut agent = Agent::start(node, &config)?;
     agent.wait_until("held", held)?;
     held_by_the_kernel(&lab, &agent, "xdpMode: none", "none")?;
-    ensure!(node.xdp_program("eth0")?.is_none());
+    ensure!(!node.has_balancer("eth0")?);
     ensure!(agent.log().contains("xdpMode: none"), "{}", agent.log());
     // The fence stands all the same: what the file gives up is XDP.
     ensure!(agent.status()?["uplinks"][0]["egress"] == "tcx");
@@ -120,7 +121,7 @@ fn without_xdp_the_kernel_answers_and_status_says_that_nothing_is_balanced() -> 
     config.xdp_mode = "none";
     agent.rewrite(&config)?;
     agent.wait_until("none", |status| status["uplinks"][0]["xdp"] == "none")?;
-    ensure!(node.xdp_program("eth0")?.is_none(), "the program stays attached");
+    ensure!(!node.has_balancer("eth0")?, "the program stays attached");
     ensure!(agent.stop()?.success());
     before.expect_same(&node.snapshot()?)
 }
@@ -147,7 +148,7 @@ fn where_the_kernel_shows_no_btf_xdp_balances() -> Result<()> {
     let balancers = web(&lab);
     Cluster::start(lab, &balancers)?.explain(|cluster| {
         for node in ["n1", "n2"] {
-            ensure!(cluster.host(node).xdp_program("eth0")?.is_some(), "{node} has no XDP program");
+            ensure!(cluster.host(node).has_balancer("eth0")?, "{node} has no balancer");
         }
         for vip in VIPS {
             let report = cluster.client.connect(Burst::new((vip, 80), 500))?;
@@ -187,7 +188,7 @@ fn without_bpffs_everything_works_and_ends_with_the_agent() -> Result<()> {
         agent.process().kill()?;
         // The kernel lets go of them when the last descriptor is closed, a moment later.
         eventually(lab::PATIENCE, "the programs gone", || {
-            ensure!(node.xdp_program("eth0")?.is_none());
+            ensure!(!node.has_balancer("eth0")?);
             for id in &programs {
                 let found = node.run(&["bpftool", "prog", "show", "id", &id.to_string()]);
                 ensure!(found.is_err(), "program {id} is still there: {found:?}");
@@ -276,12 +277,12 @@ fn programs_of_a_killed_agent_do_not_outlive_a_start_without_the_right_to_load_a
     let mut first = Agent::start_with(node, &config)?;
     first.wait_until("held", held)?;
     first.process().kill()?;
-    ensure!(node.xdp_program("eth0")?.is_some(), "nothing was pinned");
+    ensure!(node.has_balancer("eth0")?, "nothing was pinned");
     let mut second = Agent::start_as(node, &config, &without(&KERNEL_PROGRAMS))?;
     second.wait_until("held", held)?;
     // They would fall silent, and the host with them.
     eventually(lab::PATIENCE, "the old programs gone", || {
-        ensure!(node.xdp_program("eth0")?.is_none());
+        ensure!(!node.has_balancer("eth0")?);
         Ok(())
     })?;
     held_by_the_kernel(&lab, &second, "capability BPF", "nftables")?;
@@ -298,7 +299,7 @@ fn the_four_capabilities_that_are_asked_for_are_enough() -> Result<()> {
     let balancers = web(&lab);
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         let uplink = cluster.agents.on("n1").status()?["uplinks"][0].clone();
-        ensure!(uplink["xdp"] == "native" && uplink["egress"] == "tcx", "{uplink}");
+        ensure!(uplink["xdp"] == "tc" && uplink["egress"] == "tcx", "{uplink}");
         for vip in VIPS {
             cluster.client.connect(Burst::new((vip, 80), 300))?.expect_all(300)?;
         }

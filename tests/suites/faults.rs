@@ -124,7 +124,7 @@ fn what_passes_is_captured_and_counted() -> Result<()> {
 
 #[test]
 fn what_xdp_sends_back_arrives_and_is_counted() -> Result<()> {
-    let lab = Lab::bridge(1, 1)?;
+    let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _reflector = node.foreign_xdp("eth0", Foreign::Reflect)?;
     let (at_port, at_client) = (Capture::of_host(&lab, "n1")?, Capture::start(client, "eth0")?);

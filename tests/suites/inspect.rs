@@ -187,7 +187,7 @@ fn status_can_be_read_in_every_form() -> Result<()> {
         for text in [&table, &wide] {
             ensure!(text.starts_with("n1: ready"), "{text}");
             for word in
-                ["eth0: native XDP, tcx", "OWNER", "owned", "10.77.0.100:80/tcp", "fd77::12"]
+                ["eth0: TC ingress, tcx", "OWNER", "owned", "10.77.0.100:80/tcp", "fd77::12"]
             {
                 ensure!(text.contains(word), "no {word:?}: {text}");
             }

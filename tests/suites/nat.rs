@@ -175,7 +175,7 @@ fn connections_stay_translated_when_the_owner_serves_itself() -> Result<()> {
 
 #[test]
 fn connections_stay_translated_when_their_host_gets_an_agent() -> Result<()> {
-    let lab = Lab::bridge(3, 1)?;
+    let lab = Lab::native(3, 1)?;
     let balancers = web(&lab);
     Cluster::start(lab, &balancers)?.explain(|cluster| {
         // The host's servers go on without it.

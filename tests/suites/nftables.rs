@@ -391,7 +391,7 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
         let other = site.lab.host("n2").clone();
         let config = Config::of(&site.lab, &other, &all).to_string();
         let mut agent = Agent::start_with(&other, &config)?;
-        agent.wait_until("programs", |status| status["uplinks"][0]["xdp"] == "native")?;
+        agent.wait_until("programs", |status| status["uplinks"][0]["xdp"] == "tc")?;
         site.agents.insert("n2".to_owned(), agent);
         for vip in VIPS {
             let report = site.client.connect(Burst::new((vip, 80), 500))?;

@@ -154,12 +154,12 @@ fn an_agent_killed_and_started_again_works_with_one_clean_set_of_objects() -> Re
             let host = cluster.lab.host(name);
             let hooks = host.run(&["bpftool", "net", "show", "dev", "eth0"])?;
             let hooks = hooks.lines().filter(|line| line.contains("eth0")).count();
-            Ok((host.pins()?.len(), hooks, host.xdp_program("eth0")?.is_some()))
+            Ok((host.pins()?.len(), hooks, host.has_balancer("eth0")?))
         };
         for victim in ["n2", "n1"] {
             let before = objects(victim)?;
             println!("{victim}: {before:?} (pins, hooks, XDP)");
-            ensure!(before.2, "{victim} has no XDP program");
+            ensure!(before.2, "{victim} has no balancer");
             for _ in 0..3 {
                 let agent = cluster.agents.on(victim);
                 agent.process().kill()?;

@@ -309,10 +309,9 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
         cluster.serve("new", "web", &annotated(&WEB[1..]))?;
         cluster.expect_all_pods(addresses()[1])?;
         for node in NODES {
-            // Once after its first ones, and now.
-            let expected = 1 + usize::from(lab::loads_first_programs(node));
-            let anew = cluster.agent(node).log().matches("the kernel programs are whole").count();
-            ensure!(anew == expected, "{node} has loaded its programs anew {anew} times");
+            let reloads =
+                cluster.agent(node).log().matches("reloaded the eBPF programs with IPv6").count();
+            ensure!(reloads == 1, "{node} has reloaded its programs {reloads} times");
         }
         for (who, connection) in &mut open.held {
             let again = connection.who()?;

@@ -86,7 +86,15 @@ impl Instance {
 
 #[test]
 fn whoever_of_two_instances_leaves_or_returns_the_other_loses_nothing() -> Result<()> {
-    let lab = Lab::bridge(3, 1)?;
+    two_instances(Lab::native(3, 1)?, "native")
+}
+
+#[test]
+fn two_instances_share_an_interface_at_tc() -> Result<()> {
+    two_instances(Lab::bridge(3, 1)?, "tc")
+}
+
+fn two_instances(lab: Lab, hook: &str) -> Result<()> {
     let serve = |node| Ok([0, 1].map(|number| Server::on_port(node, BACKEND_PORT + number)));
     let servers = lab.nodes().map(serve).collect::<Result<Vec<_>>>()?;
     let _servers = servers.into_iter().flatten().collect::<Result<Vec<_>>>()?;
@@ -98,7 +106,7 @@ fn whoever_of_two_instances_leaves_or_returns_the_other_loses_nothing() -> Resul
     let test = |first: &mut Instance, second: &mut Instance| -> Result<()> {
         for node in NODES {
             let uplink = second.on(node).status()?["uplinks"][0].clone();
-            ensure!(uplink["xdp"] == "native" && uplink["egress"] == "tcx", "{node}: {uplink}");
+            ensure!(uplink["xdp"] == hook && uplink["egress"] == "tcx", "{node}: {uplink}");
         }
         first.serves(&client)?;
         second.serves(&client)?;

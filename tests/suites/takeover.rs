@@ -35,7 +35,7 @@ fn restart(agent: &mut Agent) -> Result<()> {
 #[test]
 fn connections_outlive_the_agent_on_the_owner_and_elsewhere() -> Result<()> {
     const HELD: usize = 200;
-    Cluster::run(3, web, |cluster| {
+    Cluster::run_native(3, web, |cluster| {
         let mut held = Vec::new();
         for vip in VIPS {
             let report = cluster.client.connect(Burst::new((vip, 80), HELD).hold())?;
@@ -191,7 +191,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
                 let agent = agents.on(name);
                 let status = agent.stop()?;
                 ensure!(status.success(), "{name} ended with {status}:\n{}", agent.log());
-                ensure!(agent.host().xdp_program("eth0")?.is_some(), "{name} has no program left");
+                ensure!(agent.host().has_balancer("eth0")?, "{name} has no program left");
                 agent.restart()?;
                 agent.wait_ready()?;
                 ensure!(agent.log().contains("taking over"), "{}", agent.log());
@@ -204,7 +204,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
         let status = agent.process().wait(lab::PATIENCE)?.context("n3 did not end")?;
         ensure!(status.success(), "n3 ended with {status}:\n{}", agent.log());
         ensure!(agent.host().pins()?.is_empty(), "{:?}", agent.host().pins()?);
-        ensure!(agent.host().xdp_program("eth0")?.is_none());
+        ensure!(!agent.host().has_balancer("eth0")?);
         Ok(())
     })
 }
@@ -240,7 +240,7 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
                 ensure!(found == size, "{name} has room for {found}, not for {size}");
             }
             ensure!(agent.host().pins()? == before, "{:?}", agent.host().pins()?);
-            ensure!(agent.host().xdp_program("eth0")?.is_some());
+            ensure!(agent.host().has_balancer("eth0")?);
             for (who, connection) in &mut held {
                 ensure!(connection.who()? == *who, "another backend than {who:?}");
             }

@@ -37,7 +37,11 @@ fn cluster(names: &[&str]) -> Result<Cluster> {
 }
 
 fn cluster_as(names: &[&str], setup: Setup) -> Result<Cluster> {
-    let lab = Lab::new(&Topology::routed(&GROUPS)?)?;
+    cluster_in(&Topology::routed(&GROUPS)?, names, setup)
+}
+
+fn cluster_in(topology: &Topology, names: &[&str], setup: Setup) -> Result<Cluster> {
+    let lab = Lab::new(topology)?;
     let balancers = served_by(&lab, names);
     Cluster::start_as(lab, &balancers, setup)
 }
@@ -99,7 +103,7 @@ fn a_hundred_megabytes_need_no_mtu_set_by_hand() -> Result<()> {
 
 #[test]
 fn a_tunnel_that_is_asked_for_is_taken_on_one_link_too() -> Result<()> {
-    let lab = Lab::bridge(3, 1)?;
+    let lab = Lab::native(3, 1)?;
     let at = |name: &str, port| backends([lab.host(name)], port);
     let balancers = [
         Balancer::new("web", Transport::Tcp, 80, at("n2", BACKEND_PORT))
@@ -146,17 +150,18 @@ fn tunnels_work_with_generic_programs_too() -> Result<()> {
         config.vips = VIPS.to_vec();
         config.xdp_mode = "generic";
     };
-    cluster_as(&["n2"], Setup { adapt, ..Setup::default() })?.explain(|cluster| {
-        for vip in VIPS {
-            let mut connection = Connection::open(cluster.host("c1"), (vip, 80).into())?;
-            let started = Instant::now();
-            connection.upload(20_000_000)?;
-            println!("{vip}: 20 MB up in {:?}", started.elapsed());
-            connection.download(20_000_000)?;
-            connection.echo("and still a connection")?;
-        }
-        Ok(())
-    })
+    cluster_in(&Topology::routed(&GROUPS)?.native(), &["n2"], Setup { adapt, ..Setup::default() })?
+        .explain(|cluster| {
+            for vip in VIPS {
+                let mut connection = Connection::open(cluster.host("c1"), (vip, 80).into())?;
+                let started = Instant::now();
+                connection.upload(20_000_000)?;
+                println!("{vip}: 20 MB up in {:?}", started.elapsed());
+                connection.download(20_000_000)?;
+                connection.echo("and still a connection")?;
+            }
+            Ok(())
+        })
 }
 
 #[test]

@@ -51,7 +51,7 @@ const KINDS: [(&str, bool, bool); 4] = [
 ];
 
 fn cluster() -> Result<(Vec<Worker>, Cluster)> {
-    let lab = Lab::bridge(3, 2)?;
+    let lab = Lab::native(3, 2)?;
     let at = |node: &Host| [(node.v4(), PORT).into(), (node.v6(), PORT).into()];
     let servers = lab.nodes().map(|node| Worker::serve(node, &at(node)));
     let servers = servers.collect::<Result<Vec<_>>>()?;

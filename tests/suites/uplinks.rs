@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agents, BACKEND_PORT, Balancer, Burst, Client, Cluster, Lab, PATIENCE, Questions, Server,
-    Setup, Stacked, Topology, Transport, VIPS, backends, by_quorum, eventually, expect_one_answer,
-    outage, owner, web,
+    Setup, Stacked, Transport, VIPS, backends, by_quorum, eventually, expect_one_answer, outage,
+    owner, web,
 };
 use serde_json::Value;
 
@@ -53,8 +53,7 @@ fn balancers(lab: &Lab) -> Vec<Balancer> {
 }
 
 fn on_top_of_eth0(device: Stacked, adapt: fn(&mut lab::Config)) -> Result<()> {
-    // Bare: what is generic needs no program at the other end.
-    let lab = Lab::new(&Topology::bridge(3, 1)?.bare())?;
+    let lab = Lab::bridge(3, 1)?;
     lab.nodes().try_for_each(|node| node.stack(device))?;
     let balancers = balancers(&lab);
     let before = lab.host("n2").snapshot()?;
@@ -63,7 +62,7 @@ fn on_top_of_eth0(device: Stacked, adapt: fn(&mut lab::Config)) -> Result<()> {
             let status = cluster.agents.on(name).status()?;
             let uplink = &status["uplinks"][0];
             ensure!(uplink["name"] == device.name(), "{uplink}");
-            ensure!(uplink["xdp"] == "generic" && uplink["egress"] == "tcx", "{uplink}");
+            ensure!(uplink["xdp"] == "tc" && uplink["egress"] == "tcx", "{uplink}");
             let reason = text(&uplink["reason"], "reason")?;
             ensure!(reason.contains("no native XDP"), "{reason}");
         }
@@ -91,7 +90,7 @@ fn a_macvlan_is_an_uplink() -> Result<()> {
 
 #[test]
 fn where_native_is_asked_for_and_does_not_go_the_kernel_answers_and_says_so() -> Result<()> {
-    let lab = Lab::bridge(1, 1)?;
+    let lab = Lab::native(1, 1)?;
     let node = lab.host("n1");
     node.stack(Stacked::Macvlan)?;
     let mut config = lab::Config::of(&lab, node, &web(&lab));
@@ -111,7 +110,7 @@ fn where_native_is_asked_for_and_does_not_go_the_kernel_answers_and_says_so() ->
 fn where_one_uplink_turns_out_to_take_no_native_program_none_keeps_one() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
-    // A tap has native XDP, a VXLAN has not, and neither kind is known for it.
+    // A tap has native XDP, a VXLAN has not.
     node.shell(
         "ip tuntap add tap0 mode tap; ip link set tap0 up; \
          ip addr add 10.77.50.1/24 dev tap0; ip addr add fd77:50::1/64 dev tap0 nodad",
@@ -125,15 +124,15 @@ fn where_one_uplink_turns_out_to_take_no_native_program_none_keeps_one() -> Resu
     config.interface = "tap0,vx0";
     agent.rewrite(&config)?;
     let both = |status: &Value| {
-        (0..2).all(|at| status["uplinks"][at]["xdp"] == "generic") && status["ready"] == true
+        (0..2).all(|at| status["uplinks"][at]["xdp"] == "tc") && status["ready"] == true
     };
-    let status = agent.wait_until("generic", both)?;
+    let status = agent.wait_until("TC", both)?;
     let reason = text(&status["uplinks"][0]["reason"], "reason")?;
-    ensure!(reason.contains("vx0 is generic"), "{reason}");
+    ensure!(reason.contains("vx0 uses TC"), "{reason}");
     // Nor after a restart, whichever is attached to first.
     agent.process().kill()?;
     agent.restart()?;
-    agent.wait_until("generic", both)?;
+    agent.wait_until("TC", both)?;
     // Alone it has a native one again.
     config.interface = "tap0";
     agent.rewrite(&config)?;
@@ -144,7 +143,7 @@ fn where_one_uplink_turns_out_to_take_no_native_program_none_keeps_one() -> Resu
 
 /// Peers and backends on the second network: what arrives at eth0 leaves through eth1.
 fn two_uplinks(adapt: fn(&mut lab::Config), mode: &str) -> Result<()> {
-    let lab = Lab::bridge(3, 2)?;
+    let lab = if mode == "tc" { Lab::bridge(3, 2)? } else { Lab::native(3, 2)? };
     lab.side_network(&["n1", "n2", "n3", "c2"])?;
     let sides: Vec<SocketAddr> = lab
         .nodes()
@@ -245,6 +244,11 @@ fn frames_cross_from_one_native_uplink_to_another() -> Result<()> {
 }
 
 #[test]
+fn frames_cross_from_one_tc_uplink_to_another() -> Result<()> {
+    two_uplinks(on_both, "tc")
+}
+
+#[test]
 fn frames_cross_from_one_generic_uplink_to_another() -> Result<()> {
     two_uplinks(
         |config| {
@@ -298,25 +302,25 @@ fn what_a_killed_agent_left_on_an_uplink_that_is_none_any_more_goes() -> Result<
     let mut config = lab::Config::of(&lab, node, &web(&lab));
     config.interface = "eth0,eth1";
     let mut agent = lab::Agent::start(node, &config)?;
-    agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "native")?;
+    agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "tc")?;
     // Taken up and given up while it runs.
     config.interface = "eth0";
     agent.rewrite(&config)?;
     agent.wait_until("one", |status| {
         status["uplinks"].as_array().is_some_and(|all| all.len() == 1)
     })?;
-    ensure!(node.xdp_program("eth1")?.is_none(), "the program stays on eth1");
+    ensure!(!node.has_balancer("eth1")?, "the program stays on eth1");
     config.interface = "eth0,eth1";
     agent.rewrite(&config)?;
-    agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "native")?;
+    agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "tc")?;
     agent.process().kill()?;
-    ensure!(node.xdp_program("eth1")?.is_some(), "nothing was pinned");
+    ensure!(node.has_balancer("eth1")?, "nothing was pinned");
     config.interface = "eth0";
     agent.rewrite(&config)?;
     agent.restart()?;
     agent.wait_until("ready", |status| status["ready"] == true)?;
-    ensure!(node.xdp_program("eth1")?.is_none(), "the program of the killed agent stays on eth1");
-    ensure!(node.xdp_program("eth0")?.is_some());
+    ensure!(!node.has_balancer("eth1")?, "the program of the killed agent stays on eth1");
+    ensure!(node.has_balancer("eth0")?);
     ensure!(agent.stop()?.success());
     before.expect_same(&node.snapshot()?)
 }
@@ -329,7 +333,7 @@ fn overlay(name: &'static str, adapt: fn(&mut lab::Config)) -> Result<()> {
     Cluster::start_as(lab, &balancers, setup(adapt))?.explain(|cluster| {
         let device = cluster.agents.on("n2").status()?["reply_devices"][0].clone();
         ensure!(device["name"] == name && device["egress"] == "tcx", "{device}");
-        ensure!(cluster.host("n2").xdp_program(name)?.is_none());
+        ensure!(!cluster.host("n2").has_balancer(name)?);
         let client = cluster.host("c1").clone();
         let [v4, v6] = client.overlay_addresses();
         for (vip, source) in VIPS.into_iter().zip([v4, v6]) {

@@ -87,7 +87,15 @@ fn health(node: &Host, path: &str) -> Result<(u16, String)> {
 
 #[test]
 fn health_is_the_truth_when_the_data_plane_is_taken_away() -> Result<()> {
-    let lab = Lab::bridge(1, 1)?;
+    detach(Lab::native(1, 1)?, &[("xdp-native", "XDP program"), ("egress-tcx", "egress program")])
+}
+
+#[test]
+fn a_detached_tc_balancer_is_reported_and_attached_again() -> Result<()> {
+    detach(Lab::bridge(1, 1)?, &[("ingress/tcx", "TC ingress program")])
+}
+
+fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
     let balancers = web(&lab);
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt: watched, ..Setup::default() })?;
     cluster.explain(|cluster| {
@@ -97,7 +105,7 @@ fn health_is_the_truth_when_the_data_plane_is_taken_away() -> Result<()> {
         }
         ensure!(health(&node, "/metrics")?.0 == 404, "metrics are at another port");
         let directory = "/sys/fs/bpf/kube-vip/default/v1";
-        for (pin, what) in [("xdp-native", "XDP program"), ("egress-tcx", "egress program")] {
+        for (pin, what) in links {
             let detach = format!("bpftool link detach pinned {directory}/{pin}-*");
             // The agent may look just then.
             let said = eventually(PATIENCE, "/healthz to say so", || {
@@ -115,7 +123,7 @@ fn health_is_the_truth_when_the_data_plane_is_taken_away() -> Result<()> {
                 Ok(())
             })?;
             println!("{what}: attached again after {:?}", detached.elapsed());
-            ensure!(node.xdp_program("eth0")?.is_some(), "it says so, and there is none");
+            ensure!(node.has_balancer("eth0")?, "it says so, and there is none");
         }
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
         Ok(())

@@ -70,9 +70,9 @@ pub(crate) fn share(object: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// What a stage is called for both IP versions.
+/// What a stage is called for both hooks and IP versions.
 fn of_both(name: &str) -> &str {
-    name.trim_end_matches(['4', '6'])
+    name.trim_start_matches("tc_").trim_end_matches(['4', '6'])
 }
 
 /// A function's name, and where it is in its section.

@@ -3,15 +3,28 @@
 /// How arriving packets are to be handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum XdpMode {
-    /// In the driver where that works, else in the network stack.
+    /// Native XDP where it does no harm, else TC ingress.
     #[default]
     Auto,
     /// In the driver or not at all.
     Native,
     /// In the network stack.
     Generic,
+    /// At TC ingress.
+    Tc,
     /// By the kernel alone.
     None,
+}
+
+impl XdpMode {
+    /// Each mode with its name in settings.
+    pub const ALL: [(&str, Self); 5] = [
+        ("auto", Self::Auto),
+        ("native", Self::Native),
+        ("tc", Self::Tc),
+        ("generic", Self::Generic),
+        ("none", Self::None),
+    ];
 }
 
 /// Whose sockets on a host are led to backends.

@@ -76,16 +76,13 @@ pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
 
 pub(super) fn xdp_mode(section: &Section<'_>) -> XdpMode {
     let Some(text) = section.text("xdpMode") else { return XdpMode::default() };
-    match text.value.as_str() {
-        "auto" => XdpMode::Auto,
-        "native" => XdpMode::Native,
-        "generic" => XdpMode::Generic,
-        "none" => XdpMode::None,
-        other => {
-            let message =
-                format!("{} is not known; write auto, native, generic or none", quote(other));
-            section.problem("xdpMode", message);
-            XdpMode::default()
-        }
+    if let Some((_, mode)) =
+        XdpMode::ALL.iter().find(|(name, _)| name.eq_ignore_ascii_case(&text.value))
+    {
+        return *mode;
     }
+    let names = XdpMode::ALL.map(|(name, _)| name).join(", ");
+    section
+        .problem("xdpMode", format!("{} is not a mode; write one of {names}", quote(&text.value)));
+    XdpMode::default()
 }

@@ -15,8 +15,8 @@ use super::client::Client;
 use super::show::key;
 use super::socket::{Call, Name, Named};
 use crate::family::{Ports, protocol};
+use crate::ingress::pick;
 use crate::maps::{self, BACKENDS, CLIENTS, FILTER};
-use crate::xdp::pick;
 use crate::{count, helpers};
 
 /// A backend in the words of a socket.

@@ -2,12 +2,13 @@
 //! to send no more than fits into a tunnel. What they send passes the owner first and then the
 //! tunnel; replies do not, so the client's own MSS stays.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::settings::Settings;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
-use crate::family::{Family, protocol};
+use crate::family::{Family, V4, V6, protocol};
 use crate::frame::Cursor;
 use crate::helpers;
 use crate::maps::SETTINGS;
@@ -34,7 +35,7 @@ pub(super) fn is_wanted<F: Family>() -> bool {
 
 /// A SYN-ACK without tags and extension headers.
 #[inline(always)]
-pub(crate) fn stage<F: Family>(ctx: TcContext) -> i64 {
+fn stage<F: Family>(ctx: TcContext) -> i64 {
     // What cannot be changed is still right: larger segments are answered with what fits.
     clamp::<F>(&ctx).unwrap_or(0)
 }
@@ -42,7 +43,7 @@ pub(crate) fn stage<F: Family>(ctx: TcContext) -> i64 {
 #[inline(always)]
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let most = limit::<F>(SETTINGS.get(0)?);
-    let mut cursor = Cursor::new(ctx);
+    let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     if F::plain(ip, &mut cursor) != Some(protocol::TCP) {
@@ -79,4 +80,18 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
         }
     }
     None
+}
+
+/// Limits the MSS of an IPv4 SYN-ACK.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn clamp4(ctx: *mut __sk_buff) -> i64 {
+    stage::<V4>(TcContext::new(ctx))
+}
+
+/// Limits the MSS of an IPv6 SYN-ACK.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn clamp6(ctx: *mut __sk_buff) -> i64 {
+    stage::<V6>(TcContext::new(ctx))
 }

@@ -1,13 +1,14 @@
 //! ICMP errors about what was delivered to a backend here: nobody there, packet too big. They quote
 //! the packet as it was delivered; the client knows only the one that it sent to the VIP.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::checksum;
 use kube_vip_common::filter::BACKENDS;
 use kube_vip_common::stats::Reason;
 
 use super::Action;
-use crate::family::{Family, Payload, Ports, Record as _, protocol};
+use crate::family::{Family, Payload, Ports, Record as _, V4, V6, protocol};
 use crate::frame::{Cursor, Word};
 use crate::maps::FILTER;
 use crate::{count, helpers, record};
@@ -35,7 +36,7 @@ struct Change<F: Family> {
 }
 
 #[inline(always)]
-pub(crate) fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
+fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
     let Some(change) = about_delivered::<F>(&ctx, network) else {
         return Action::Next;
     };
@@ -48,7 +49,7 @@ pub(crate) fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
 
 #[inline(always)]
 fn about_delivered<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
-    let mut cursor = Cursor::new(ctx);
+    let mut cursor = Cursor::read(ctx);
     cursor.skip(network & 0xff);
     let ip = cursor.take::<F::Header>()?;
     if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
@@ -131,4 +132,18 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     F::replace_destination(ctx, quoted, backend, vip)?;
     F::replace_in_error(ctx, at, sender, vip)?;
     F::replace_source(ctx, network, sender, vip)
+}
+
+/// Handles a control message whose IPv4 header is at `network`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn error_leaving4(ctx: *mut __sk_buff, network: u64) -> i32 {
+    handle::<V4>(TcContext::new(ctx), network as usize) as i32
+}
+
+/// Handles a control message whose IPv6 header is at `network`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn error_leaving6(ctx: *mut __sk_buff, network: u64) -> i32 {
+    handle::<V6>(TcContext::new(ctx), network as usize) as i32
 }

@@ -27,7 +27,7 @@ const NO_SOCKET: u32 = 65534;
 /// ARP of any kind with a VIP as sender, `network` bytes into the frame.
 #[inline(never)]
 pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
-    let mut cursor = Cursor::new(&ctx);
+    let mut cursor = Cursor::read(&ctx);
     cursor.skip(network & 0xff);
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
@@ -38,7 +38,7 @@ pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
 
 /// Whether the packet is one of the messages that name a sender or target for caches.
 #[inline(always)]
-pub(super) fn is_discovery(cursor: &Cursor<'_>) -> bool {
+pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
     let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
     packet.is_some_and(|Both(ip, kind)| {
         ip.next_hdr == protocol::ICMPV6
@@ -49,7 +49,7 @@ pub(super) fn is_discovery(cursor: &Cursor<'_>) -> bool {
 /// Neighbour advertisements for a VIP; solicitations, of routers too, that a VIP sends.
 #[inline(never)]
 pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
-    let mut cursor = Cursor::new(&ctx);
+    let mut cursor = Cursor::read(&ctx);
     cursor.skip(network & 0xff);
     let (Some(ip), Some(head)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
         return Action::Next;

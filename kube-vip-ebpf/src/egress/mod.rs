@@ -3,17 +3,17 @@
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 
-use crate::ethertype;
 use crate::family::{self, V4, V6};
 use crate::frame::Cursor;
-use crate::stage;
+use crate::hook::Tc;
+use crate::{device, ethertype};
 
-pub(crate) mod clamp;
-pub(crate) mod error;
+pub mod clamp;
+pub mod error;
 mod fence;
 mod fragments;
 mod reply;
-pub(crate) mod unusual;
+pub mod unusual;
 
 /// What becomes of a packet. The values mean the same to TCX and to clsact with direct action.
 #[repr(i32)]
@@ -44,14 +44,14 @@ trait Unusual {
 impl Unusual for V4 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
-        stage::clamp4(ctx.skb.skb);
+        clamp::clamp4(ctx.skb.skb);
     }
 
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = stage::unusual_reply4(ctx.skb.skb, network as u64);
+        let mut answer = unusual::unusual_reply4(ctx.skb.skb, network as u64);
         if answer == unusual::ERROR {
-            answer = stage::error_leaving4(ctx.skb.skb, network as u64);
+            answer = error::error_leaving4(ctx.skb.skb, network as u64);
         }
         Action::from_number(answer)
     }
@@ -60,20 +60,20 @@ impl Unusual for V4 {
 impl Unusual for V6 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
-        stage::clamp6(ctx.skb.skb);
+        clamp::clamp6(ctx.skb.skb);
     }
 
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = stage::unusual_reply6(ctx.skb.skb, network as u64);
+        let mut answer = unusual::unusual_reply6(ctx.skb.skb, network as u64);
         if answer == unusual::ERROR {
-            answer = stage::error_leaving6(ctx.skb.skb, network as u64);
+            answer = error::error_leaving6(ctx.skb.skb, network as u64);
         }
         Action::from_number(answer)
     }
 }
 
-/// As [`crate::frame::again`].
+/// The context by value, for a function that is not inlined.
 #[inline(always)]
 fn again(ctx: &TcContext) -> TcContext {
     TcContext::new(ctx.skb.skb)
@@ -82,7 +82,7 @@ fn again(ctx: &TcContext) -> TcContext {
 /// What leaves with VLAN tags in the frame itself.
 #[inline(always)]
 fn tagged(ctx: &TcContext) -> Action {
-    let found = stage::behind_tags(ctx.skb.skb);
+    let found = unusual::behind_tags(ctx.skb.skb);
     // LLVM knows that it is small and would leave out what tells the verifier so.
     let network = core::hint::black_box((found >> 8) as usize);
     match found & 0xff {
@@ -97,7 +97,14 @@ fn tagged(ctx: &TcContext) -> Action {
 /// Judges one packet.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Action {
-    let mut cursor = Cursor::new(ctx);
+    if device::lacks_ethernet(ctx) {
+        return match Tc(ctx.skb.skb).protocol() {
+            ethertype::IPV4 => V4::unusual(ctx, 0),
+            ethertype::IPV6 if family::has_v6() => V6::unusual(ctx, 0),
+            _ => Action::Next,
+        };
+    }
+    let mut cursor = Cursor::read(ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return Action::Next;
     };

@@ -11,10 +11,10 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
 use super::{Action, Unusual, clamp};
-use crate::family::{Family, Ports, Record as _, protocol};
+use crate::family::{Family, Ports, Record as _, protocol, sequence};
 use crate::frame::{Cursor, Word};
+use crate::ingress::transport;
 use crate::maps::{self, FILTER};
-use crate::xdp::transport::{self, sequence};
 use crate::{count, helpers, record};
 
 /// Offsets of the checksum in TCP (RFC 9293 §3.1) and UDP (RFC 768) headers.
@@ -27,7 +27,10 @@ const INIT_ACK: u8 = 2;
 /// What a packet without tags, fragments and extension headers is rewritten by; others are looked
 /// at by a stage of their own.
 #[inline(always)]
-pub(super) fn handle<F: Family + Unusual>(ctx: &TcContext, mut cursor: Cursor<'_>) -> Action {
+pub(super) fn handle<F: Family + Unusual>(
+    ctx: &TcContext,
+    mut cursor: Cursor<'_, false>,
+) -> Action {
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next;
     };
@@ -55,7 +58,7 @@ pub(super) enum Outcome<E> {
 }
 
 #[inline(always)]
-fn is_syn_ack(cursor: &Cursor<'_>) -> bool {
+fn is_syn_ack(cursor: &Cursor<'_, false>) -> bool {
     cursor.peek::<TcpHdr>().is_some_and(|tcp| tcp.syn() != 0 && tcp.ack() != 0)
 }
 
@@ -81,7 +84,7 @@ pub(super) fn whole<F: Family>(
     ctx: &TcContext,
     network: usize,
     ip: &F::Header,
-    mut cursor: Cursor<'_>,
+    mut cursor: Cursor<'_, false>,
     protocol: u8,
     plain: bool,
 ) -> Outcome<F::Endpoint> {
@@ -143,15 +146,14 @@ pub(super) fn whole<F: Family>(
 /// Packets that an skb stands for, and its bytes without tags.
 #[inline(always)]
 pub(super) fn size(ctx: &TcContext, network: usize) -> (u64, u64) {
-    let tags = network - size_of::<EthHdr>();
-    (helpers::segments(ctx), u64::from(ctx.len()) - tags as u64)
+    (helpers::segments(ctx), u64::from(ctx.len()) + size_of::<EthHdr>() as u64 - network as u64)
 }
 
 /// What of a segment matters to records, as one number, for the sake of the stack: what the client of
 /// a connection that opens will acknowledge, as [`sequence`] has it, and above that
 /// [`record::said`].
 #[inline(always)]
-fn word(cursor: &mut Cursor<'_>, protocol: u8) -> u64 {
+fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {

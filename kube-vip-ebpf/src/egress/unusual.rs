@@ -1,12 +1,13 @@
 //! What leaves and is no plain TCP or UDP, or has VLAN tags in front of it.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 
 use super::reply::Outcome;
 use super::{Action, fence, fragments, reply};
 use crate::ethertype;
-use crate::family::{Family, Payload, protocol};
+use crate::family::{Family, Payload, V4, V6, protocol};
 use crate::frame::{Cursor, Word};
 
 /// What is behind VLAN tags, for a stage of its own.
@@ -19,9 +20,11 @@ pub(super) const ARP: u32 = 4;
 /// Looks behind one or two tags that are in the frame itself: a tag in the packet's metadata, where
 /// VLAN devices put the outermost one, is not seen here and not in the way. What is there in the
 /// lowest byte, and where it begins above.
-#[inline(always)]
-pub(crate) fn behind_tags(ctx: TcContext) -> u32 {
-    let mut cursor = Cursor::new(&ctx);
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
+    let ctx = TcContext::new(ctx);
+    let mut cursor = Cursor::read(&ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return NOTHING;
     };
@@ -50,8 +53,8 @@ pub(super) const ERROR: i32 = 1;
 
 /// An IP packet whose header is at `network`.
 #[inline(always)]
-pub(crate) fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
-    let mut cursor = Cursor::new(&ctx);
+fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
+    let mut cursor = Cursor::read(&ctx);
     cursor.skip(network & 0xff);
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next as i32;
@@ -78,4 +81,18 @@ pub(crate) fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
         fragments::remember::<F>(source, client, id, origin);
     }
     outcome.action() as i32
+}
+
+/// Handles a packet whose IPv4 header is at `network`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn unusual_reply4(ctx: *mut __sk_buff, network: u64) -> i32 {
+    handle::<V4>(TcContext::new(ctx), network as usize)
+}
+
+/// Handles a packet whose IPv6 header is at `network`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn unusual_reply6(ctx: *mut __sk_buff, network: u64) -> i32 {
+    handle::<V6>(TcContext::new(ctx), network as usize)
 }

@@ -1,11 +1,12 @@
 //! What differs between IPv4 and IPv6, so that each stage is written once.
 
+mod extensions;
 mod v4;
 mod v6;
 
 use aya_ebpf::Global;
 use aya_ebpf::btf_maps::LruHashMap;
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::programs::TcContext;
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
@@ -14,12 +15,11 @@ use kube_vip_common::hash::FlowHash;
 use kube_vip_common::nat::{Nat4, Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
 
-use crate::frame::{Addresses, Cursor, Frame, Key as _, Wire};
+use crate::frame::{Addresses, Cursor, Key as _, Wire};
+use crate::hook::{Frame, Hook};
 use crate::maps::SMALLEST;
-use crate::xdp::transport::sequence;
 
 pub use self::v4::V4;
-pub(crate) use self::v6::walk;
 pub use self::v6::{Halves, V6};
 
 /// 0 where no VIP is of IPv6; set by the agent when it loads the programs.
@@ -94,6 +94,13 @@ impl Ports {
         let [c, d] = u16::from(self.protocol).to_ne_bytes();
         u64::from_ne_bytes([a, b, c, d, 0, 0, 0, 0])
     }
+}
+
+/// A sequence number as one number that is not 0, which stands for none: the two halves of an
+/// `Option` would be two registers, one of them not always written.
+#[inline(always)]
+pub const fn sequence(number: u32) -> u64 {
+    1 << 32 | number as u64
 }
 
 /// Two numbers as a word of a key, in the order they lie in memory.
@@ -219,6 +226,8 @@ pub trait Family {
     /// Value of `NAT4` or `NAT6`.
     type Nat: Rewriting<Bytes = Self::Bytes> + 'static;
 
+    /// Whether this is IPv4.
+    const IS_V4: bool = Self::ICMP == protocol::ICMP;
     /// IP protocol number of this version's control messages.
     const ICMP: u8;
     /// IP protocol number of a packet of this version inside another one.
@@ -231,14 +240,15 @@ pub trait Family {
     /// TTL or hop limit.
     fn ttl(ip: &Self::Header) -> u8;
     /// Sets TTL or hop limit and what depends on it in the header.
-    fn set_ttl(ip: &mut Self::Header, ttl: u8);
+    fn set_ttl(ctx: impl Hook, ip: &mut Self::Header, ttl: u8);
     /// Sets the destination and what depends on it in the header.
-    fn set_destination(ip: &mut Self::Header, destination: Self::Bytes);
+    fn set_destination(ctx: impl Hook, ip: &mut Self::Header, destination: Self::Bytes);
     /// Sets the source and what depends on it in the header.
-    fn set_source(ip: &mut Self::Header, source: Self::Bytes);
+    fn set_source(ctx: impl Hook, ip: &mut Self::Header, source: Self::Bytes);
     /// Sets both addresses and the TTL, and what depends on them in the header; `change` is what
     /// the addresses mean for a checksum.
     fn translate(
+        ctx: impl Hook,
         ip: &mut Self::Header,
         source: Self::Bytes,
         destination: Self::Bytes,
@@ -264,14 +274,18 @@ pub trait Family {
     /// The protocol of a packet that is whole and has it right behind the header and its options,
     /// where the cursor is put; of others perhaps the number of something else in that place, which
     /// is neither TCP nor UDP.
-    fn plain(ip: &Self::Header, cursor: &mut Cursor<'_>) -> Option<u8>;
+    fn plain<const W: bool>(ip: &Self::Header, cursor: &mut Cursor<'_, W>) -> Option<u8>;
     /// As [`plain`](Self::plain), of a header without options.
     fn bare(ip: &Self::Header) -> Option<u8>;
     /// Finds what lies behind the header and all that belongs to it, and puts the cursor there.
-    fn payload(frame: &impl Frame, ip: &Self::Header, cursor: &mut Cursor<'_>) -> Payload;
+    fn payload<const W: bool>(
+        frame: impl Frame,
+        ip: &Self::Header,
+        cursor: &mut Cursor<'_, W>,
+    ) -> Payload;
 
     /// Whether a UDP socket of this host is connected to whom the packet comes from.
-    fn is_awaited(ctx: &XdpContext, ip: &Self::Header, ports: Ports) -> bool;
+    fn is_awaited(ctx: impl Hook, ip: &Self::Header, ports: Ports) -> bool;
 
     /// Whether control messages of this type are errors that quote a packet.
     fn is_error(kind: u8) -> bool;

@@ -2,7 +2,7 @@
 
 use core::mem::offset_of;
 
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::programs::TcContext;
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
@@ -14,8 +14,9 @@ use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv4Hdr;
 
 use super::{Family, Life, Link, Payload, Ports, Records, Translation, protocol};
-use crate::frame::{Cursor, Frame, Key as _};
+use crate::frame::{Cursor, Key as _};
 use crate::helpers;
+use crate::hook::{Frame, Hook};
 use crate::maps::{self, FLOWS4, HALF4, NAT_CHANGES4, NAT4, REVERSE4, STRAYS4};
 
 /// IPv4 (RFC 791).
@@ -28,7 +29,7 @@ const MORE_FRAGMENTS: [u8; 2] = [0x20, 0];
 
 /// What lies behind the header.
 #[inline(always)]
-fn content(ip: &Ipv4Hdr, cursor: &mut Cursor<'_>) -> Payload {
+fn content<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
     let words = usize::from(ip.vihl & 0xf);
     if words < 5 {
         return Payload::Malformed;
@@ -68,7 +69,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn set_ttl(ip: &mut Ipv4Hdr, ttl: u8) {
+    fn set_ttl(_: impl Hook, ip: &mut Ipv4Hdr, ttl: u8) {
         // TTL shares its 16-bit word with the protocol.
         let old = u16::from_ne_bytes([ip.ttl, ip.proto]);
         let new = u16::from_ne_bytes([ttl, ip.proto]);
@@ -78,21 +79,28 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn set_destination(ip: &mut Ipv4Hdr, destination: [u8; 4]) {
+    fn set_destination(_: impl Hook, ip: &mut Ipv4Hdr, destination: [u8; 4]) {
         let change = Self::change(ip.dst_addr, destination);
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.dst_addr = destination;
     }
 
     #[inline(always)]
-    fn set_source(ip: &mut Ipv4Hdr, source: [u8; 4]) {
+    fn set_source(_: impl Hook, ip: &mut Ipv4Hdr, source: [u8; 4]) {
         let change = Self::change(ip.src_addr, source);
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.src_addr = source;
     }
 
     #[inline(always)]
-    fn translate(ip: &mut Ipv4Hdr, source: [u8; 4], destination: [u8; 4], ttl: u8, change: Sum) {
+    fn translate(
+        _: impl Hook,
+        ip: &mut Ipv4Hdr,
+        source: [u8; 4],
+        destination: [u8; 4],
+        ttl: u8,
+        change: Sum,
+    ) {
         let old = u16::from_ne_bytes([ip.ttl, ip.proto]);
         let new = u16::from_ne_bytes([ttl, ip.proto]);
         let change = change.remove(old.into()).add(new.into());
@@ -152,7 +160,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn plain(ip: &Ipv4Hdr, cursor: &mut Cursor<'_>) -> Option<u8> {
+    fn plain<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Option<u8> {
         match content(ip, cursor) {
             Payload::Protocol(protocol) => Some(protocol),
             _ => None,
@@ -166,7 +174,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn payload(_: &impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_>) -> Payload {
+    fn payload<const W: bool>(_: impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
         // What tells fragments apart between the same two addresses (RFC 791 §3.2).
         let [high, low] = ip.id;
         cursor.fragment = u32::from_ne_bytes([high, low, ip.proto, 0]);
@@ -174,7 +182,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn is_awaited(ctx: &XdpContext, ip: &Ipv4Hdr, ports: Ports) -> bool {
+    fn is_awaited(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
         let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
         helpers::is_awaited(ctx, &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()], 12)
     }

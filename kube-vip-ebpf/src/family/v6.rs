@@ -2,7 +2,7 @@
 
 use core::mem::offset_of;
 
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::programs::TcContext;
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
@@ -13,110 +13,14 @@ use kube_vip_common::nat::{Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv6Hdr;
 
-use super::{Family, Life, Link, Payload, Ports, Records, Translation, protocol};
-use crate::frame::{self, Cursor, Frame, Key as _, Word};
+use super::{Family, Life, Link, Payload, Ports, Records, Translation, extensions, protocol};
+use crate::frame::{self, Cursor, Key as _};
 use crate::helpers;
+use crate::hook::{Frame, Hook};
 use crate::maps::{self, FLOWS6, HALF6, NAT_CHANGES6, NAT6, REVERSE6, STRAYS6};
 
 /// IPv6 (RFC 8200).
 pub struct V6;
-
-/// Extension headers (RFC 8200 §4).
-const HOP_BY_HOP: u8 = 0;
-const ROUTING: u8 = 43;
-const FRAGMENT: u8 = 44;
-const DESTINATION: u8 = 60;
-
-/// Most extension headers that are stepped over: each once, destination options twice (RFC 8200
-/// §4.1). What a longer chain carries is taken for a protocol of its own.
-const EXTENSIONS: usize = 5;
-
-/// Parts of the fragment header's first word (RFC 8200 §4.5).
-const OFFSET: u16 = !7;
-const MORE: u16 = 1;
-
-#[inline(always)]
-const fn is_extension(protocol: u8) -> bool {
-    matches!(protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION)
-}
-
-/// What a chain of extension headers leads to, in a number: its length, the protocol behind it, what
-/// it is, and the identification out of a fragment header.
-struct Chain(u64);
-
-const LENGTH: u64 = 0x3fff;
-const PROTOCOL: u32 = 16;
-const KIND: u32 = 24;
-const ID: u32 = 32;
-
-const WHOLE: u8 = 0;
-const FIRST: u8 = 1;
-const LATER: u8 = 2;
-const MALFORMED: u8 = 3;
-
-impl Chain {
-    #[inline(always)]
-    fn length(&self) -> usize {
-        (self.0 & LENGTH) as usize
-    }
-
-    #[inline(always)]
-    fn id(&self) -> u32 {
-        (self.0 >> ID) as u32
-    }
-
-    #[inline(always)]
-    fn payload(&self) -> Payload {
-        let protocol = (self.0 >> PROTOCOL) as u8;
-        match (self.0 >> KIND) as u8 {
-            WHOLE => Payload::Protocol(protocol),
-            FIRST => Payload::FirstFragment(protocol),
-            LATER => Payload::LaterFragment,
-            _ => Payload::Malformed,
-        }
-    }
-}
-
-/// Steps over the extension headers that begin at `start` with one of kind `next`: a packed [`Chain`].
-#[inline(always)]
-pub(crate) fn walk(frame: &impl Frame, start: u64, mut next: u8) -> u64 {
-    let mut cursor = Cursor::new(frame);
-    cursor.skip((start & LENGTH) as usize);
-    let (mut length, mut kind, mut id) = (0, WHOLE, 0);
-    for _ in 0..EXTENSIONS {
-        match next {
-            HOP_BY_HOP | ROUTING | DESTINATION => {
-                // Stepped over, not judged.
-                let Some([protocol, units]) = cursor.peek::<[u8; 2]>() else {
-                    kind = MALFORMED;
-                    break;
-                };
-                next = protocol;
-                length += (u64::from(units) + 1) * 8;
-                cursor.skip((usize::from(units) + 1) * 8);
-            }
-            FRAGMENT => {
-                let Some([[protocol, _, high, low], word]) = cursor.take::<[Word; 2]>() else {
-                    kind = MALFORMED;
-                    break;
-                };
-                next = *protocol;
-                length += 8;
-                let place = u16::from_be_bytes([*high, *low]);
-                if place & OFFSET != 0 {
-                    (kind, id) = (LATER, u32::from_ne_bytes(*word));
-                    break;
-                }
-                // Neither offset nor more: it is the whole packet (RFC 6946).
-                if place & MORE != 0 {
-                    (kind, id) = (FIRST, u32::from_ne_bytes(*word));
-                }
-            }
-            _ => break,
-        }
-    }
-    length | u64::from(next) << PROTOCOL | u64::from(kind) << KIND | u64::from(id) << ID
-}
 
 /// An IPv6 address as two numbers, bytes as they lie in memory: sixteen single bytes would each take
 /// a register or a place on the stack.
@@ -174,29 +78,35 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn set_ttl(ip: &mut Ipv6Hdr, ttl: u8) {
+    fn set_ttl(ctx: impl Hook, ip: &mut Ipv6Hdr, ttl: u8) {
+        let [old, new] = [ip.hop_limit, ttl].map(|limit| u16::from_ne_bytes([0, limit]).into());
+        ctx.update_packet_sum(Sum::default().remove(old).add(new));
         ip.hop_limit = ttl;
     }
 
     #[inline(always)]
-    fn set_destination(ip: &mut Ipv6Hdr, destination: Halves) {
+    fn set_destination(ctx: impl Hook, ip: &mut Ipv6Hdr, destination: Halves) {
+        ctx.update_packet_sum(Self::change(Self::destination(ip), destination));
         ip.dst_addr = destination.octets();
     }
 
     #[inline(always)]
-    fn set_source(ip: &mut Ipv6Hdr, source: Halves) {
+    fn set_source(ctx: impl Hook, ip: &mut Ipv6Hdr, source: Halves) {
+        ctx.update_packet_sum(Self::change(Self::source(ip), source));
         ip.src_addr = source.octets();
     }
 
     #[inline(always)]
     fn translate(
+        ctx: impl Hook,
         ip: &mut Ipv6Hdr,
         source: Halves,
         destination: Halves,
         hop_limit: u8,
-        _change: Sum,
+        change: Sum,
     ) {
-        ip.hop_limit = hop_limit;
+        ctx.update_packet_sum(change);
+        Self::set_ttl(ctx, ip, hop_limit);
         ip.src_addr = source.octets();
         ip.dst_addr = destination.octets();
     }
@@ -240,7 +150,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn plain(ip: &Ipv6Hdr, _: &mut Cursor<'_>) -> Option<u8> {
+    fn plain<const W: bool>(ip: &Ipv6Hdr, _: &mut Cursor<'_, W>) -> Option<u8> {
         Some(ip.next_hdr)
     }
 
@@ -250,19 +160,16 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn payload(frame: &impl Frame, ip: &Ipv6Hdr, cursor: &mut Cursor<'_>) -> Payload {
-        let protocol = ip.next_hdr;
-        if !is_extension(protocol) {
-            return Payload::Protocol(protocol);
-        }
-        let chain = Chain(frame.extensions(cursor.offset(frame), protocol));
-        cursor.skip(chain.length());
-        cursor.fragment = chain.id();
-        chain.payload()
+    fn payload<const W: bool>(
+        frame: impl Frame,
+        ip: &Ipv6Hdr,
+        cursor: &mut Cursor<'_, W>,
+    ) -> Payload {
+        extensions::skip(frame, ip.next_hdr, cursor)
     }
 
     #[inline(always)]
-    fn is_awaited(ctx: &XdpContext, ip: &Ipv6Hdr, ports: Ports) -> bool {
+    fn is_awaited(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let (from, to) = (Self::source(ip), Self::destination(ip));
         let tuple = [from.high, from.low, to.high, to.low, ports.wire()];
         helpers::is_awaited(ctx, &tuple, 36)

@@ -171,7 +171,7 @@ pub struct Clients {
 }
 
 /// An interface the programs are attached to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Uplink {
     /// The kernel's number for it.
     pub index: u32,
@@ -181,6 +181,16 @@ pub struct Uplink {
     pub xdp: XdpMode,
     /// Why that is not the best of the modes, where the plan decided so.
     pub reason: Option<String>,
+    /// A native program of an earlier agent stays native, because detaching it might reset the link.
+    pub keeps_native: bool,
+    /// The indexes of a bond's ports, where native XDP runs.
+    pub ports: Vec<u32>,
+    /// Another uplink is stacked on it.
+    pub has_upper_uplink: bool,
+    /// The VIPs on it, if it is a macvlan above another uplink.
+    pub macvlan_vips: Vec<IpAddr>,
+    /// Its packets begin with the IP header.
+    pub lacks_ethernet: bool,
 }
 
 /// An address that is ours to judge.

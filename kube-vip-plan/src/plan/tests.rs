@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::{
     self, AllDown, Config, Election, Forwarding, LoadBalancer, PortRange, TransportAddr,
-    VipInterface, XdpMode,
+    VipInterface,
 };
 use crate::view::{Answer, Health, Hop, Link, Mac, Probe, Served, Standing, Target, Targets, View};
 
@@ -547,43 +547,6 @@ fn host_with(links: &[(&str, u32, &str)], more: &str) -> View {
     view.config = Arc::new(Config::parse(&text, "test", "test").expect("valid"));
     view.links.extend(links.iter().map(|(name, index, kind)| ((*name).into(), link(*index, kind))));
     view
-}
-
-#[test]
-fn the_kind_of_an_uplink_says_how_it_is_attached_to() {
-    use crate::config::XdpMode::{Auto, Generic, Native};
-    for (kind, more, mode, reason) in [
-        // A device of its own: its driver is asked.
-        ("", "", Auto, ""),
-        // The driver passes the program on to its ports, or refuses.
-        ("bond", "", Auto, ""),
-        ("veth", "", Generic, "xdpMode: native"),
-        ("bridge", "", Generic, "a bridge"),
-        ("vlan", "", Generic, "a vlan"),
-        ("macvlan", "", Generic, "a macvlan"),
-        ("veth", "xdpMode: native", Native, ""),
-        ("macvlan", "xdpMode: native", Native, ""),
-        ("", "xdpMode: generic", Generic, ""),
-    ] {
-        let mut view = host_with(&[], more);
-        view.links.get_mut("eth0").expect("the uplink").kind = kind.to_owned();
-        let uplink = &plan(&view).dataplane.uplinks["eth0"];
-        assert_eq!(uplink.xdp, mode, "{kind} {more}");
-        let said = uplink.reason.as_deref().unwrap_or_default();
-        assert!(said.contains(reason) && said.is_empty() == reason.is_empty(), "{kind}: {said}");
-    }
-}
-
-#[test]
-fn one_generic_uplink_makes_all_generic() {
-    let links = [("eth1", 3, ""), ("eth0.5", 4, "vlan")];
-    let uplinks = plan(&host_with(&links, "uplinks: [eth1]")).dataplane.uplinks;
-    assert!(uplinks.len() == 2 && uplinks.values().all(|one| one.xdp == XdpMode::Auto));
-    let uplinks = plan(&host_with(&links, "uplinks: [eth1, eth0.5]")).dataplane.uplinks;
-    assert!(uplinks.len() == 3 && uplinks.values().all(|one| one.xdp == XdpMode::Generic));
-    let reason = |name: &str| uplinks[name].reason.clone().expect("a reason");
-    assert!(reason("eth0.5").contains("a vlan"), "{}", reason("eth0.5"));
-    assert!(reason("eth1").contains("eth0.5 is generic"), "{}", reason("eth1"));
 }
 
 #[test]

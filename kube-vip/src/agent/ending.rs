@@ -68,7 +68,7 @@ impl Agent {
             ),
         }
         self.election.stop().await;
-        self.whole_programs.settle().await;
+        self.ipv6_upgrade.settle().await;
         let mut state = self.state.lock().await;
         state.drivers.stop_announcing().await;
         match ending {

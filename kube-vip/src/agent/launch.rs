@@ -1,10 +1,12 @@
 //! The two ways in which an agent is run.
 
+use std::net::IpAddr;
+
 use super::preload::Preload;
 use super::signals::Signals;
 use super::start::{self, Setup};
 use super::{kubernetes, requests};
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::host::run_dir;
 use crate::instance;
 use crate::publish::AgentSocket;
@@ -30,7 +32,9 @@ pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> any
 /// As [`run_file`].
 pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
-    let (instance, limits) = (instance::file_name(&manager.instance), least_limits(&manager));
+    let instance = instance::file_name(&manager.instance);
+    let ipv6 = manager.control_plane.iter().flat_map(|it| &it.vips).any(IpAddr::is_ipv6);
+    let limits = Limits { ipv6, ..least_limits(&manager) };
     let mut preload = tokio::select! {
         preload = Preload::begin(&instance, &limits) => preload,
         _ = signals.end() => return Ok(()),

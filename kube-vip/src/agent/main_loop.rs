@@ -100,7 +100,7 @@ impl Agent {
                 () = events.ordered.notified() => {}
                 () = self.election.changed(self.last_turn) => {}
                 () = self.sessions.strayed() => {}
-                loaded = self.whole_programs.loaded() => {
+                loaded = self.ipv6_upgrade.loaded() => {
                     if let Some(programs) = loaded {
                         let dataplane = &mut self.state.lock().await.drivers.dataplane;
                         dataplane.take_up(programs);
@@ -154,9 +154,14 @@ impl Agent {
         let report = report.into_iter().chain(state.path_events.due_in(Instant::now())).min();
         // A report that cannot be sent must not make the loop spin.
         let report = report.map(|time| time.max(RETRY));
-        let whole = self.whole_programs.changes_in(state.owns_any());
+        let ipv6 = self.ipv6_upgrade.retry_in();
+        let reset =
+            state.drivers.dataplane.attachments().filter_map(|(_, it)| it.reset_remaining()).min();
         let routes = self.convergence.changes_in(state.has_routes() || state.awaits_server());
-        [self.election.summary().changes_in, report, whole, routes].into_iter().flatten().min()
+        [self.election.summary().changes_in, report, ipv6, reset, routes]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Deals with a foreign claim to a VIP.

@@ -6,10 +6,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::config::Limits;
-use crate::dataplane::{Begun, First};
+use crate::config::{Limits, XdpMode};
+use crate::dataplane::{Begun, First, Hook};
 use crate::host::run_dir;
+use crate::plan::choose_hooks;
 use crate::publish::{InstanceLock, LockError};
+use crate::source::links::{self, Links};
 
 /// Between two looks whether another agent has ended.
 const LOOK: Duration = Duration::from_millis(200);
@@ -26,7 +28,11 @@ impl Preload {
     /// new one is there first, and a kubelet would wait for minutes before it starts one again that has failed.
     pub(super) async fn begin(instance: &str, limits: &Limits) -> Self {
         let lock = free(&run_dir(), instance).await;
-        let programs = lock.as_ref().and_then(|_| First::begin(instance, limits));
+        // The uplink is not known yet.
+        let links = links::snapshot().await.unwrap_or_default();
+        let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
+        let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
+        let programs = lock.as_ref().and_then(|_| First::begin_for(hook, instance, limits));
         Self { lock, programs }
     }
 
@@ -54,6 +60,16 @@ impl Preload {
             programs.discard().await;
         }
     }
+}
+
+/// The hook that these uplinks will use, unless attaching fails.
+pub(super) fn likely_hook<'a>(
+    mode: XdpMode,
+    uplinks: impl IntoIterator<Item = &'a String>,
+    links: &Links,
+) -> Hook {
+    let is_tc = choose_hooks(mode, uplinks, links).values().all(|it| it.xdp == XdpMode::Tc);
+    if is_tc { Hook::Tc } else { Hook::Xdp }
 }
 
 /// The instance's name, once it is free. Nothing where no lock is to be had: who asks for it later is told why.

@@ -1,5 +1,6 @@
 //! One turn of the main loop: observations become a view, the view a plan, the plan what drivers do.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,9 +31,9 @@ impl Agent {
         let state = &mut *state.lock().await;
         self.add_members(state);
         let (dataplane, ipv6) = (&state.drivers.dataplane, state.config.limits.ipv6);
-        let is_partial = self.whole_programs.is_missing(dataplane, ipv6, state.owns_any());
+        let is_partial = self.ipv6_upgrade.is_pending(dataplane, ipv6);
         let mut outcome = Outcome::default();
-        outcome.failures.extend(self.whole_programs.refused.clone());
+        outcome.failures.extend(self.ipv6_upgrade.refused.clone());
         let forwards = self.set_parameters(state, &mut outcome);
         self.sources.mark_seen();
         let elected = self.elect(state);
@@ -84,7 +85,7 @@ impl Agent {
 
     /// Whether plans are without IPv6 for the moment, as its programs are being loaded.
     pub(super) fn awaits_ipv6(&self, state: &State) -> bool {
-        lacks_ipv6(state) && self.whole_programs.refused.is_none()
+        lacks_ipv6(state) && self.ipv6_upgrade.refused.is_none()
     }
 
     /// Sets the kernel's parameters. They come before the plan, which has to know whether the kernel forwards.
@@ -150,7 +151,7 @@ impl Agent {
         }
     }
 
-    /// Whether routed VIPs may be announced. `is_partial`: the complete kernel programs are not loaded yet.
+    /// Whether routed VIPs may be announced. `is_partial`: the programs with IPv6 are not loaded yet.
     fn converge(&mut self, state: &State, view: &View, is_partial: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
         let is_judged = |address| view.probes.get(address).is_some_and(|it| *it != Probe::Pending);
@@ -194,7 +195,16 @@ impl Agent {
 
     pub(super) fn set_eligibility(&mut self, state: &State, view: &View) {
         let (fenced, leaving) = (state.is_fenced(), self.phase == Phase::Leaving || view.drained);
-        let eligibility = Eligibility { fenced, leaving, links: &view.links };
+        let mut links = Cow::Borrowed(&view.links);
+        for (name, attachment) in state.drivers.dataplane.attachments() {
+            // A first installation may reset the links of all hosts at once, and none should give up its VIPs for that.
+            if attachment.reset_remaining().is_some()
+                && let Some(link) = links.to_mut().get_mut(name)
+            {
+                link.carrier = true;
+            }
+        }
+        let eligibility = Eligibility { fenced, leaving, links: &links };
         self.election.set_eligibility(&self.written, eligibility);
     }
 

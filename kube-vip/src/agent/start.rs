@@ -15,7 +15,7 @@ use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::kubernetes::Cluster;
 use super::main_loop::{Events, Tasks};
-use super::preload::Preload;
+use super::preload::{Preload, likely_hook};
 use super::pruning::prune;
 use super::rollback::{Rollback, RunDir};
 use super::signals::Signals;
@@ -25,7 +25,7 @@ use super::vacancy::Vacancy;
 use super::{clock, requests, returns, sessions};
 use crate::address::Addresses;
 use crate::config::{self, Config};
-use crate::dataplane::{Driver, Parameters, Whole, hidden};
+use crate::dataplane::{Driver, Ipv6Upgrade, Parameters, hidden};
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::{By, Candidacy, Candidates};
 use crate::election::quorum::{self, Member};
@@ -93,13 +93,14 @@ pub(super) async fn run(
     let uplinks =
         config.interfaces().filter_map(|name| Some((name.clone(), links.get(name)?.index)));
     let uplinks: BTreeMap<String, u32> = uplinks.collect();
-    let first = preload.programs().await;
+    let hook = likely_hook(config.xdp_mode, config.interfaces(), &links);
+    let preloaded = preload.programs().await;
     let dataplane = match hidden::find(&config.instance, uplinks.values().copied()).await {
         Some(reason) => {
-            drop(first);
+            drop(preloaded);
             Driver::without_programs(&config.instance, reason.to_owned())
         }
-        None => Driver::open(&config.instance, &config.limits, first),
+        None => Driver::open_for(hook, &config.instance, &config.limits, preloaded),
     };
     let mut dataplane = Rollback::of(dataplane, &config.vips, &links);
     // Programs without a clock would tell other hosts that they have no agent.
@@ -159,7 +160,7 @@ pub(super) async fn run(
         locks,
         pages: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
         sessions,
-        whole_programs: Whole::to_come(has_many),
+        ipv6_upgrade: Ipv6Upgrade::default(),
         heartbeat,
         last_turn: Turn::since(Instant::now()),
         written: config,

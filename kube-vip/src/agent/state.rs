@@ -13,7 +13,7 @@ use super::kubernetes::Cluster;
 use super::sources::Sources;
 use super::vacancy::Vacancy;
 use crate::config::{Config, ServicePorts};
-use crate::dataplane::{Parameters, Sessions, Whole};
+use crate::dataplane::{Ipv6Upgrade, Parameters, Sessions};
 use crate::election::{Election, Turn};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
@@ -35,7 +35,7 @@ pub(super) struct Agent {
     /// Clients with session affinity.
     pub(super) sessions: Sessions,
     /// The complete kernel programs, which replace the first ones.
-    pub(super) whole_programs: Whole,
+    pub(super) ipv6_upgrade: Ipv6Upgrade,
     /// When the main loop came round last.
     pub(super) heartbeat: watch::Sender<Instant>,
     pub(super) last_turn: Turn,
@@ -140,11 +140,6 @@ impl State {
             ordered: Arc::default(),
             ready: false,
         }
-    }
-
-    /// Whether this host answers for any VIP.
-    pub(super) fn owns_any(&self) -> bool {
-        self.desired.dataplane.vips.values().any(|vip| vip.grant.is_some() || vip.routed)
     }
 
     /// Whether the last plan had routes to announce.

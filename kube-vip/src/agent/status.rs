@@ -176,6 +176,7 @@ fn uplinks(state: &State) -> Vec<UplinkStatus> {
                 xdp: match ingress {
                     Ingress::Native => XdpMode::Native,
                     Ingress::Generic => XdpMode::Generic,
+                    Ingress::Tc => XdpMode::Tc,
                     Ingress::None => XdpMode::None,
                 },
                 egress: egress_mode(*egress),

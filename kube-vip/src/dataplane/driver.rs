@@ -9,21 +9,22 @@ use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{info, warn};
 
 use super::affinity::Sessions;
-use super::attach::{AttachOptions, Attachment, Egress, Ingress, chain};
+use super::attach::{Attachment, Egress, Ingress, Target, chain};
 use super::cgroup::Sockets;
 use super::claims::{self, FenceHook, OwnClients};
 use super::clock::ClockWriter;
 use super::closed::ClosedPort;
-use super::first::Begun;
 use super::interfaces::{Interfaces, Means};
+use super::ipv6::{Loaded, Loading};
 use super::kernel::{Kernel, clear, show_others};
 use super::leases::{Fence, FenceError};
+use super::object::Hook;
 use super::pins::Pins;
+use super::preload::Begun;
 use super::records::{Records, Travels};
 use super::ruled::Ruled;
 use super::strength::Strength;
 use super::sync::{Changes, MANY, SyncError};
-use super::whole::{Loaded, Loading};
 use super::world::World;
 use super::{counters, hidden, remedy};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
@@ -83,10 +84,14 @@ impl Driver {
     }
 
     /// Loads the programs, or takes over what an earlier agent of this instance left in the kernel.
-    /// Where that does not go the host does without, and says why. Where the kernel has looked at the `first`
-    /// programs already, these go on until there are [whole](super::whole) ones.
-    pub fn open(instance: &str, limits: &Limits, first: Option<Begun>) -> Self {
-        let opened = Kernel::open(instance, limits, first).and_then(|kernel| {
+    /// Where that does not go the host does without, and says why.
+    pub fn open(instance: &str, limits: &Limits, preloaded: Option<Begun>) -> Self {
+        Self::open_for(Hook::Tc, instance, limits, preloaded)
+    }
+
+    /// As [`open`](Self::open), for the hook that the uplinks are expected to use.
+    pub fn open_for(hook: Hook, instance: &str, limits: &Limits, preloaded: Option<Begun>) -> Self {
+        let opened = Kernel::open(instance, limits, hook, preloaded).and_then(|kernel| {
             let fence = kernel.object.maps.fence()?;
             Ok((kernel, fence))
         });
@@ -157,16 +162,17 @@ impl Driver {
         self.kernel.as_ref().is_some_and(|kernel| kernel.begins_anew)
     }
 
-    /// Whether there is something that they leave out yet; IPv6 counts where it is to be served.
+    /// Whether IPv6 is needed and the programs lack it.
     pub fn lacks(&self, ipv6: bool) -> bool {
-        ipv6 && self.lacks_ipv6() || self.kernel.as_ref().is_some_and(|kernel| !kernel.is_whole)
+        ipv6 && self.lacks_ipv6()
     }
 
-    /// Begins to load whole programs, over the same maps. What is there already goes on.
+    /// Begins to load the programs again, over the same maps. What is there already goes on.
     pub fn load_whole(&self, ipv6: bool) -> Option<Loading> {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
-        Some(Loading::begin(limits, kernel.pins.as_ref()?))
+        let hook = if self.interfaces.uses_xdp() { Hook::Xdp } else { Hook::Tc };
+        Some(Loading::begin(hook, limits, kernel.pins.as_ref()?))
     }
 
     /// Has them take the place of the others at the next [`apply`](Self::apply).
@@ -184,9 +190,9 @@ impl Driver {
         (maps.events, maps.travels, maps.clock) = (None, None, None);
         maps.records = [None, None];
         kernel.object = *object;
-        (kernel.limits, kernel.is_whole) = (limits, true);
+        kernel.limits = limits;
         self.interfaces.renew();
-        info!("the kernel programs are whole");
+        info!("reloaded the eBPF programs with IPv6");
     }
 
     /// The fence, for the election.
@@ -302,7 +308,8 @@ impl Driver {
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
         self.attachments().find_map(|(name, at)| {
-            if let Some(lost) = at.lost(&AttachOptions { pins: pins.as_ref(), tag: *tag, name }) {
+            let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
+            if let Some(lost) = at.lost(&target) {
                 return Some(format!("{name}: somebody has detached the {lost}"));
             }
             let reason = || at.reason.as_deref().unwrap_or("programs are missing");
@@ -337,7 +344,7 @@ impl Driver {
             None if self.attachments().any(|(_, at)| at.ingress != Ingress::None) => {
                 Balancer::Programs
             }
-            None => Balancer::Nobody("no XDP program balances here".to_owned()),
+            None => Balancer::Nobody("no eBPF program balances here".to_owned()),
         }
     }
 

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 
 use tracing::debug;
 
-use super::pins::Pins;
+use super::pins::{Pins, TCX_EGRESS};
+use super::sys;
 use crate::host::{netlink, run_dir};
 
 const REASON: &str = "a second mount at /sys/fs/bpf hides the programs of an earlier agent, which keep \
@@ -43,11 +44,16 @@ pub(super) fn forget(instance: &str) {
 }
 
 /// Why the instance cannot attach programs, if hidden ones hold one of these interfaces.
-pub(crate) async fn find(instance: &str, ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
+pub(crate) async fn find(instance: &str, mut ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
     if recorded(instance).is_none_or(|device| Some(device) == Pins::device()) {
         return None;
     }
-    let unexplained: Vec<u32> = ifindexes.filter(|it| !Pins::has_xdp_link(*it)).collect();
     let with_xdp = netlink::links_with_xdp().await.ok()?;
-    unexplained.iter().any(|it| with_xdp.contains(it)).then_some(REASON)
+    let is_unexplained = |ifindex| {
+        let visible = Pins::attached_programs(TCX_EGRESS, ifindex);
+        let at_tcx = sys::tcx_programs(ifindex, false).unwrap_or_default();
+        with_xdp.contains(&ifindex) && !Pins::has_xdp_link(ifindex)
+            || at_tcx.iter().any(|it| !visible.contains(it))
+    };
+    ifindexes.any(is_unexplained).then_some(REASON)
 }

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use aya::maps::{HashMap, MapData};
-use kube_vip_common::address::MacAddress;
-use kube_vip_common::node;
 use tracing::{info, warn};
 
-use super::attach::{AttachOptions, Attachment, Ingress, Role};
+use super::attach::{Attachment, Ingress, Role, Target};
+use super::devices::Devices;
 use super::object::Object;
 use super::pins::Pins;
+use super::removal::remove_filters;
+use super::sharing;
 use super::sync::SyncError;
 use crate::config::XdpMode;
-use crate::plan::{DataPlane, Uplink};
+use crate::plan::{DataPlane, Uplink, shares_tc_with};
 
 /// An interface that could not be attached to is tried again this often.
 const RETRY: Duration = Duration::from_secs(10);
@@ -23,8 +23,11 @@ const RETRY: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct Interfaces {
     attachments: BTreeMap<String, Attachment>,
-    /// The interface that turned out not to take a native program; the others are generic too then.
-    generic: Option<String>,
+    /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
+    /// not follow a reason that comes and goes.
+    fallback: Option<(String, String)>,
+    /// What the maps say about the interfaces.
+    devices: Option<Devices>,
     /// What an earlier agent left on other interfaces is gone.
     swept: bool,
     /// Nothing is looked for that others have detached: asking for a filter waits for the RTNL lock.
@@ -45,6 +48,11 @@ impl Interfaces {
         self.attachments.iter()
     }
 
+    /// Whether the XDP program is attached anywhere.
+    pub(super) fn uses_xdp(&self) -> bool {
+        self.attachments.values().any(|at| matches!(at.ingress, Ingress::Native | Ingress::Generic))
+    }
+
     /// Attaches and detaches.
     pub(super) fn apply(
         &mut self,
@@ -52,23 +60,32 @@ impl Interfaces {
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let wanted = wanted(desired);
-        self.release(&mut means, &wanted);
+        self.release(&means, &wanted);
+        let devices = Devices::of(desired);
+        if self.devices.as_ref() != Some(&devices) {
+            devices.write(&mut means.object.maps)?;
+            self.devices = Some(devices);
+        }
         // Others send packets here, on all links, once the first uplink answers them: it comes last.
         let local = desired.nodes.values().find(|node| node.local);
         let first = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
         let (last, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == first);
         for (name, (uplink, role)) in others.into_iter().chain(last) {
-            self.attach(&mut means, name, uplink, *role)?;
+            self.attach(&mut means, name, uplink, *role);
         }
-        if let Some(name) = self.mixed() {
-            warn!("{name} takes no native program: the other uplinks get generic ones too");
-            self.generic = Some(name);
-            let natives = self.attachments.extract_if(.., |_, at| at.ingress == Ingress::Native);
-            natives.collect::<Vec<_>>().into_iter().for_each(|(name, at)| detach(&name, at));
-            for (name, (uplink, role)) in &wanted {
-                self.attach(&mut means, name, uplink, *role)?;
+        if self.fallback.is_none() {
+            let mut at_tc = self.attachments.iter().filter(|(_, at)| at.ingress == Ingress::Tc);
+            self.fallback =
+                at_tc.find_map(|(name, at)| Some((name.clone(), at.hook_reason.clone()?)));
+            if self.fallback.is_some() {
+                for (name, (uplink, role)) in &wanted {
+                    self.attach(&mut means, name, uplink, *role);
+                }
             }
+        }
+        if let Some(pins) = means.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
+            sharing::unpin_program(pins.maps());
         }
         self.is_trusted = true;
         Ok(())
@@ -96,21 +113,17 @@ impl Interfaces {
     }
 
     /// Detaches from those that are not as wanted, and from those an earlier agent was attached to.
-    fn release(&mut self, means: &mut Means<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
+    fn release(&mut self, means: &Means<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
         let stays = |name: &String, at: &Attachment| {
-            wanted.get(name).is_some_and(|(uplink, role)| **uplink == at.uplink && *role == at.role)
+            wanted
+                .get(name)
+                .is_some_and(|(uplink, role)| uplink.index == at.uplink.index && *role == at.role)
         };
-        let mut gone: Vec<_> =
-            self.attachments.extract_if(.., |name, at| !stays(name, at)).collect();
+        let gone: Vec<_> = self.attachments.extract_if(.., |name, at| !stays(name, at)).collect();
         if gone.iter().any(|(_, at)| at.role == Role::Uplink) {
-            // What was generic because of it, for an earlier agent too, may be native again.
-            self.generic = None;
-            let auto = |at: &Attachment| at.uplink.xdp == XdpMode::Auto;
-            let generic = |at: &Attachment| at.ingress == Ingress::Generic;
-            gone.extend(self.attachments.extract_if(.., |_, at| auto(at) && generic(at)));
+            self.fallback = None;
         }
         for (name, attachment) in gone {
-            let _ = means.object.maps.uplinks.remove(&attachment.uplink.index);
             detach(&name, attachment);
         }
         if let Some(pins) = means.pins.filter(|_| !self.swept) {
@@ -121,67 +134,64 @@ impl Interfaces {
             };
             let arriving = of(Some(Role::Uplink));
             pins.keep_links(&arriving, &of(None));
-            forget_others(&mut means.object.maps.uplinks, &arriving);
+            remove_filters(pins, means.tag, &arriving, &of(None));
             self.swept = true;
         }
     }
 
-    fn attach(
-        &mut self,
-        means: &mut Means<'_>,
-        name: &str,
-        uplink: &Uplink,
-        role: Role,
-    ) -> Result<(), SyncError> {
+    fn attach(&mut self, means: &mut Means<'_>, name: &str, uplink: &Uplink, role: Role) {
+        let uplink = self.with_fallback(name, uplink);
         let old = self.attachments.remove(name);
         let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
         let before = old.as_ref().map(state);
-        let place = AttachOptions { pins: means.pins, tag: means.tag, name };
+        let target = Target { pins: means.pins, tag: means.tag, name, ifindex: uplink.index };
         let attachment = match old {
             Some(mut old) => {
-                let lost = !self.is_trusted && old.notice(&place);
+                let lost = !self.is_trusted && old.forget_lost(&target);
                 if lost {
-                    warn!("{name}: somebody has detached our programs; they are attached again");
+                    warn!(
+                        "{name}: another process has detached our programs; they are attached again"
+                    );
                 }
-                if !old.is_whole() && (lost || old.tried.elapsed() >= RETRY) {
-                    old.complete(means.object, &place);
+                if lost || old.uplink != uplink || !old.is_whole() && old.tried.elapsed() >= RETRY {
+                    old.uplink = uplink;
+                    old.attach(means.object, &target);
+                } else if !self.is_trusted {
+                    old.restore_order(means.object, &target);
                 }
                 old
             }
-            None => {
-                if role == Role::Uplink {
-                    let own = node::Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
-                    let added = means.object.maps.uplinks.insert(uplink.index, own, 0);
-                    added.map_err(|source| SyncError::Map { map: "UPLINKS", source })?;
-                }
-                let note = self.generic.as_ref().filter(|other| *other != name);
-                let note = note.map(|other| {
-                    format!(
-                        "{other} is generic, and takes nothing that a native program sends there"
-                    )
-                });
-                Attachment::new(means.object, &place, uplink, role, note)
-            }
+            None => Attachment::new(means.object, &target, uplink, role),
         };
-        let (ingress, egress) = (attachment.ingress, attachment.egress);
+        let hooks = match attachment.ingress {
+            _ if role == Role::Replies => "replies only",
+            Ingress::Native => "native XDP",
+            Ingress::Generic => "generic XDP",
+            Ingress::Tc => "TC ingress",
+            Ingress::None => "no balancer",
+        };
+        let egress = attachment.egress;
+        let is_healthy =
+            attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
         match &attachment.reason {
             _ if before == Some(state(&attachment)) => {}
-            None if role == Role::Replies => info!("{name}: egress {egress:?}, for replies"),
-            None => info!("{name}: XDP {ingress:?}, egress {egress:?}"),
-            Some(reason) => warn!("{name}: XDP {ingress:?}, egress {egress:?}: {reason}"),
+            None => info!("{name}: {hooks}, egress {egress:?}"),
+            Some(reason) if is_healthy => info!("{name}: {hooks}, egress {egress:?}: {reason}"),
+            Some(reason) => warn!("{name}: {hooks}, egress {egress:?}: {reason}"),
         }
         self.attachments.insert(name.to_owned(), attachment);
-        Ok(())
     }
 
-    /// Where native and generic programs stand side by side, a generic one's interface: frames from
-    /// the others to it would be lost. What the file asks for by name is left to it.
-    fn mixed(&self) -> Option<String> {
-        let auto = |(_, at): &(&String, &Attachment)| at.uplink.xdp == XdpMode::Auto;
-        let mut native = self.attachments.iter().filter(auto);
-        let mut generic = self.attachments.iter().filter(auto);
-        native.find(|(_, at)| at.ingress == Ingress::Native)?;
-        generic.find(|(_, at)| at.ingress == Ingress::Generic).map(|(name, _)| name.clone())
+    fn with_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
+        let reason = match &self.fallback {
+            None => return uplink.clone(),
+            Some(_) if uplink.xdp != XdpMode::Auto => {
+                return Uplink { keeps_native: false, ..uplink.clone() };
+            }
+            Some((cause, reason)) if cause == name => reason.clone(),
+            Some((cause, _)) => shares_tc_with(cause),
+        };
+        Uplink { xdp: XdpMode::Tc, reason: Some(reason), ..uplink.clone() }
     }
 }
 
@@ -189,13 +199,6 @@ fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
     let replies = desired.reply_devices.iter().map(|(name, one)| (name, (one, Role::Replies)));
     let uplinks = desired.uplinks.iter().map(|(name, one)| (name, (one, Role::Uplink)));
     replies.chain(uplinks).collect()
-}
-
-fn forget_others(map: &mut HashMap<MapData, u32, node::Uplink>, wanted: &BTreeSet<u32>) {
-    let known: Vec<u32> = map.keys().filter_map(Result::ok).collect();
-    for index in known.iter().filter(|index| !wanted.contains(index)) {
-        let _ = map.remove(index);
-    }
 }
 
 fn detach(name: &str, attachment: Attachment) {

@@ -1,5 +1,6 @@
 //! An instance's programs, maps and pins: loaded anew, or taken over from an earlier agent.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
@@ -7,9 +8,10 @@ use tracing::{info, warn};
 
 use super::attach::chain;
 use super::closed::ClosedPort;
-use super::first::Begun;
-use super::object::{LoadError, Object, Unloaded, XDP, refused};
+use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, refused};
 use super::pins::{Leftover, Pins};
+use super::preload::Begun;
+use super::removal::remove_filters;
 use super::sharing;
 use super::sync::Mirror;
 use super::table_pins::TablePins;
@@ -22,8 +24,6 @@ pub(super) struct Kernel {
     pub(super) object: Object,
     /// What the programs were loaded for.
     pub(super) limits: Limits,
-    /// They are not the first ones any more.
-    pub(super) is_whole: bool,
     pub(super) mirror: Mirror,
     pub(super) pins: Option<Pins>,
     pub(super) closed: Option<ClosedPort>,
@@ -37,7 +37,8 @@ impl Kernel {
     pub(super) fn open(
         instance: &str,
         limits: &Limits,
-        first: Option<Begun>,
+        hook: Hook,
+        preloaded: Option<Begun>,
     ) -> Result<Self, LoadError> {
         let mut pins = Pins::of(instance);
         match pins.as_ref().map(Pins::close_to_others) {
@@ -52,18 +53,17 @@ impl Kernel {
             }
             Some(Ok(())) => {}
         }
-        let begun = first.zip(pins.as_ref());
-        let mut first = begun.and_then(|(first, pins)| first.put_in_place(pins, limits));
-        let is_whole = first.is_none();
-        // Without pins programs cannot take the place of others.
-        let ipv6 = if is_whole { limits.ipv6 || pins.is_none() } else { false };
+        let preloaded =
+            preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.put_in_place(pins, limits));
+        // Without pins, programs with IPv6 could not replace these later.
+        let ipv6 = limits.ipv6 || pins.is_none();
         let limits = Limits { ipv6, ..limits.clone() };
         let (mut adopt, mut taken) = (false, None);
-        if let Some(found) = pins.as_ref().filter(|_| is_whole) {
+        if let Some(found) = pins.as_ref().filter(|_| preloaded.is_none()) {
             match found.left() {
                 Ok(left) if left.is_empty() => {}
                 Ok(left) if found.are(&left) && fits(found, &left[0], &limits)? => adopt = true,
-                Ok(left) => match take_over(found, &left, &limits, tag(instance)) {
+                Ok(left) => match take_over(found, &left, &limits, hook, tag(instance)) {
                     Ok(object) => (adopt, taken) = (true, Some(object)),
                     Err(error) => {
                         let error = chain(&error);
@@ -85,8 +85,8 @@ impl Kernel {
         let object = match taken {
             Some(object) => object,
             None => {
-                let load = || Object::load(&limits, pins.as_ref().map(Pins::maps));
-                let mut object = first.take().map_or_else(load, Ok)?;
+                let load = || Object::load_for(hook, &limits, pins.as_ref().map(Pins::maps));
+                let mut object = preloaded.map_or_else(load, Ok)?;
                 if let Some(pins) = &pins {
                     let left = std::slice::from_ref(pins.maps());
                     show_others(&mut object, left, pins);
@@ -101,6 +101,7 @@ impl Kernel {
         }
         let mut mirror = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
+            pins.note_object(&fingerprint());
             mirror.pin_tables(TablePins::beside(pins));
         }
         if adopt {
@@ -110,13 +111,14 @@ impl Kernel {
         let closed =
             ClosedPort::take().inspect_err(|error| warn!("no port to refuse with: {error}")).ok();
         let (begins_anew, tag) = (!adopt, tag(instance));
-        Ok(Self { object, limits, is_whole, mirror, pins, closed, begins_anew, tag })
+        Ok(Self { object, limits, mirror, pins, closed, begins_anew, tag })
     }
 }
 
 /// Takes away this agent's directory, and the programs of an earlier one.
 pub(super) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
+    remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
     if Pins::everybody().len() > 1 && capabilities::missing_for_programs().is_some() {
         // Packets of another instance may come by way of them, and who may not open them cannot give it their place.
         info!(
@@ -129,7 +131,8 @@ pub(super) fn clear(instance: &str) {
 
 /// Lets other instances find the XDP program, in the places of those that `left` has.
 pub(super) fn show_others(object: &mut Object, left: &[PathBuf], pins: &Pins) {
-    if !object.hands_on {
+    let replaces_one = left.iter().any(|place| place.join(sharing::PROGRAM).exists());
+    if !object.hands_on || !object.has_xdp() && !replaces_one {
         return;
     }
     let program = object.xdp().and_then(|it| it.fd().map_err(|error| refused(XDP, &error)));

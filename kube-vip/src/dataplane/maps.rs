@@ -10,6 +10,7 @@ use aya::maps::{Array, HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, Ri
 use kube_vip_common::address::Address;
 use kube_vip_common::backend::Backend;
 use kube_vip_common::clock::Clock;
+use kube_vip_common::device::Device;
 use kube_vip_common::filter::Filter;
 use kube_vip_common::frontend::{Frontend, FrontendKey};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
@@ -65,6 +66,10 @@ pub struct Maps {
     pub peer_ips: HashMap<MapData, Address, Peer>,
     /// `UPLINKS`.
     pub uplinks: HashMap<MapData, u32, Uplink>,
+    /// `DEVICES`.
+    pub devices: HashMap<MapData, u32, Device>,
+    /// `VIP_MACS`.
+    pub vip_macs: HashMap<MapData, Address, Uplink>,
     /// `SETTINGS`.
     pub settings: Array<MapData, Settings>,
     /// `CLOCK`; taken by the hand that moves it.
@@ -107,6 +112,8 @@ pub(super) const MAP_NAMES: &[&str] = &[
     "PEERS",
     "PEER_IPS",
     "UPLINKS",
+    "DEVICES",
+    "VIP_MACS",
     "NEXT",
     "SETTINGS",
     "CLOCK",
@@ -178,6 +185,8 @@ impl Maps {
             peers: typed(programs, "PEERS")?,
             peer_ips: typed(programs, "PEER_IPS")?,
             uplinks: typed(programs, "UPLINKS")?,
+            devices: typed(programs, "DEVICES")?,
+            vip_macs: typed(programs, "VIP_MACS")?,
             settings: typed(programs, "SETTINGS")?,
             clock: Some(typed(programs, "CLOCK")?),
             flows4: [data(programs, "FLOWS4")?, data(programs, "HALF4")?],
@@ -212,6 +221,8 @@ pub(super) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("TABLES", limits.frontends),
         ("TABLES_SIZED", limits.frontends),
         ("BACKENDS", limits.backends),
+        ("FRONTEND_STATS", limits.frontends),
+        ("BACKEND_STATS", limits.backends),
         ("FLOWS4", limits.flows),
         ("REVERSE4", limits.flows),
         ("STRAYS4", limits.flows),
@@ -220,16 +231,7 @@ pub(super) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("NAT4", limits.nat.saturating_mul(2)),
         ("CLIENTS", limits.flows),
     ];
-    sizes.into_iter().chain(counters(limits)).chain(of_ipv6(limits))
-}
-
-/// So many frontends and backends have counters from the beginning. The kernel needs two microseconds to make each:
-/// where there are more, the others have theirs with the whole programs.
-pub(super) const COUNTED_FIRST: u32 = 4096;
-
-/// The maps of counters by number, and their sizes.
-pub(super) fn counters(limits: &Limits) -> [(&'static str, u32); 2] {
-    [("FRONTEND_STATS", limits.frontends), ("BACKEND_STATS", limits.backends)]
+    sizes.into_iter().chain(of_ipv6(limits))
 }
 
 /// The maps that connections over IPv6 need, and their sizes. Where there is no such VIP they take no memory.
@@ -245,9 +247,9 @@ fn of_ipv6(limits: &Limits) -> [(&'static str, u32); 5] {
     ]
 }
 
-/// Lets go of maps that are too small, so that programs loaded after that have others: counters, and those of IPv6.
+/// Unpins the IPv6 maps that are too small, so that the next load creates larger ones.
 pub(super) fn leave_short_maps(pins: &Path, limits: &Limits) {
-    for (name, size) in counters(limits).into_iter().chain(of_ipv6(limits)) {
+    for (name, size) in of_ipv6(limits) {
         let pin = pins.join(name);
         let known = MapData::from_pin(&pin).ok();
         let info = known.and_then(|map| map_info(map.fd().as_fd(), name).ok());

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::thread;
@@ -15,7 +16,7 @@ use tracing::debug;
 
 use super::context_tags;
 use super::layout::{Elements, Layout, Types};
-use super::maps::{self, COUNTED_FIRST, MAP_NAMES, Maps, map_fd};
+use super::maps::{self, MAP_NAMES, Maps, map_fd};
 use super::sys::{self, MapInfo, map_info};
 use super::undisturbed::undisturbed;
 use crate::config::Limits;
@@ -26,10 +27,28 @@ pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBP
 
 /// Name of the XDP program.
 pub(super) const XDP: &str = "kube_vip_xdp";
-/// Name of the one that comes first.
-const FIRST: &str = "kube_vip_first";
+/// Name of the small one that needs the same kernel features.
+const CHECK: &str = "kube_vip_check";
+/// Name of the TC ingress program.
+const TC: &str = "kube_vip_tc";
 /// Name of the TC egress program.
 const EGRESS: &str = "kube_vip_egress";
+
+/// The hook whose balancer is verified at once. The other one is loaded when it is first used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hook {
+    /// Native or generic XDP.
+    Xdp,
+    /// TC ingress.
+    Tc,
+}
+
+/// One of the two TC programs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Ingress,
+    Egress,
+}
 
 /// Why the programs could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -84,8 +103,6 @@ pub struct Object {
     pub programs: Ebpf,
     /// The maps.
     pub maps: Maps,
-    /// Name of the XDP program.
-    xdp: &'static str,
     /// Whether the XDP program hands on to the next instance's.
     pub(super) hands_on: bool,
 }
@@ -99,8 +116,23 @@ impl Object {
     ///
     /// Whatever the kernel refuses; nothing stays behind but pins, which the caller removes.
     pub fn load(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
-        match Self::load_from(&object()?, limits, pins) {
-            Err(LoadError::Frames) => Self::load_without_frags(limits, pins),
+        Self::load_for(Hook::Xdp, limits, pins)
+    }
+
+    /// As [`load`](Self::load), beginning with the balancer for that hook.
+    ///
+    /// # Errors
+    ///
+    /// As [`load`](Self::load).
+    pub fn load_for(
+        hook: Hook,
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+    ) -> Result<Self, LoadError> {
+        match Self::load_object(&object()?, hook, limits, pins) {
+            Err(LoadError::Frames) => {
+                Self::load_object(&without_frags(&object()?), hook, limits, pins)
+            }
             result => result,
         }
     }
@@ -124,34 +156,29 @@ impl Object {
         limits: &Limits,
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
-        match Self::load_as(object, limits, pins, XDP, true) {
-            Err(LoadError::TailCalls) => Self::load_as(object, limits, pins, XDP, false),
-            result => result,
-        }
+        Self::load_object(object, Hook::Xdp, limits, pins)
     }
 
-    /// Loads programs that leave out what few packets need.
-    ///
-    /// # Errors
-    ///
-    /// As [`load`](Self::load), and where the kernel asks for other programs.
-    pub(super) fn load_first(limits: &Limits, pins: &PathBuf) -> Result<Self, LoadError> {
-        Self::load_as(&object()?, limits, Some(pins), FIRST, true)
+    fn load_object(
+        object: &[u8],
+        hook: Hook,
+        limits: &Limits,
+        pins: Option<&PathBuf>,
+    ) -> Result<Self, LoadError> {
+        match Self::load_as(object, limits, pins, hook, true) {
+            Err(LoadError::TailCalls) => Self::load_as(object, limits, pins, hook, false),
+            result => result,
+        }
     }
 
     fn load_as(
         object: &[u8],
         limits: &Limits,
         pins: Option<&PathBuf>,
-        xdp: &'static str,
+        hook: Hook,
         hands_on: bool,
     ) -> Result<Self, LoadError> {
         let mut loader = loader(limits);
-        if xdp == FIRST {
-            for (name, size) in maps::counters(limits) {
-                loader.map_max_entries(name, size.min(COUNTED_FIRST));
-            }
-        }
         let number = if hands_on { &1_u8 } else { &0 };
         loader.override_global("HAS_TAIL_CALLS", number, false);
         if let Some(pins) = pins {
@@ -160,15 +187,24 @@ impl Object {
             }
         }
         let mut programs = loader.load(object)?;
-        undisturbed(|| load_both(&mut programs, xdp))?;
+        undisturbed(|| load_both(&mut programs, hook))?;
         let maps = Maps::take(&mut programs)?;
         memory::return_freed();
-        Ok(Self { maps, programs, xdp, hands_on })
+        Ok(Self { maps, programs, hands_on })
     }
 
     /// The XDP program.
     pub fn xdp(&mut self) -> Result<&mut Xdp, LoadError> {
-        named(&mut self.programs, self.xdp)
+        let program = xdp(&mut self.programs)?;
+        if program.fd().is_err() {
+            undisturbed(|| load_xdp(program))?;
+        }
+        Ok(program)
+    }
+
+    /// Whether the XDP program has been loaded.
+    pub(super) fn has_xdp(&self) -> bool {
+        self.programs.program(XDP).is_some_and(|program| program.fd().is_ok())
     }
 
     /// A program for sockets, loaded when it is first asked for: a host without cgroups does without.
@@ -184,7 +220,26 @@ impl Object {
 
     /// The TC egress program.
     pub fn egress(&mut self) -> Result<&mut SchedClassifier, LoadError> {
-        egress(&mut self.programs)
+        self.classifier(Direction::Egress)
+    }
+
+    /// The TC ingress program.
+    pub fn tc(&mut self) -> Result<&mut SchedClassifier, LoadError> {
+        self.classifier(Direction::Ingress)
+    }
+
+    pub(super) fn classifier(
+        &mut self,
+        direction: Direction,
+    ) -> Result<&mut SchedClassifier, LoadError> {
+        let name = if direction == Direction::Ingress { TC } else { EGRESS };
+        let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
+        let program: &mut SchedClassifier =
+            program.try_into().map_err(|error| refused(name, &error))?;
+        if program.fd().is_err() {
+            undisturbed(|| program.load()).map_err(|error| refused(name, &error))?;
+        }
+        Ok(program)
     }
 }
 
@@ -195,12 +250,17 @@ const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
 const NO_BTF: &str = "btf_vmlinux is malformed";
 
 /// Loads the programs for interfaces; the kernel looks at each on a processor of its own.
-fn load_both(programs: &mut Ebpf, name: &'static str) -> Result<(), LoadError> {
-    let (mut xdp, mut egress) = (None, None);
+fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
+    let name = if hook == Hook::Xdp { XDP } else { CHECK };
+    let (mut xdp, mut tc, mut egress) = (None, None, None);
     for (known, program) in programs.programs_mut() {
         match program {
             Program::Xdp(program) if known == name => xdp = Some(program),
-            Program::SchedClassifier(program) if known == EGRESS => egress = Some(program),
+            Program::SchedClassifier(program) => match known {
+                EGRESS => egress = Some(program),
+                TC if hook == Hook::Tc => tc = Some(program),
+                _ => {}
+            },
             _ => {}
         }
     }
@@ -208,7 +268,9 @@ fn load_both(programs: &mut Ebpf, name: &'static str) -> Result<(), LoadError> {
     let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
     thread::scope(|scope| {
         let egress = scope.spawn(|| egress.load().map_err(|error| refused(EGRESS, &error)));
-        let loaded = load_xdp(xdp);
+        let load_tc =
+            |()| tc.map_or(Ok(()), SchedClassifier::load).map_err(|error| refused(TC, &error));
+        let loaded = load_xdp(xdp).and_then(load_tc);
         let egress = egress.join().unwrap_or_else(|panic| resume_unwind(panic));
         loaded.and(egress)
     })
@@ -340,17 +402,15 @@ pub(super) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
 
 /// The XDP program.
 pub(super) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
-    named(programs, XDP)
+    let program = programs.program_mut(XDP).ok_or(LoadError::Missing(XDP))?;
+    program.try_into().map_err(|error| refused(XDP, &error))
 }
 
-fn named<'a>(programs: &'a mut Ebpf, name: &'static str) -> Result<&'a mut Xdp, LoadError> {
-    let program = programs.program_mut(name).ok_or(LoadError::Missing(name))?;
-    program.try_into().map_err(|error| refused(name, &error))
-}
-
-fn egress(programs: &mut Ebpf) -> Result<&mut SchedClassifier, LoadError> {
-    let program = programs.program_mut(EGRESS).ok_or(LoadError::Missing(EGRESS))?;
-    program.try_into().map_err(|error| refused(EGRESS, &error))
+/// Distinguishes the programs of this build from those of another.
+pub(super) fn fingerprint() -> String {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(OBJECT);
+    format!("{:016x}", hasher.finish())
 }
 
 /// Reads one event out of its bytes.

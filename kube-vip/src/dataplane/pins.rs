@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use aya::maps::MapData;
 use kube_vip_common::LAYOUT_VERSION;
+use nix::net::if_::if_indextoname;
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use tracing::warn;
 
@@ -24,11 +25,22 @@ const BPFFS: &str = "/sys/fs/bpf";
 /// Marks an interface whose clsact qdisc is ours.
 const CLSACT: &str = "clsact";
 
-/// Marks an interface with an egress program at clsact, which no link tells of.
+/// Marks an interface with programs at clsact, which no link tells of.
 const FILTER: &str = "egress-clsact";
 
 /// What the links of XDP programs are pinned as, the better first.
-pub(super) const ARRIVING: [&str; 2] = ["xdp-native", "xdp-generic"];
+pub(super) const ARRIVING: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
+pub(super) const XDP_NATIVE: &str = "xdp-native";
+pub(super) const XDP_GENERIC: &str = "xdp-generic";
+
+/// What the links at TCX are pinned as. A version without TC ingress deletes unknown directories when it takes over,
+/// so a downgrade does not leave that program attached.
+pub(super) const TCX_INGRESS: &str = "ingress/tcx";
+pub(super) const TCX_EGRESS: &str = "egress-tcx";
+const INGRESS: &str = "ingress";
+
+/// Holds a directory named after the fingerprint of the running programs.
+const OBJECT: &str = "object";
 
 /// Where a data plane is made that takes over from another one.
 const NEXT: &str = "next";
@@ -77,6 +89,14 @@ impl Pins {
     pub(super) fn has_xdp_link(ifindex: u32) -> bool {
         let mut places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
         places.any(|place| ARRIVING.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
+    }
+
+    /// The ids of the programs that the pinned links of all instances attach at a hook of an interface.
+    pub(super) fn attached_programs(hook: &str, ifindex: u32) -> Vec<u32> {
+        let places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
+        places
+            .filter_map(|place| link_field(&place.join(format!("{hook}-{ifindex}")), "prog_id:"))
+            .collect()
     }
 
     /// The instances that anything is pinned of; none where bpffs is not mounted.
@@ -162,24 +182,31 @@ impl Pins {
         let _ = std::fs::create_dir(self.link(FILTER, ifindex));
     }
 
-    /// Removes the links of interfaces that are not among these: XDP's, egress'. That detaches what
+    /// The interfaces that have had programs at clsact.
+    pub(super) fn filters(&self) -> BTreeSet<u32> {
+        entries(&self.instance).iter().flat_map(|version| numbers(version, FILTER)).collect()
+    }
+
+    /// Records which programs run, for [`has_other_object`].
+    pub(super) fn note_object(&self, fingerprint: &str) {
+        let directory = self.version.join(OBJECT);
+        let _ = remove_tree(&directory);
+        let _ = std::fs::create_dir_all(directory.join(fingerprint));
+    }
+
+    /// Removes the links of interfaces that are not among these. That detaches what
     /// an earlier agent attached there.
-    pub(super) fn keep_links(&self, xdp: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
-        if let Err(error) = sharing::leave_all(&self.version, |index| xdp.contains(&index)) {
+    pub(super) fn keep_links(&self, ingress: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
+        if let Err(error) = sharing::leave_all(&self.version, |index| ingress.contains(&index)) {
             warn!("an XDP program stays attached: {}", chain(&error));
         }
-        let entries = std::fs::read_dir(&self.version).into_iter().flatten().filter_map(Result::ok);
-        for entry in entries {
-            let name = entry.file_name();
-            let Some((hook, index)) = name.to_str().and_then(|name| name.rsplit_once('-')) else {
-                continue;
-            };
-            let Ok(index) = index.parse::<u32>() else { continue };
-            if hook == "egress-tcx"
-                && !egress.contains(&index)
-                && let Err(error) = std::fs::remove_file(entry.path())
+        for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
+            for ifindex in numbers(&self.version, hook).into_iter().filter(|it| !kept.contains(it))
             {
-                warn!("{} stays behind: {error}", entry.path().display());
+                let link = self.link(hook, ifindex);
+                if let Err(error) = std::fs::remove_file(&link) {
+                    warn!("failed to remove {}: {error}", link.display());
+                }
             }
         }
     }
@@ -269,7 +296,7 @@ impl Pins {
             // Links, and what is noted of interfaces; no map has a dash in its name.
             for path in entries(old) {
                 let name = path.file_name().unwrap_or_default();
-                if name.as_encoded_bytes().contains(&b'-') {
+                if name == INGRESS || name.as_encoded_bytes().contains(&b'-') {
                     std::fs::rename(&path, next.version.join(name))?;
                 }
             }
@@ -364,11 +391,25 @@ impl Leftover {
 
 /// Whether a pinned link attaches nothing any more. Where none is pinned that is not known.
 pub(super) fn is_detached(link: &Path) -> bool {
-    let Ok(link) = sys::pinned(link) else { return false };
-    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", link.as_raw_fd()));
-    // The interface's number, 0 without one: bpf_xdp_link_show_fdinfo, tcx_link_fdinfo.
-    let at = |line: &str| line.strip_prefix("ifindex:").is_some_and(|it| it.trim() == "0");
-    info.is_ok_and(|info| info.lines().any(at))
+    // 0 without an interface: `bpf_xdp_link_show_fdinfo`, `tcx_link_fdinfo`.
+    link_field(link, "ifindex:") == Some(0)
+}
+
+/// A number from the fdinfo of a pinned link.
+fn link_field(link: &Path, field: &str) -> Option<u32> {
+    let link = sys::pinned(link).ok()?;
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", link.as_raw_fd())).ok()?;
+    info.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok())
+}
+
+/// Whether the programs over the maps in `place` are known to have another fingerprint.
+pub(super) fn has_other_object(place: &Path, fingerprint: &str) -> bool {
+    entries(&place.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
+}
+
+/// The name of an interface, unless it is gone.
+pub(super) fn interface_name(ifindex: u32) -> Option<String> {
+    if_indextoname(ifindex).ok()?.into_string().ok().filter(|name| !name.is_empty())
 }
 
 /// What is in a directory; nothing where it cannot be read.
@@ -379,10 +420,11 @@ pub(super) fn entries(directory: &Path) -> Vec<PathBuf> {
 
 /// The numbers behind that name and a dash in a directory.
 pub(super) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
+    let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
     let number = |path: &PathBuf| {
         path.file_name()?.to_str()?.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
     };
-    entries(directory).iter().filter_map(number).collect()
+    entries(&directory.join(subdirectory)).iter().filter_map(number).collect()
 }
 
 /// Closes a directory to others. One that another user has made goes, with what he has pinned there.

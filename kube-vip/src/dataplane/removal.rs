@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::attach::detach_clsact;
-use super::pins::Pins;
+use tracing::warn;
+
+use super::attach::{Filters, chain, detach_clsact};
+use super::object::Direction;
+use super::pins::{Pins, interface_name};
 use crate::instance::tag;
 
 /// What was done about it.
@@ -40,9 +43,26 @@ pub fn remove_left<'a>(instance: &str, interfaces: impl Iterator<Item = &'a Stri
     for name in interfaces {
         match detach_clsact(name, tag(instance)) {
             Ok(false) => {}
-            Ok(true) => left.removed.push(format!("egress filter of {name}")),
-            Err(error) => left.failed.push(format!("egress filter of {name}: {error}")),
+            Ok(true) => left.removed.push(format!("clsact filters of {name}")),
+            Err(error) => left.failed.push(format!("clsact filters of {name}: {error}")),
         }
     }
     left
+}
+
+/// Removes the clsact filters that an earlier agent left, except on these interfaces.
+pub(super) fn remove_filters(
+    pins: &Pins,
+    tag: u32,
+    ingress: &BTreeSet<u32>,
+    egress: &BTreeSet<u32>,
+) {
+    for (direction, kept) in [(Direction::Ingress, ingress), (Direction::Egress, egress)] {
+        for interface in pins.filters().difference(kept).copied().filter_map(interface_name) {
+            if let Err(error) = Filters::read(&interface, direction, tag).and_then(|it| it.remove())
+            {
+                warn!(interface, "failed to remove a clsact filter: {}", chain(&error));
+            }
+        }
+    }
 }

@@ -224,6 +224,11 @@ pub(super) fn leave_all(place: &Path, stays: impl Fn(u32) -> bool) -> Result<(),
     result
 }
 
+/// Unpins an XDP program that is attached nowhere, so that the next agent need not load a replacement.
+pub(super) fn unpin_program(place: &Path) {
+    let _ = fs::remove_file(place.join(PROGRAM));
+}
+
 /// The interfaces there are, and those that something is pinned for.
 fn known(place: &Path) -> std::collections::BTreeSet<u32> {
     let links = pins::ARRIVING.into_iter().flat_map(|hook| pins::numbers(place, hook));

@@ -10,6 +10,7 @@ mod packet_socket;
 pub(crate) mod private;
 pub(crate) mod rights;
 pub(crate) mod run_dir;
+pub(crate) mod tc_filters;
 pub(crate) mod tcp;
 pub(crate) mod tls;
 

@@ -202,28 +202,21 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
     ask_now(RouteNetlinkMessage::SetLink(link))
 }
 
-/// Whether the kernel says that an interface's clsact has no such filter on egress, or is gone itself.
-pub(crate) fn lacks_egress_filter(ifindex: u32, priority: u16, handle: u32) -> bool {
-    let mut filter = TcMessage::with_index(ifindex.cast_signed());
-    filter.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: TcHandle::MIN_EGRESS };
-    filter.header.handle = handle.into();
-    // The lower half is the protocol, 0 for any (`tc_get_tfilter`, net/sched/cls_api.c).
-    filter.header.info = u32::from(priority) << 16;
-    let refusal = ask_now(RouteNetlinkMessage::GetTrafficFilter(filter)).err();
-    matches!(refusal.and_then(|error| error.raw_os_error()), Some(libc::ENOENT | libc::EINVAL))
-}
-
-/// One request, for callers that are not async: the kernel answers within the system call.
-fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
+/// Sends one request, for callers that are not async: the kernel answers within the system call.
+pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<Socket> {
     let mut request = NetlinkMessage::from(message);
-    request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
+    request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
     let mut bytes = vec![0; request.buffer_len()];
     request.serialize(&mut bytes);
     let socket = Socket::new(NETLINK_ROUTE)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
-    let (answer, _) = socket.recv_from_full()?;
+    Ok(socket)
+}
+
+fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
+    let (answer, _) = send_now(message, NLM_F_ACK)?.recv_from_full()?;
     let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer);
     match answer.map_err(io::Error::other)?.payload {
         NetlinkPayload::Error(error) => error

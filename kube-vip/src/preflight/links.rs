@@ -43,6 +43,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
     for name in &config.uplinks {
         let message = match links.get(name) {
             None => Some(missing_interface(name, links)),
+            Some(link) if link.lacks_ethernet => None,
             Some(link) => unfit_interface(name, link, links),
         };
         if let Some(message) = message {

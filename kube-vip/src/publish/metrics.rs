@@ -198,6 +198,7 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         let xdp = match it.xdp {
             XdpMode::Native => "native",
             XdpMode::Generic => "generic",
+            XdpMode::Tc => "tc",
             XdpMode::None => "none",
         };
         let egress = match it.egress {

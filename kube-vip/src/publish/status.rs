@@ -184,6 +184,8 @@ pub enum XdpMode {
     Native,
     /// In the network stack, slower.
     Generic,
+    /// At TC ingress instead of XDP.
+    Tc,
     /// By the kernel alone.
     None,
 }

@@ -62,6 +62,7 @@ fn head(out: &mut String, status: &Status, style: Style) {
         let xdp = match uplink.xdp {
             XdpMode::Native => "native XDP",
             XdpMode::Generic => "generic XDP",
+            XdpMode::Tc => "TC ingress",
             XdpMode::None => "no XDP",
         };
         let said = format!("{xdp}, {}", egress(uplink.egress));

@@ -15,7 +15,7 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, Prop,
+    LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -27,6 +27,10 @@ use crate::view::{Link, Mac};
 
 const GROUPS: [MulticastGroup; 3] =
     [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+
+/// Devices whose packets begin with the IP header (`include/linux/if_arp.h`, `dev_is_mac_header_xmit`).
+const WITHOUT_ETHERNET: [LinkLayerType; 4] =
+    [LinkLayerType::None, LinkLayerType::Tunnel, LinkLayerType::Tunnel6, LinkLayerType::Rawip];
 
 /// A look for its own sake.
 const AT_LEAST_EVERY: Duration = Duration::from_secs(60);
@@ -48,7 +52,16 @@ pub async fn snapshot() -> Result<Links, NetlinkError> {
     let links = requests.dump("list the interfaces", RouteNetlinkMessage::GetLink(query)).await?;
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let addresses = requests.dump("list the addresses", query).await?;
-    Ok(assemble(links, addresses))
+    let mut links = assemble(links, addresses);
+    for (name, link) in links.iter_mut().filter(|(_, link)| link.kind.is_empty()) {
+        link.driver = driver(name).unwrap_or_default();
+    }
+    Ok(links)
+}
+
+fn driver(interface: &str) -> Option<String> {
+    let path = std::fs::read_link(format!("/sys/class/net/{interface}/device/driver")).ok()?;
+    Some(path.file_name()?.to_str()?.to_owned())
 }
 
 /// Follows the interfaces until every receiver is gone. Fails only if the first look does.
@@ -190,6 +203,9 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         addresses,
         other_names: Vec::new(),
         parent: None,
+        controller: None,
+        driver: String::new(),
+        lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
     };
     let mut name = None;
     let is_abroad = message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
@@ -197,6 +213,7 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         match attribute {
             LinkAttribute::Link(parent) if !is_abroad => link.parent = Some(*parent),
             LinkAttribute::IfName(found) => name = Some(found.clone()),
+            LinkAttribute::Controller(index) => link.controller = Some(*index),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::PropList(found) => {
                 link.other_names.extend(found.iter().filter_map(|it| match it {

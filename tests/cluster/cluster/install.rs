@@ -132,8 +132,8 @@ fn roll_out(site: &Site, form: &Form, commands: &str) -> Result<()> {
         let now = agents()?;
         let new = now.lines().filter(|pid| old.lines().all(|old| old != *pid));
         ensure!(new.count() == form.agents.len(), "agents before: {old:?}, now: {now:?}");
-        let link = shell(site, "ip link show eth0")?;
-        ensure!(link.contains("xdp"), "no program is attached: {link}");
+        let pins = shell(site, "find /sys/fs/bpf/kube-vip")?;
+        ensure!(pins.contains("egress-"), "no program is attached: {pins}");
         for address in [VIP, ADDRESS.into()] {
             owner(site.client(), address)?;
         }

@@ -121,7 +121,6 @@ impl Node {
         self.wire.shell(&format!(
             "ip link del {name} 2>/dev/null || true
              ip link add {name} type veth peer name eth0 address {mac} netns {init}
-             ethtool -K {name} gro on tx off >/dev/null
              ip link set {name} master br0 up"
         ))?;
         Ok(())

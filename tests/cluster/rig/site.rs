@@ -86,7 +86,7 @@ impl Site {
     }
 
     fn wired(release: &Release) -> Result<Self> {
-        let lab = Lab::bridge(3, 1)?;
+        let lab = Lab::new(&lab::Topology::bridge(3, 1)?.untouched())?;
         lab.wire().shell(&format!("ip addr add {GATEWAY}/24 dev br0"))?;
         let programs = lab.directory().join("programs");
         fs::create_dir_all(&programs)?;

@@ -65,8 +65,16 @@ pub(crate) struct Counts {
     pub(crate) replied: BTreeMap<u32, host::Traffic>,
 }
 
+/// Where frames arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hook {
+    Xdp,
+    Tc,
+}
+
 /// One host's programs and maps.
 pub(crate) struct Kernel {
+    hook: Hook,
     programs: Ebpf,
     filter: Array<MapData, Filter>,
     vips: HashMap<MapData, Address, Vip>,
@@ -115,9 +123,9 @@ pub(crate) fn object() -> Vec<u8> {
     })
 }
 
-/// Whether a test run takes the frame as one that leaves: the kernel refuses skbs with less than an
+/// Whether a test run takes the frame at TC: the kernel refuses skbs with less than an
 /// IP header (Linux `net/bpf/test_run.c`, `bpf_prog_test_run_skb`).
-pub(crate) fn can_leave(frame: &[u8]) -> bool {
+pub(crate) fn fits_skb(frame: &[u8]) -> bool {
     let least = match frame[12..14] {
         [0x08, 0x00] => 34,
         [0x86, 0xdd] => 54,
@@ -132,7 +140,7 @@ fn take<M: TryFrom<Map, Error = MapError>>(programs: &mut Ebpf, name: &str) -> M
 }
 
 impl Kernel {
-    pub(crate) fn load(object: &[u8]) -> Self {
+    pub(crate) fn load(object: &[u8], hook: Hook) -> Self {
         let mut loader = EbpfLoader::new();
         loader.btf(None);
         let frontends = TABLES.len() as u32;
@@ -157,8 +165,14 @@ impl Kernel {
             loader.map_max_entries(name, size);
         }
         let mut programs = loader.load(object).expect("the object is read (root needed)");
-        xdp(&mut programs).load().expect("the verifier takes kube_vip_xdp");
-        egress(&mut programs).load().expect("the verifier takes kube_vip_egress");
+        let balancer = match hook {
+            Hook::Xdp => xdp(&mut programs).load(),
+            Hook::Tc => classifier(&mut programs, "kube_vip_tc").load(),
+        };
+        balancer.expect("the verifier takes the balancer");
+        classifier(&mut programs, "kube_vip_egress")
+            .load()
+            .expect("the verifier takes kube_vip_egress");
         type Outer = ArrayOfMaps<MapData, Array<MapData, Line>>;
         let [mut usual, mut sized]: [Outer; 2] =
             ["TABLES", "TABLES_SIZED"].map(|name| take(&mut programs, name));
@@ -176,6 +190,7 @@ impl Kernel {
         let tables = tables.collect();
         let p = &mut programs;
         let mut kernel = Self {
+            hook,
             filter: take(p, "FILTER"),
             vips: take(p, "VIPS"),
             leases: take(p, "LEASES"),
@@ -220,6 +235,9 @@ impl Kernel {
 
     /// A frame arrives.
     pub(crate) fn arrive(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
+        if self.hook == Hook::Tc {
+            return self.classify("kube_vip_tc", frame);
+        }
         let program = xdp(&mut self.programs);
         let (value, out) = run(&mut self.out, frame, |options| program.test_run(options));
         let verdict = match value {
@@ -234,11 +252,16 @@ impl Kernel {
 
     /// A frame leaves.
     pub(crate) fn leave(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
-        let program = egress(&mut self.programs);
+        self.classify("kube_vip_egress", frame)
+    }
+
+    fn classify(&mut self, name: &str, frame: &[u8]) -> (Verdict, Vec<u8>) {
+        let program = classifier(&mut self.programs, name);
         let (value, out) = run(&mut self.out, frame, |options| program.test_run(options));
         let verdict = match value.cast_signed() {
             -1 => Verdict::Pass,
             2 => Verdict::Drop,
+            7 => Verdict::Redirect,
             other => panic!("TC verdict {other}"),
         };
         (verdict, out)
@@ -496,8 +519,8 @@ fn xdp(programs: &mut Ebpf) -> &mut Xdp {
     program.try_into().expect("it is one for XDP")
 }
 
-fn egress(programs: &mut Ebpf) -> &mut SchedClassifier {
-    let program = programs.program_mut("kube_vip_egress").expect("the object has a TC program");
+fn classifier<'a>(programs: &'a mut Ebpf, name: &str) -> &'a mut SchedClassifier {
+    let program = programs.program_mut(name).expect("the object has a TC program");
     program.try_into().expect("it is one for TC")
 }
 

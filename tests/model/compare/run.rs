@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use kube_vip_common::stats::Reason;
 
-use super::kernel::{self, Counts, Kernel};
+use super::kernel::{self, Counts, Hook, Kernel};
 use super::show;
 use crate::generate::frame::{Body, Carries, Frame, Ip};
 use crate::generate::world::{self, HOSTS};
@@ -19,6 +19,7 @@ const HOPS: usize = 8;
 
 /// The hosts' programs.
 pub(crate) struct Rig {
+    hook: Hook,
     kernels: Vec<Kernel>,
     /// Counters at the end of the last run.
     counted: Vec<Counts>,
@@ -60,10 +61,10 @@ struct Travelling {
 }
 
 impl Rig {
-    pub(crate) fn new(object: &[u8]) -> Self {
-        let kernels: Vec<_> = (0..HOSTS).map(|_| Kernel::load(object)).collect();
+    pub(crate) fn new(object: &[u8], hook: Hook) -> Self {
+        let kernels: Vec<_> = (0..HOSTS).map(|_| Kernel::load(object, hook)).collect();
         let counted = kernels.iter().map(Kernel::counts).collect();
-        Self { kernels, counted, packets: 0 }
+        Self { hook, kernels, counted, packets: 0 }
     }
 
     /// Runs it; where sums differ, once more to see where.
@@ -146,8 +147,18 @@ impl Run<'_> {
     /// A frame and what comes of it.
     fn travel(&mut self, first: Travelling, depth: Depth) -> Result<(), String> {
         let mut ways = VecDeque::from([first]);
-        while let Some(frame) = ways.pop_front() {
-            if frame.leaves && !kernel::can_leave(&frame.bytes) {
+        while let Some(mut frame) = ways.pop_front() {
+            let at_tc = self.rig.hook == Hook::Tc && !frame.leaves;
+            // The kernel moves a VLAN tag into metadata before TC ingress; a test run does not.
+            while at_tc
+                && matches!(
+                    frame.bytes[12..],
+                    [0x81, 0, _, _, _, _, ..] | [0x88, 0xa8, _, _, _, _, ..]
+                )
+            {
+                frame.bytes.drain(12..16);
+            }
+            if (frame.leaves || at_tc) && !kernel::fits_skb(&frame.bytes) {
                 continue;
             }
             let outcome = self.one(&frame)?;
@@ -190,11 +201,17 @@ impl Run<'_> {
 
     fn one(&mut self, frame: &Travelling) -> Result<Outcome, String> {
         let (host, kernel) = (&mut self.hosts[frame.host], &mut self.rig.kernels[frame.host]);
-        let (verdict, out) =
+        let (mut verdict, out) =
             if frame.leaves { kernel.leave(&frame.bytes) } else { kernel.arrive(&frame.bytes) };
         host.age = age(&out).unwrap_or_default();
         let expected =
             if frame.leaves { leave(host, &frame.bytes) } else { arrive(host, &frame.bytes) };
+        // TC has one verdict for both, and a test run does not show the interface.
+        if self.rig.hook == Hook::Tc
+            && (verdict, expected.verdict) == (Verdict::Redirect, Verdict::Transmit)
+        {
+            verdict = Verdict::Transmit;
+        }
         if expected.counted.contains(&Reason::ProbeAnswered) {
             is_about_now(host.age)?;
         }

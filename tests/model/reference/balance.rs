@@ -165,7 +165,7 @@ pub(super) fn judge(
 /// The client may not use the frontend.
 pub(super) fn excluded(host: &Host, frame: &Frame) -> End {
     match host.is_anothers(frame.to) {
-        true => End::Untouched,
+        true => End::Dropped(Reason::Flooded),
         false => End::Dropped(Reason::SourceExcluded),
     }
 }
@@ -218,7 +218,7 @@ pub(super) fn forward(host: &mut Host, frame: &Frame, ip: &Ip, slot: Slot) -> En
     let flooded = if same_link { frame.to != hop.own } else { host.is_anothers(frame.to) };
     if flooded {
         // The host it was for forwards it.
-        return End::Untouched;
+        return End::Dropped(Reason::Flooded);
     }
     if ip.ttl <= 1 {
         return End::Dropped(Reason::NatTtlExceeded);
@@ -303,7 +303,7 @@ fn second_chance(
         return None;
     }
     if host.is_anothers(frame.to) {
-        return Some(End::Untouched);
+        return Some(End::Dropped(Reason::Flooded));
     }
     let v4 = ip.is_v4();
     let sender = host.is.peers.get(&frame.from).copied().filter(|id| *id != 0);

@@ -121,7 +121,7 @@ pub(super) fn open(
     Way { slot, from_agent, .. }: Way,
 ) -> End {
     if host.is_anothers(frame.to) {
-        return End::Untouched;
+        return End::Dropped(Reason::Flooded);
     }
     let vip = host.is.vips.get(&ip.destination);
     let (owner, routed) = vip.map_or((0, false), |vip| (vip.owner, vip.routed));
@@ -248,7 +248,7 @@ pub(super) fn unfit(host: &Host, frame: &Frame, ip: &Ip, link: Link) -> Option<E
         _ => host.is_anothers(frame.to),
     };
     if flooded {
-        return Some(End::Untouched);
+        return Some(End::Dropped(Reason::Flooded));
     }
     (ip.ttl <= 1).then_some(End::Dropped(Reason::NatTtlExceeded))
 }

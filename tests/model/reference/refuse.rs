@@ -35,7 +35,7 @@ impl Refusal {
 
 pub(super) fn refuse(host: &mut Host, frame: &Frame, ip: &Ip, refusal: Refusal) -> End {
     if host.is_anothers(frame.to) {
-        return End::Untouched;
+        return End::Dropped(Reason::Flooded);
     }
     let (answer, reason) = match refusal {
         Refusal::Reset(reason) => (reset(frame, ip), reason),

@@ -20,7 +20,7 @@ use kube_vip_common::stats::{Count, Reason};
 pub use self::live::{Chosen, FlowRecord, Live, NextHop};
 use self::memory::Memory;
 use super::object::{self, LoadError};
-use super::pins::Pins;
+use super::pins::{Pins, has_other_object};
 use super::records::Flow;
 use super::sharing::PROGRAM;
 use super::sys::{self, Bytes, SysError};
@@ -153,7 +153,9 @@ impl DryRun {
         let own = object::xdp(&mut programs)?.info().map_err(DryRunError::Run)?;
         // It is pinned only where instances can share an interface.
         let live = ProgramInfo::from_pin(place.join(PROGRAM));
-        if live.is_ok_and(|live| live.tag() != own.tag()) {
+        if live.is_ok_and(|live| live.tag() != own.tag())
+            || has_other_object(place, &object::fingerprint())
+        {
             return Err(DryRunError::Other);
         }
         let filter = Bytes::pinned(&place.join(FILTER), FILTER)?;

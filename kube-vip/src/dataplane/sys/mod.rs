@@ -34,6 +34,7 @@ mod command {
     pub(super) const OBJ_GET: c_long = 7;
     pub(super) const MAP_GET_FD_BY_ID: c_long = 14;
     pub(super) const OBJ_GET_INFO_BY_FD: c_long = 15;
+    pub(super) const PROG_QUERY: c_long = 16;
     pub(super) const BTF_GET_FD_BY_ID: c_long = 19;
     pub(super) const MAP_LOOKUP_BATCH: c_long = 24;
     pub(super) const MAP_UPDATE_BATCH: c_long = 26;
@@ -350,6 +351,39 @@ pub(super) fn update_link(pin: &Path, program: BorrowedFd<'_>) -> Result<(), Sys
         old_program_fd: 0,
     };
     bpf(command::LINK_UPDATE, &mut attr).map(drop).map_err(error("BPF_LINK_UPDATE"))
+}
+
+/// The ids of the programs at an interface's TCX hook, in the order in which they run. aya's query opens each
+/// program, which needs `CAP_SYS_ADMIN`.
+pub(super) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> {
+    /// `union bpf_attr` for `BPF_PROG_QUERY`. The kernel writes its last field whatever length it is given.
+    #[repr(C)]
+    #[derive(Default)]
+    struct Query {
+        ifindex: u32,
+        attach_type: u32,
+        flags: [u32; 2],
+        ids: u64,
+        count: u32,
+        rest: [u32; 9],
+    }
+    const TCX_INGRESS: u32 = 46;
+    const TCX_EGRESS: u32 = 47;
+    /// `BPF_MPROG_MAX`.
+    const MAX_PROGRAMS: u32 = 64;
+
+    let mut ids = vec![0; MAX_PROGRAMS as usize];
+    let attach_type = if ingress { TCX_INGRESS } else { TCX_EGRESS };
+    let mut attr = Query {
+        ifindex,
+        attach_type,
+        ids: ids.as_mut_ptr() as u64,
+        count: MAX_PROGRAMS,
+        ..Query::default()
+    };
+    bpf(command::PROG_QUERY, &mut attr)?;
+    ids.truncate(attr.count as usize);
+    Ok(ids)
 }
 
 /// The kernel's number of the calling thread's network namespace, as `bpf_get_netns_cookie` gives it.

@@ -5,7 +5,7 @@
 //! 1  new programs with new maps; all records are copied
 //! 2  what has changed since is copied
 //! 3  the new egress program, ahead of the old one: a reply is rewritten by whichever knows it
-//! 4  the links of XDP and of cgroups lead to the new programs
+//! 4  the links of XDP, of TC ingress and of cgroups lead to the new programs
 //! 5  what has changed since is copied, for the last time
 //! 6  the old egress program goes
 //! 7  the new pins take the place of the old ones
@@ -27,19 +27,19 @@ use kube_vip_common::client::PROGRAMS;
 use kube_vip_common::settings::TAKES_OVER;
 use tracing::{info, warn};
 
-use self::ahead::Ahead;
-pub(super) use self::ahead::remove_clsact;
+use self::ahead::{Ahead, filters};
 use self::copy::{Transfer, hand_tables};
 use super::attach::chain;
 use super::kernel::show_others;
 use super::layout::{Layout, Misfit};
-use super::object::{LoadError, Object, XDP, layout_of, refused};
-use super::pins::{ARRIVING, Leftover, Pins};
+use super::object::{Direction, Hook, LoadError, Object, layout_of};
+use super::pins::{ARRIVING, Leftover, Pins, TCX_INGRESS};
+use super::sharing::PROGRAM;
 use super::sys::{self, Bytes, SysError, update_link};
 use crate::config::Limits;
 
 /// What only agents write. None runs.
-const SETTLED: [&str; 13] = [
+const SETTLED: [&str; 15] = [
     "SETTINGS",
     "CLOCK",
     "NODES",
@@ -49,6 +49,8 @@ const SETTLED: [&str; 13] = [
     "LEASES",
     "VIPS",
     "UPLINKS",
+    "DEVICES",
+    "VIP_MACS",
     "FRONTENDS",
     "AFFINITIES",
     "SOURCE_RANGES",
@@ -95,8 +97,8 @@ pub(super) enum TakeoverError {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The egress program cannot be attached.
-    #[error("no second program on egress: {0}")]
-    Egress(String),
+    #[error("no second program on egress: {0:#}")]
+    Egress(anyhow::Error),
     /// bpffs refuses.
     #[error("pinning")]
     Pins(#[from] std::io::Error),
@@ -136,13 +138,25 @@ pub(super) fn take_over(
     pins: &Pins,
     left: &[Leftover],
     limits: &Limits,
+    hook: Hook,
     tag: u32,
 ) -> Result<Object, TakeoverError> {
     let known: Option<Vec<_>> = left.iter().map(read_layout).collect();
     let known = known.ok_or(TakeoverError::Unknown)?;
     let began = Instant::now();
     let next = pins.next()?;
-    let mut object = Object::load(limits, Some(next.maps()))?;
+    let mut object = Object::load_for(hook, limits, Some(next.maps()))?;
+    // The verifier must not run between the copies.
+    let has_xdp = left.iter().any(|it| it.map(PROGRAM).exists())
+        || ARRIVING.iter().any(|it| !links(left, it).is_empty());
+    if has_xdp {
+        object.xdp()?;
+    }
+    let ingress_filters = filters(left, Direction::Ingress, tag);
+    let has_tc = !ingress_filters.is_empty() || !links(left, TCX_INGRESS).is_empty();
+    if has_tc {
+        object.tc()?;
+    }
     let layout = pinned_layout(&next);
     leave_layout(&next, &layout)?;
 
@@ -168,8 +182,16 @@ pub(super) fn take_over(
     let live = Instant::now();
     let places: Vec<_> = left.iter().map(|left| left.place().clone()).collect();
     show_others(&mut object, &places, &next);
-    let program = object.xdp()?.fd().map_err(|error| refused(XDP, &error))?;
-    ARRIVING.iter().for_each(|hook| lead(left, hook, program.as_fd()));
+    if has_xdp && let Ok(program) = object.xdp()?.fd() {
+        ARRIVING.iter().for_each(|hook| lead(left, hook, program.as_fd()));
+    }
+    if has_tc && let Ok(program) = object.tc()?.fd() {
+        lead(left, TCX_INGRESS, program.as_fd());
+    }
+    for filters in ingress_filters {
+        // Dropping the link would detach the program.
+        note(filters.install(object.tc()?).map(std::mem::forget));
+    }
     for name in PROGRAMS.into_iter().filter(|_| sockets) {
         if let Ok(Ok(program)) = object.socket(name).map(|program| program.fd()) {
             lead(left, name, program.as_fd());
@@ -196,9 +218,9 @@ fn round(moving: &mut [Transfer]) -> Result<(), SysError> {
     moving.iter_mut().try_for_each(Transfer::round)
 }
 
-fn note<E: std::error::Error>(result: Result<(), E>) {
+fn note<E: Into<anyhow::Error>>(result: Result<(), E>) {
     if let Err(error) = result {
-        warn!("taking over what an earlier agent left: {}", chain(&error));
+        warn!("taking over what an earlier agent left: {:#}", error.into());
     }
 }
 

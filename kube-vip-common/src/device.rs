@@ -1,0 +1,20 @@
+//! `DEVICES`: interfaces that are not plain Ethernet uplinks.
+
+use crate::assert_size;
+
+/// Value of `DEVICES`; the key is an interface index.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Device {
+    /// The index of the bond that this is a port of, or 0. Native XDP runs on the ports.
+    pub bond: u32,
+    /// [`NO_ETHERNET`] and [`HAS_UPPER_UPLINK`].
+    pub flags: u32,
+}
+
+/// Its packets begin with the IP header.
+pub const NO_ETHERNET: u32 = 1;
+/// A VLAN or macvlan device above it is an uplink too.
+pub const HAS_UPPER_UPLINK: u32 = 2;
+
+assert_size!(Device: 8);

@@ -1,0 +1,24 @@
+//! Properties of the device that a packet passes; see [`kube_vip_common::device`].
+
+use aya_ebpf::programs::TcContext;
+use kube_vip_common::device::{HAS_UPPER_UPLINK, NO_ETHERNET};
+
+use crate::frame::{Cursor, Word};
+use crate::hook::{Hook as _, Tc};
+use crate::{ethertype, maps};
+
+/// Whether the frame begins with its IP header, as on WireGuard, tun and IPIP devices.
+#[inline(always)]
+pub(crate) fn lacks_ethernet(ctx: &TcContext) -> bool {
+    let tc = Tc(ctx.skb.skb);
+    let version = if tc.protocol() == ethertype::IPV6 { 6 } else { 4 };
+    // Most MAC addresses do not begin like an IP header, which saves the lookup.
+    Cursor::read(ctx).peek::<Word>().is_none_or(|[first, ..]| first >> 4 == version)
+        && maps::device_flags(tc.ifindex()) & NO_ETHERNET != 0
+}
+
+/// Whether the frame is left to an uplink above this one, so that it is not balanced twice.
+#[inline(always)]
+pub(crate) fn is_for_upper_uplink(ctx: Tc) -> bool {
+    ctx.may_be_for_upper_device() && maps::device_flags(ctx.ifindex()) & HAS_UPPER_UPLINK != 0
+}

@@ -1,0 +1,138 @@
+//! IPv6 extension headers.
+
+use aya_ebpf::bindings::{__sk_buff, xdp_md};
+
+use super::Payload;
+use crate::frame::{Cursor, Word};
+use crate::hook::{Frame, Raw, Tc, Xdp};
+
+/// Extension headers (RFC 8200 §4).
+const HOP_BY_HOP: u8 = 0;
+const ROUTING: u8 = 43;
+const FRAGMENT: u8 = 44;
+const DESTINATION: u8 = 60;
+
+/// Most extension headers that are stepped over: each once, destination options twice (RFC 8200
+/// §4.1). What a longer chain carries is taken for a protocol of its own.
+const EXTENSIONS: usize = 5;
+
+/// Parts of the fragment header's first word (RFC 8200 §4.5).
+const OFFSET: u16 = !7;
+const MORE: u16 = 1;
+
+#[inline(always)]
+const fn is_extension(protocol: u8) -> bool {
+    matches!(protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION)
+}
+
+/// What a chain of extension headers leads to, in a number: its length, the protocol behind it, what
+/// it is, and the identification out of a fragment header.
+struct Chain(u64);
+
+const LENGTH: u64 = 0x3fff;
+const PROTOCOL: u32 = 16;
+const KIND: u32 = 24;
+const ID: u32 = 32;
+
+const WHOLE: u8 = 0;
+const FIRST: u8 = 1;
+const LATER: u8 = 2;
+const MALFORMED: u8 = 3;
+
+impl Chain {
+    #[inline(always)]
+    fn length(&self) -> usize {
+        (self.0 & LENGTH) as usize
+    }
+
+    #[inline(always)]
+    fn id(&self) -> u32 {
+        (self.0 >> ID) as u32
+    }
+
+    #[inline(always)]
+    fn payload(&self) -> Payload {
+        let protocol = (self.0 >> PROTOCOL) as u8;
+        match (self.0 >> KIND) as u8 {
+            WHOLE => Payload::Protocol(protocol),
+            FIRST => Payload::FirstFragment(protocol),
+            LATER => Payload::LaterFragment,
+            _ => Payload::Malformed,
+        }
+    }
+}
+
+/// Steps over the extension headers that begin at `start` with one of kind `next`: a packed [`Chain`].
+#[inline(always)]
+fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
+    // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
+    let mut cursor = unsafe { Cursor::<false>::unchecked(frame) };
+    cursor.skip((start & LENGTH) as usize);
+    let (mut length, mut kind, mut id) = (0, WHOLE, 0);
+    for _ in 0..EXTENSIONS {
+        match next {
+            HOP_BY_HOP | ROUTING | DESTINATION => {
+                // Stepped over, not judged.
+                let Some([protocol, units]) = cursor.peek::<[u8; 2]>() else {
+                    kind = MALFORMED;
+                    break;
+                };
+                next = protocol;
+                length += (u64::from(units) + 1) * 8;
+                cursor.skip((usize::from(units) + 1) * 8);
+            }
+            FRAGMENT => {
+                let Some([[protocol, _, high, low], word]) = cursor.take::<[Word; 2]>() else {
+                    kind = MALFORMED;
+                    break;
+                };
+                next = *protocol;
+                length += 8;
+                let place = u16::from_be_bytes([*high, *low]);
+                if place & OFFSET != 0 {
+                    (kind, id) = (LATER, u32::from_ne_bytes(*word));
+                    break;
+                }
+                // Neither offset nor more: it is the whole packet (RFC 6946).
+                if place & MORE != 0 {
+                    (kind, id) = (FIRST, u32::from_ne_bytes(*word));
+                }
+            }
+            _ => break,
+        }
+    }
+    length | u64::from(next) << PROTOCOL | u64::from(kind) << KIND | u64::from(id) << ID
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn extensions(ctx: *mut xdp_md, start: u64, next: u64) -> u64 {
+    walk(Xdp(ctx), start, next as u8)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tc_extensions(ctx: *mut __sk_buff, start: u64, next: u64) -> u64 {
+    walk(Tc(ctx), start, next as u8)
+}
+
+/// Moves the cursor past any extension headers; `next` is the kind of the header at the cursor.
+#[inline(always)]
+pub(super) fn skip<F: Frame, const W: bool>(
+    frame: F,
+    next: u8,
+    cursor: &mut Cursor<'_, W>,
+) -> Payload {
+    if !is_extension(next) {
+        return Payload::Protocol(next);
+    }
+    let start = cursor.offset(frame) as u64;
+    let chain = Chain(match frame.raw() {
+        _ if F::INLINES_EXTENSIONS => walk(frame, start, next),
+        Raw::Xdp(ctx) => extensions(ctx, start, next.into()),
+        Raw::Tc(ctx) => tc_extensions(ctx, start, next.into()),
+    });
+    cursor.skip(chain.length());
+    cursor.fragment = chain.id();
+    chain.payload()
+}

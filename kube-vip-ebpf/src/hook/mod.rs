@@ -1,0 +1,160 @@
+//! What differs between XDP and TC ingress, so that the balancer is written once.
+//!
+//! A [`Hook`] is a copyable handle to a packet's metadata. Its bytes are reached only through the unique
+//! [`Packet`](crate::packet::Packet).
+
+mod tc;
+mod xdp;
+
+use aya_ebpf::bindings::{__sk_buff, xdp_md};
+use kube_vip_common::checksum::Sum;
+
+pub use self::tc::Tc;
+pub use self::xdp::Xdp;
+
+/// A context in the type that a global function must declare for it.
+pub enum Raw {
+    /// Of an XDP program.
+    Xdp(*mut xdp_md),
+    /// Of a TC program.
+    Tc(*mut __sk_buff),
+}
+
+/// Reads a field of a context. Volatile, because LLVM would otherwise read it before a call and pass the
+/// number on, and the verifier would no longer know it as a packet pointer.
+macro_rules! field {
+    ($context:expr, $($field:tt)+) => {
+        // SAFETY: the context is valid for the program's whole run.
+        unsafe { (&raw const (*$context).$($field)+).read_volatile() }
+    };
+}
+use field;
+
+/// The bounds of a frame's linear part.
+pub trait Frame: Copy {
+    /// Whether IPv6 extension headers are walked in place. By default a global function does it, which the
+    /// verifier checks only once, but which needs a stack frame.
+    const INLINES_EXTENSIONS: bool = false;
+
+    /// The context pointer.
+    fn raw(self) -> Raw;
+
+    /// The address of the first byte.
+    #[inline(always)]
+    fn start(self) -> usize {
+        match self.raw() {
+            Raw::Xdp(ctx) => field!(ctx, data) as usize,
+            Raw::Tc(ctx) => field!(ctx, data) as usize,
+        }
+    }
+
+    /// The address after the last byte that can be accessed directly.
+    #[inline(always)]
+    fn end(self) -> usize {
+        match self.raw() {
+            Raw::Xdp(ctx) => field!(ctx, data_end) as usize,
+            Raw::Tc(ctx) => field!(ctx, data_end) as usize,
+        }
+    }
+
+    /// The number of bytes that can be accessed directly.
+    #[inline(always)]
+    fn linear(self) -> u64 {
+        (self.end() - self.start()) as u64
+    }
+}
+
+/// A change of the data that a TCP or UDP checksum covers.
+#[derive(Clone, Copy)]
+pub struct ChecksumChange {
+    /// In the pseudo-header.
+    pub addresses: Sum,
+    /// In the transport header.
+    pub ports: Sum,
+    /// A result of zero is sent as all ones (RFC 768).
+    pub is_udp: bool,
+}
+
+/// A change of length between the Ethernet header and the IP header.
+#[derive(Clone, Copy)]
+pub enum Headroom {
+    /// Adds this many bytes, or removes them if negative.
+    Bytes(i32),
+    /// Adds an outer IPv4 header.
+    Tunnel4,
+    /// Adds an outer IPv6 header.
+    Tunnel6,
+}
+
+impl Headroom {
+    #[inline(always)]
+    const fn bytes(self) -> i32 {
+        match self {
+            Self::Bytes(bytes) => bytes,
+            Self::Tunnel4 => 20,
+            Self::Tunnel6 => 40,
+        }
+    }
+}
+
+/// The place where a packet arrives. The defaults describe a frame as it was on the wire.
+pub trait Hook: Frame {
+    /// The receiving interface. For native XDP on a bond, that is one of its ports.
+    fn ifindex(self) -> u32;
+
+    /// The number of bytes that the frame is known to have.
+    fn received(self) -> u64;
+
+    /// The number of wire packets that this one stands for.
+    #[inline(always)]
+    fn segments(self) -> u64 {
+        1
+    }
+
+    /// The payload of each of them in bytes, or 0 if this is not a GSO packet.
+    #[inline(always)]
+    fn segment_size(self) -> u32 {
+        0
+    }
+
+    /// Whether the kernel has accepted the destination MAC address as its own. A bond in mode `balance-alb`
+    /// has one for each port.
+    #[inline(always)]
+    fn is_for_host(self) -> bool {
+        false
+    }
+
+    /// Updates the TCP or UDP checksum at `check`, at the latest when the program ends.
+    fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange);
+
+    /// Reports a change that no checksum in the packet cancels out. The kernel may hold a sum of the whole
+    /// packet (`CHECKSUM_COMPLETE`).
+    #[inline(always)]
+    fn update_packet_sum(self, _change: Sum) {}
+
+    /// Marks an ARP or ND reply as ours for the egress fence, if it will pass it.
+    #[inline(always)]
+    fn mark_as_own(self) {}
+
+    /// See [`Packet::pull`](crate::packet::Packet::pull).
+    ///
+    /// # Safety
+    ///
+    /// No reference into the frame may exist.
+    #[inline(always)]
+    unsafe fn pull(self, _bytes: u32) {}
+
+    /// See [`Packet::resize_for_reply`](crate::packet::Packet::resize_for_reply); `from` is the length now.
+    ///
+    /// # Safety
+    ///
+    /// No reference into the frame may exist.
+    unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()>;
+
+    /// See [`Packet::adjust_head`](crate::packet::Packet::adjust_head).
+    ///
+    /// # Safety
+    ///
+    /// No reference into the frame may exist.
+    unsafe fn adjust_head(self, room: Headroom) -> Option<()>;
+}

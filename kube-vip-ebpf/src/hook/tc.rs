@@ -1,0 +1,237 @@
+//! The TC ingress hook: socket buffers, which may have a partial checksum or stand for many segments.
+//!
+//! Only the kernel's helpers know a buffer's checksum state, and they invalidate every packet pointer. So
+//! stages note their changes in the control block (`cb`), and [`Tc::commit`] applies them at the end.
+
+use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
+    BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR,
+};
+use aya_ebpf::helpers::generated as raw;
+use aya_ebpf::programs::TcContext;
+use kube_vip_common::checksum::Sum;
+use kube_vip_common::mark::AGENT_PRIORITY;
+
+use super::{ChecksumChange, Frame, Headroom, Hook, Raw, field};
+
+/// Words of the control block: the checksum's offset and flags, three sums, and the length of a reply.
+const CHECK: usize = 0;
+const ADDRESSES: usize = 1;
+const PORTS: usize = 2;
+const PACKET_SUM: usize = 3;
+const REPLY: usize = 4;
+
+/// Flag in [`CHECK`].
+const UDP: u32 = 1 << 16;
+
+const ETHERNET: u32 = 14;
+
+/// More than the length of any reply, and than the offset of the checksum in a packet that is answered.
+const REPLY_ROOM: u32 = 256;
+
+/// Values of `pkt_type` (`include/uapi/linux/if_packet.h`).
+const PACKET_HOST: u32 = 0;
+const PACKET_OTHERHOST: u32 = 3;
+
+/// The context of a TC program.
+#[derive(Clone, Copy)]
+pub struct Tc(pub(crate) *mut __sk_buff);
+
+impl Frame for Tc {
+    #[inline(always)]
+    fn raw(self) -> Raw {
+        Raw::Tc(self.0)
+    }
+}
+
+impl Frame for &TcContext {
+    #[inline(always)]
+    fn raw(self) -> Raw {
+        Raw::Tc(self.skb.skb)
+    }
+}
+
+impl Hook for Tc {
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        field!(self.0, ifindex)
+    }
+
+    #[inline(always)]
+    fn received(self) -> u64 {
+        field!(self.0, len).into()
+    }
+
+    #[inline(always)]
+    fn segments(self) -> u64 {
+        // A branch would double the paths that the verifier walks.
+        let segments = u64::from(field!(self.0, gso_segs));
+        segments + (core::hint::black_box(segments.wrapping_sub(1)) >> 63)
+    }
+
+    #[inline(always)]
+    fn segment_size(self) -> u32 {
+        field!(self.0, gso_size)
+    }
+
+    #[inline(always)]
+    fn is_for_host(self) -> bool {
+        field!(self.0, pkt_type) == PACKET_HOST
+    }
+
+    #[inline(always)]
+    fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange) {
+        // In 64 bits: the verifier does not follow halves of pointers.
+        let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
+        self.set::<CHECK>(if change.is_udp { offset | UDP } else { offset });
+        self.add::<ADDRESSES>(change.addresses);
+        self.add::<PORTS>(change.ports);
+    }
+
+    #[inline(always)]
+    fn update_packet_sum(self, change: Sum) {
+        self.add::<PACKET_SUM>(change);
+    }
+
+    #[inline(always)]
+    fn mark_as_own(self) {
+        // SAFETY: the context is valid for the program's whole run, and TC may write this field.
+        unsafe { (&raw mut (*self.0).priority).write_volatile(AGENT_PRIORITY) };
+    }
+
+    #[inline(always)]
+    unsafe fn pull(self, bytes: u32) {
+        // SAFETY: the context is the program's own, and the caller holds no reference into the frame.
+        unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received() as u32)) };
+    }
+
+    #[inline(always)]
+    unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()> {
+        if from > self.received() {
+            return None;
+        }
+        self.set::<REPLY>(to as u32);
+        // This also makes the buffer linear and clears its GSO state.
+        change_tail(&mut self.context(), ETHERNET + 2 * REPLY_ROOM)
+    }
+
+    #[inline(always)]
+    unsafe fn adjust_head(self, room: Headroom) -> Option<()> {
+        let adjust = |flags: u32| {
+            let flags = flags | BPF_F_ADJ_ROOM_FIXED_GSO;
+            self.context().adjust_room(room.bytes(), BPF_ADJ_ROOM_MAC, flags.into()).ok()
+        };
+        let tunnel = match room {
+            Headroom::Bytes(bytes) => {
+                if bytes > 0 && self.get::<REPLY>() != 0 {
+                    self.set::<REPLY>(self.get::<REPLY>() + bytes as u32);
+                }
+                return adjust(0);
+            }
+            Headroom::Tunnel4 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
+            Headroom::Tunnel6 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
+        };
+        // A packet out of one tunnel is still marked as encapsulated, and the kernel refuses to mark it again
+        // (net/core/filter.c, `bpf_skb_net_grow`).
+        adjust(tunnel).or_else(|| adjust(0))
+    }
+}
+
+impl Tc {
+    /// The EtherType, as it lies in memory. Devices without an Ethernet header have one too.
+    #[inline(always)]
+    pub(crate) fn protocol(self) -> u16 {
+        field!(self.0, protocol) as u16
+    }
+
+    /// Whether the frame may be meant for a VLAN or macvlan device above this one.
+    #[inline(always)]
+    pub(crate) fn may_be_for_upper_device(self) -> bool {
+        // VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
+        field!(self.0, vlan_present) != 0 && field!(self.0, vlan_tci) & 0xfff != 0
+            || field!(self.0, pkt_type) == PACKET_OTHERHOST
+    }
+
+    /// Clears what earlier layers left in the control block.
+    #[inline(always)]
+    pub(crate) fn begin(self) {
+        self.set::<CHECK>(0);
+        self.set::<ADDRESSES>(0);
+        self.set::<PORTS>(0);
+        self.set::<PACKET_SUM>(0);
+        self.set::<REPLY>(0);
+    }
+
+    /// Applies the changes noted since [`begin`](Self::begin).
+    #[inline(always)]
+    pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
+        let this = Self(ctx.skb.skb);
+        if this.get::<REPLY>() != 0 {
+            return finish_reply(ctx, this.get::<REPLY>());
+        }
+        let check = this.get::<CHECK>();
+        if check != 0 {
+            let offset = (check & !UDP) as usize;
+            let flags = 4 | if check & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
+            let (addresses, ports) = (this.get::<ADDRESSES>(), this.get::<PORTS>());
+            // A partial checksum covers the pseudo-header alone.
+            ctx.l4_csum_replace(offset, 0, addresses.into(), (flags | BPF_F_PSEUDO_HDR).into())
+                .ok()?;
+            ctx.l4_csum_replace(offset, 0, ports.into(), flags.into()).ok()?;
+        }
+        let change = this.get::<PACKET_SUM>();
+        if change != 0 {
+            // SAFETY: the context is the program's own. The call fails where the kernel holds no sum.
+            unsafe { raw::bpf_csum_update(this.0, change) };
+        }
+        Some(())
+    }
+
+    #[inline(always)]
+    fn context(self) -> TcContext {
+        TcContext::new(self.0)
+    }
+
+    #[inline(always)]
+    fn get<const WORD: usize>(self) -> u32 {
+        field!(self.0, cb[WORD])
+    }
+
+    #[inline(always)]
+    fn set<const WORD: usize>(self, value: u32) {
+        // SAFETY: the context is valid for the program's whole run, and TC may write the control block.
+        unsafe { (&raw mut (*self.0).cb[WORD]).write_volatile(value) };
+        // LLVM would merge the stores of two branches into one at a computed offset, which the verifier refuses.
+        core::hint::black_box(());
+    }
+
+    #[inline(always)]
+    fn add<const WORD: usize>(self, change: Sum) {
+        self.set::<WORD>(self.get::<WORD>() + u32::from(!change.checksum()));
+    }
+}
+
+/// Cuts the buffer to a reply of `length` bytes, whose checksums are complete.
+///
+/// If the request had a partial checksum, the device would overwrite two bytes of the reply. No helper clears that
+/// state, but the kernel does when the checksum's position is pulled off (include/linux/skbuff.h,
+/// `skb_postpull_rcsum`). So the reply is moved behind that position, and the bytes before it are removed.
+#[inline(always)]
+fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
+    type Chunk = [u64; 4];
+    for offset in (ETHERNET..ETHERNET + REPLY_ROOM).step_by(size_of::<Chunk>()) {
+        let chunk: Chunk = ctx.load(offset as usize).ok()?;
+        ctx.store((offset + REPLY_ROOM) as usize, &chunk, 0).ok()?;
+    }
+    change_tail(ctx, REPLY_ROOM + length)?;
+    // In two steps, because kernels before 6.2 look at the position before they pull.
+    ctx.adjust_room(4 - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
+    ctx.adjust_room(-4, BPF_ADJ_ROOM_MAC, 0).ok()
+}
+
+#[inline(always)]
+fn change_tail(ctx: &mut TcContext, length: u32) -> Option<()> {
+    // SAFETY: the context is the program's own; `&mut` ends every borrow of the frame.
+    (unsafe { raw::bpf_skb_change_tail(ctx.skb.skb, length, 0) } == 0).then_some(())
+}

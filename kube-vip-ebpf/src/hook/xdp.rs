@@ -1,0 +1,53 @@
+//! The XDP hook: frames as they were on the wire.
+
+use aya_ebpf::bindings::xdp_md;
+use aya_ebpf::helpers::generated::{bpf_xdp_adjust_head, bpf_xdp_adjust_tail};
+use kube_vip_common::checksum;
+
+use super::{ChecksumChange, Frame, Headroom, Hook, Raw, field};
+
+/// The context of an XDP program.
+#[derive(Clone, Copy)]
+pub struct Xdp(pub(crate) *mut xdp_md);
+
+impl Frame for Xdp {
+    #[inline(always)]
+    fn raw(self) -> Raw {
+        Raw::Xdp(self.0)
+    }
+}
+
+impl Hook for Xdp {
+    #[inline(always)]
+    fn ifindex(self) -> u32 {
+        field!(self.0, ingress_ifindex)
+    }
+
+    #[inline(always)]
+    fn received(self) -> u64 {
+        self.linear()
+    }
+
+    #[inline(always)]
+    fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange) {
+        let new = change.addresses.join(change.ports).update(u16::from_ne_bytes(*check));
+        *check = if change.is_udp { checksum::udp(new) } else { new }.to_ne_bytes();
+    }
+
+    /// Minimum kernel: 5.8 to grow.
+    #[inline(always)]
+    unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()> {
+        let delta = to as i64 - from as i64;
+        // SAFETY: the context is the program's own, and the caller holds no reference into the frame.
+        if delta != 0 && unsafe { bpf_xdp_adjust_tail(self.0, delta as i32) } != 0 {
+            return None;
+        }
+        (self.linear() == to).then_some(())
+    }
+
+    #[inline(always)]
+    unsafe fn adjust_head(self, room: Headroom) -> Option<()> {
+        // SAFETY: as above.
+        (unsafe { bpf_xdp_adjust_head(self.0, -room.bytes()) } == 0).then_some(())
+    }
+}

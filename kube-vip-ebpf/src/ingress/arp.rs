@@ -1,0 +1,71 @@
+//! ARP (RFC 826, RFC 5227) for VIPs. The kernel's own responder never sees a request for one.
+
+use kube_vip_common::address::Address;
+use kube_vip_common::event::ARP_CONFLICT;
+use kube_vip_common::stats::Reason;
+use kube_vip_common::vip::VIRTUAL;
+use network_types::arp::ArpHdr;
+use network_types::eth::EthHdr;
+
+use super::{Action, nd};
+use crate::family::{Family as _, V4};
+use crate::frame::Cursor;
+use crate::hook::Hook;
+use crate::packet::Packet;
+use crate::{abandoned, count, event, maps, ownership};
+
+global! {
+    /// Runs this stage as a global function.
+    pub fn run[arp, tc_arp](packet) { handle(packet) as u64 }
+}
+
+/// Hardware type Ethernet, protocol IPv4, six and four bytes (RFC 826).
+const ETHERNET_IPV4: ([u8; 2], [u8; 2], u8, u8) = ([0, 1], [8, 0], 6, 4);
+const REQUEST: [u8; 2] = [0, 1];
+const REPLY: [u8; 2] = [0, 2];
+
+#[inline(always)]
+fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
+    let ctx = packet.context();
+    let mut cursor = Cursor::new(packet);
+    let (Some(ethernet), Some(arp)) = (cursor.take::<EthHdr>(), cursor.take::<ArpHdr>()) else {
+        return Action::Next;
+    };
+    if (arp.htype, arp.ptype, arp.hlen, arp.plen) != ETHERNET_IPV4 {
+        return Action::Next;
+    }
+    // Whatever it is about: others go by what this finds out.
+    let believed = abandoned::believes_all();
+    // A sender that names a VIP as its own claims it, whatever the message is: a reply, an
+    // announcement (RFC 5227 §1.1: request with both addresses equal), a request for somebody else.
+    if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
+        if believed || nd::is_legitimate(vip, arp.sha) {
+            return Action::Next;
+        }
+        event::conflict(ctx, ARP_CONFLICT, Address::from_v4(arp.spa), arp.sha);
+        return Action::Drop;
+    }
+    if arp.oper != REQUEST {
+        return Action::Next;
+    }
+    let Some(vip) = maps::vip(&V4::address(arp.tpa)).filter(|vip| vip.flags & VIRTUAL != 0) else {
+        return Action::Next;
+    };
+    if abandoned::leaves_answers(vip) {
+        return Action::Next;
+    }
+    let own = maps::vip_mac(&V4::address(arp.tpa), ctx.ifindex());
+    let (true, Some(own)) = (ownership::owned(vip), own) else {
+        count::reason(Reason::ArpSwallowed);
+        return Action::Drop;
+    };
+    // A probe (sender 0.0.0.0, RFC 5227 §2.1.1) is answered like any request: that is how somebody
+    // else's duplicate address detection learns that the address is taken.
+    arp.oper = REPLY;
+    (arp.tha, arp.tpa, arp.sha, arp.spa) = (arp.sha, arp.spa, own, arp.tpa);
+    ethernet.dst_addr = arp.tha;
+    ethernet.src_addr = own;
+    count::reason(Reason::ArpAnswered);
+    ctx.mark_as_own();
+    Action::Transmit
+}

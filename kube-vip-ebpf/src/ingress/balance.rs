@@ -1,0 +1,76 @@
+//! A packet for a frontend: its slot, and the way to the backend in it.
+
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
+use kube_vip_common::hash::FlowHash;
+use kube_vip_common::mark::{self, PROBE_TTL};
+use network_types::eth::EthHdr;
+
+use super::transport::Transport;
+use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, pick};
+use crate::count;
+use crate::family::{Family, Ports};
+use crate::hook::Hook;
+use crate::maps;
+use crate::packet::length;
+
+#[inline(always)]
+pub(super) fn handle<F: Family>(
+    arrival: Arrival,
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    transport: Transport<'_>,
+) -> Verdict {
+    let ports = transport.ports;
+    let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
+        return Verdict::Unbalanced;
+    };
+    let host_address = frontend.flags & HOST_ADDRESS != 0;
+    // An agent's own look at a backend: for that backend and no other.
+    if host_address && F::ttl(ip) == PROBE_TTL {
+        return Verdict::Done(Action::Pass);
+    }
+    let bytes = length(ctx, F::length(ip));
+    count::frontend(ctx, frontend.id, bytes);
+
+    let slot = pick::slot(frontend, hash::<F>(frontend, F::source(ip), F::destination(ip), ports));
+    let slot = match frontend.flags & CLIENT_AFFINITY {
+        0 => slot,
+        _ => maps::affinity(F::address(F::source(ip)), frontend.id, slot),
+    };
+    let position = match arrival {
+        Arrival::Link => agent::position::<F>(ethernet, ip),
+        Arrival::Tunnel => mark::position(F::ttl(ip)),
+    };
+    let restricted = frontend.flags & RESTRICTED != 0;
+    let chosen = Chosen { slot, position, host_address, restricted };
+    let ours = chosen.is_ours();
+    // Or its client's last connection by the same port was, and a new one has to end that.
+    let may_be_translated = transport.is_tcp();
+    // Without any backend too: connections known here go on until they end.
+    if ours || slot.was_here() {
+        let goes_on = transport.has_connections() && !transport.opens;
+        if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
+            return verdict;
+        }
+        if ours {
+            return if goes_on { Verdict::Stray(chosen) } else { Verdict::Open(chosen) };
+        }
+    }
+    forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)
+}
+
+/// What chooses the slot of a client's packet to a VIP.
+#[inline(always)]
+pub(super) fn hash<F: Family>(
+    frontend: Frontend,
+    client: F::Bytes,
+    vip: F::Bytes,
+    ports: Ports,
+) -> FlowHash {
+    if frontend.flags & CLIENT_AFFINITY == 0 {
+        F::hash_flow(frontend.seed, client, vip, ports)
+    } else {
+        F::hash_client(frontend.seed, client)
+    }
+}

@@ -1,0 +1,103 @@
+//! What comes out of a tunnel: an agent's frame like any other, once the outer header is gone.
+//!
+//! Hosts may have other tunnels between them (overlay networks by IPIP among them), so only what
+//! bears the mark and is for an address of ours is taken for ours. Anybody can forge all of that: it is
+//! believed of peers that send through tunnels, and leads to nothing but what is balanced
+//! ([`unbalanced`](super::unbalanced)).
+
+use kube_vip_common::node::{LINKED, THIS_NODE};
+use kube_vip_common::stats::Reason;
+use kube_vip_common::vip::OWN;
+use kube_vip_common::{mark, node};
+use network_types::eth::EthHdr;
+
+use super::{Action, Arrival, Verdict, is_anothers, judge};
+use crate::family::{Family, Ports};
+use crate::frame::{Cursor, Word, addresses, addresses_of, is_for};
+use crate::hook::{Headroom, Hook};
+use crate::maps::NODES;
+use crate::packet::Packet;
+use crate::{count, log, maps};
+
+stage!(run[decapsulate4, decapsulate6, tc_decapsulate4, tc_decapsulate6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    let verdict = handle::<F>(packet).unwrap_or(Verdict::Done(Action::Drop));
+    verdict.pack()
+}
+
+/// Nothing where the frame has changed under our hands.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
+    let ctx = packet.context();
+    const NOT_OURS: Option<Verdict> = Some(Verdict::Done(Action::Next));
+    let mut cursor = Cursor::new(packet);
+    let ethernet = cursor.take::<EthHdr>()?;
+    let outer = cursor.take::<F::Header>()?;
+    // Each question goes to an array first, which costs a third of a hash map.
+    if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
+        let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
+            return NOT_OURS;
+        };
+        if vip.flags & OWN == 0 {
+            return Some(Verdict::Unbalanced);
+        }
+    }
+    let Some(inner) = cursor.take::<F::Header>() else {
+        return NOT_OURS;
+    };
+    // Agents send no options and no extension headers.
+    let ours = F::bare(outer) == Some(F::ENCAPSULATED)
+        && mark::position(F::ttl(inner)).is_some()
+        && (is_for_frontend::<F>(inner, &cursor)
+            || maps::vip(&F::address(F::destination(inner))).is_some());
+    if !ours {
+        return NOT_OURS;
+    }
+    let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
+    if !came_as_it_would_leave::<F>(ctx, ethernet, sender) && is_anothers(ctx, ethernet) {
+        return NOT_OURS;
+    }
+    if sender & LINKED != 0 {
+        // A host without peers ends no tunnel of ours, and refuses none.
+        if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
+            return Some(Verdict::Unbalanced);
+        }
+        count::reason(Reason::TunnelRefused);
+        log::rare(ctx, Reason::TunnelRefused, ethernet.src_addr);
+        return Some(Verdict::Done(Action::Drop));
+    }
+
+    let (destination, ether_type) = (ethernet.dst_addr, ethernet.ether_type);
+    packet.adjust_head(Headroom::Bytes(-(size_of::<F::Header>() as i32)))?;
+    let mut cursor = Cursor::new(packet);
+    let stripped = cursor.take::<EthHdr>()?;
+    // The router's address would say nothing of who sent it; this one is in `PEERS`.
+    stripped.dst_addr = destination;
+    stripped.src_addr = node::tunnelled(sender).octets;
+    stripped.ether_type = ether_type;
+    count::reason(Reason::Decapsulated);
+    Some(match judge::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
+        // No agent puts one tunnel into another, and what no filter knows may be for this host's own ports.
+        Verdict::Decapsulate | Verdict::Done(Action::Next) => Verdict::Unbalanced,
+        verdict => verdict,
+    })
+}
+
+/// Whether a packet without options, whose ports are at the cursor, is for a frontend.
+#[inline(always)]
+fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
+    let Some(protocol) = F::bare(ip) else { return false };
+    let Some([_, _, high, low]) = cursor.peek::<Word>() else { return false };
+    let ports = Ports { source: 0, destination: u16::from_be_bytes([high, low]), protocol };
+    maps::is_frontend(F::frontend_key(F::destination(ip), ports))
+}
+
+/// Whether a frame came by the interface, and to the address, that frames to that node leave from.
+#[inline(always)]
+fn came_as_it_would_leave<F: Family>(ctx: impl Hook, ethernet: &EthHdr, node: u32) -> bool {
+    let Some(node) = NODES.get(node) else { return false };
+    let hop = F::hop(node);
+    hop.ifindex == ctx.ifindex() && is_for(addresses(ethernet), addresses_of(hop))
+}

@@ -1,0 +1,33 @@
+//! To a peer, where the connection might have begun while that host had no agent, and is not translated.
+
+use super::transport::{self, Transport};
+use super::{Chosen, Verdict, forward, pick};
+use crate::family::Family;
+use crate::hook::Hook;
+use crate::maps::{self, NODES};
+use crate::packet::Packet;
+use crate::record;
+
+stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
+
+/// Nothing where the packet is not what the caller saw.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+    let ctx = packet.context();
+    let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
+    if !transport.opens && has_just_begun::<F>(ip, &transport) {
+        return Some(Verdict::Lost(chosen));
+    }
+    let hop = F::hop(NODES.get(chosen.slot.node().into())?);
+    Some(forward::to::<F>(ctx, ethernet, ip, hop, chosen.slot))
+}
+
+/// Whether a handshake may be under way here that began before the table changed. The host that the slot leads
+/// to now would not give it back.
+#[inline(always)]
+fn has_just_begun<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> bool {
+    let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);
+    maps::frontend(F::frontend_key(vip, ports))
+        .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()))
+        && record::half::<F>(&F::tuple(client, vip, ports)).is_some()
+}

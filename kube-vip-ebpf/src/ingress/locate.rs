@@ -1,0 +1,116 @@
+//! Where a packet's TCP or UDP header is: a function of its own, so that what lies before it makes
+//! no stage longer for the verifier.
+
+use network_types::eth::EthHdr;
+
+use super::transport::{self, Headers};
+use crate::family::{Family, protocol};
+use crate::frame::Cursor;
+use crate::hook::{Frame, Hook, Raw};
+use crate::packet::Packet;
+
+stage!(run[locate4, locate6, tc_locate4, tc_locate6] = raw(stage));
+
+/// Where the header of a TCP, UDP or SCTP packet is.
+#[derive(Clone, Copy)]
+pub struct TransportOffset {
+    /// Which of them.
+    protocol: u8,
+    /// Bytes of options or extension headers before it.
+    offset: u64,
+}
+
+/// Below this many bytes every header begins that [`Family::payload`] finds.
+const OFFSETS: u64 = 1 << 14;
+
+const PROTOCOL: u32 = 32;
+
+impl TransportOffset {
+    /// That of the cursor.
+    #[inline(always)]
+    pub(super) fn of<F: Family>(protocol: u8, cursor: &Cursor<'_>, ctx: impl Hook) -> Self {
+        let fixed = size_of::<EthHdr>() + size_of::<F::Header>();
+        Self { protocol, offset: (cursor.offset(ctx) - fixed) as u64 }
+    }
+
+    /// As a number, which is not 0.
+    #[inline(always)]
+    pub const fn to_bits(self) -> u64 {
+        (self.protocol as u64) << PROTOCOL | self.offset
+    }
+
+    /// Out of the number.
+    #[inline(always)]
+    pub const fn from_bits(word: u64) -> Self {
+        Self { protocol: (word >> PROTOCOL) as u8, offset: word & (OFFSETS - 1) }
+    }
+
+    /// Whether it is SCTP's.
+    #[inline(always)]
+    pub(super) const fn is_sctp(self) -> bool {
+        self.protocol == protocol::SCTP
+    }
+
+    /// All headers, unless the packet ends within them.
+    #[inline(always)]
+    pub(super) fn headers<'a, F: Family>(
+        self,
+        packet: &'a mut Packet<'_, impl Hook>,
+    ) -> Option<Headers<'a, F>> {
+        let mut cursor = Cursor::new(packet);
+        let (ethernet, ip) = (cursor.take()?, cursor.take()?);
+        cursor.skip(self.offset as usize);
+        Some((ethernet, ip, transport::parse(&mut cursor, self.protocol)?))
+    }
+}
+
+/// A frame whose extension headers are walked in place: one more call would exceed the stack.
+#[derive(Clone, Copy)]
+struct Shallow<H>(H);
+
+impl<H: Hook> Frame for Shallow<H> {
+    const INLINES_EXTENSIONS: bool = true;
+
+    #[inline(always)]
+    fn raw(self) -> Raw {
+        self.0.raw()
+    }
+}
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    find::<F>(packet).map_or(0, TransportOffset::to_bits)
+}
+
+/// Of a first fragment too; nothing where there is no such header.
+#[inline(always)]
+fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset> {
+    let ctx = packet.context();
+    let mut cursor = Cursor::new(packet);
+    let _ethernet = cursor.take::<EthHdr>()?;
+    let ip = cursor.take::<F::Header>()?;
+    match F::payload(Shallow(ctx), ip, &mut cursor).protocol() {
+        Some(protocol @ (protocol::TCP | protocol::UDP)) => {
+            Some(TransportOffset::of::<F>(protocol, &cursor, ctx))
+        }
+        _ => None,
+    }
+}
+
+/// The headers of a TCP or UDP packet.
+#[inline(always)]
+pub(super) fn headers<'a, F: Family>(
+    packet: &'a mut Packet<'_, impl Hook>,
+) -> Option<Headers<'a, F>> {
+    let word = run::<F>(packet, 0);
+    located::<F>(packet, word)
+}
+
+/// The same, given the result of [`run`].
+#[inline(always)]
+pub(super) fn located<'a, F: Family>(
+    packet: &'a mut Packet<'_, impl Hook>,
+    word: u64,
+) -> Option<Headers<'a, F>> {
+    TransportOffset::from_bits(word).headers::<F>(packet).filter(|_| word != 0)
+}

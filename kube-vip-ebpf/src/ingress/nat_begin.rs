@@ -1,0 +1,82 @@
+//! The first packet of a translated flow, for which a port has been found: its way there is recorded
+//! too, and it goes.
+
+use kube_vip_common::frontend::FROM_NODE;
+use kube_vip_common::nat::{self, PortRange};
+use kube_vip_common::node::THIS_NODE;
+use kube_vip_common::stats::Reason;
+
+use super::nat::{forget, link, send};
+use super::{Action, Chosen, Verdict, locate};
+use crate::family::{Family, Life, Ports, Translation};
+use crate::hook::Hook;
+use crate::maps::{self, BACKENDS, NODES, SETTINGS};
+use crate::packet::Packet;
+use crate::{count, record};
+
+stage!(run[nat_begin4, nat_begin6, tc_nat_begin4, tc_nat_begin6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::port(word));
+    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+}
+
+/// Nothing where the packet is not what the caller saw.
+#[inline(always)]
+fn handle<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    chosen: Chosen,
+    port: u16,
+) -> Option<Verdict> {
+    let ctx = packet.context();
+    let offset = locate::run::<F>(packet, 0);
+    let (_, ip, transport) = locate::located::<F>(packet, offset)?;
+    let ports = transport.ports;
+    let flow = F::tuple(F::source(ip), F::destination(ip), ports);
+    let state = nat::next(0, false, transport.signs);
+    let value = value::<F>(F::destination(ip), ports, chosen, port, state)?;
+    if !F::nat_insert(&flow, &value) {
+        forget::<F>(&flow, &value);
+        count::reason(Reason::FlowTableFull);
+        return Some(Verdict::Done(Action::Drop));
+    }
+    record::replicate::<F>(&flow);
+    // Found once more, the headers take no stack until here.
+    let (ethernet, ip, transport) = locate::located::<F>(packet, core::hint::black_box(offset))?;
+    Some(send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
+}
+
+/// What is recorded of a flow for which that port was found.
+#[inline(always)]
+fn value<F: Family>(
+    vip: F::Bytes,
+    ports: Ports,
+    chosen: Chosen,
+    port: u16,
+    state: u16,
+) -> Option<F::Nat> {
+    let id = chosen.slot.backend();
+    let backend = BACKENDS.get(id)?;
+    let (source, _) = source::<F>(vip, ports)?;
+    Some(F::nat_value(&Translation {
+        source,
+        destination: F::bytes(&backend.address),
+        ports: Ports { source: port, destination: backend.port, protocol: ports.protocol },
+        backend: id,
+        reply: false,
+        link: link(F::hop(NODES.get(chosen.slot.node().into())?)),
+        life: Life { state, seen: maps::clock() },
+    }))
+}
+
+/// The address a flow of that frontend is to come from, and its ports.
+#[inline(always)]
+pub(super) fn source<F: Family>(vip: F::Bytes, ports: Ports) -> Option<(F::Bytes, PortRange)> {
+    let frontend = maps::frontend(F::frontend_key(vip, ports))?;
+    if frontend.flags & FROM_NODE == 0 {
+        return Some((vip, PortRange::OF_VIP));
+    }
+    let here = F::of_node(NODES.get(THIS_NODE.into())?);
+    Some((here, SETTINGS.get(0)?.nat_ports))
+}

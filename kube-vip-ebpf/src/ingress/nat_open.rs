@@ -1,0 +1,69 @@
+//! A flow that is to be translated begins: the VIP's owner seeks a port for it; any other host hands
+//! its packet to the owner. A routed VIP is translated wherever the packet comes in.
+
+use kube_vip_common::node::THIS_NODE;
+use kube_vip_common::stats::Reason;
+use kube_vip_common::vip::ROUTED;
+use network_types::eth::EthHdr;
+
+use super::nat::{link, unfit};
+use super::{Action, Chosen, Verdict, flooded, forward, is_anothers, locate, ranges};
+use crate::family::Family;
+use crate::hook::Hook;
+use crate::maps::{self, NODES};
+use crate::packet::Packet;
+use crate::{count, log};
+
+stage!(run[nat_open4, nat_open6, tc_nat_open4, tc_nat_open6] = chosen(handle));
+
+/// Nothing where the packet is not what the caller saw.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+    let ctx = packet.context();
+    let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
+    if is_anothers(ctx, ethernet) {
+        return Some(Verdict::Done(flooded()));
+    }
+    let vip = maps::vip(&F::address(F::destination(ip)))?;
+    if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
+        return Some(hand_over::<F>(ctx, ethernet, ip, chosen, vip.owner));
+    }
+    let there = link(F::hop(NODES.get(chosen.slot.node().into())?));
+    if there.ifindex == 0 {
+        return Some(dropped(ctx, Reason::NoNextHop, ethernet));
+    }
+    if let Some(verdict) = unfit::<F>(ctx, ethernet, ip, &there) {
+        return Some(verdict);
+    }
+    if chosen.restricted
+        && let Some(refusal) = ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
+    {
+        return Some(refusal);
+    }
+    Some(Verdict::NatSeek(chosen, 0))
+}
+
+/// Only the owner gets the replies, so only it may translate.
+#[inline(always)]
+fn hand_over<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    chosen: Chosen,
+    owner: u32,
+) -> Verdict {
+    if chosen.from_agent() {
+        return dropped(ctx, Reason::NatNotOwner, ethernet);
+    }
+    match NODES.get(owner).map(F::hop).filter(|hop| hop.ifindex != 0) {
+        Some(hop) => forward::to::<F>(ctx, ethernet, ip, hop, chosen.slot.with_node(owner)),
+        None => dropped(ctx, Reason::NatNoOwner, ethernet),
+    }
+}
+
+#[inline(always)]
+fn dropped(ctx: impl Hook, reason: Reason, ethernet: &EthHdr) -> Verdict {
+    count::reason(reason);
+    log::rare(ctx, reason, ethernet.src_addr);
+    Verdict::Done(Action::Drop)
+}

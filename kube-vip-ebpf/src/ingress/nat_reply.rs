@@ -1,0 +1,48 @@
+//! What a backend sends to the source address of a translated flow: it goes to the client.
+//!
+//! All hosts that elect look for such replies, because after a failover neighbours may still send them to the
+//! previous owner.
+
+use kube_vip_common::nat::FIRST_PORT;
+use kube_vip_common::settings::TRANSLATES;
+use kube_vip_common::stats::Reason;
+
+use super::{Action, Verdict, is_anothers, locate, nat};
+use crate::family::{Family, Rewriting as _};
+use crate::hook::Hook;
+use crate::maps::{self, SETTINGS};
+use crate::packet::Packet;
+use crate::{count, ownership};
+
+stage!(run[nat_reply4, nat_reply6, tc_nat_reply4, tc_nat_reply6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
+}
+
+/// Nothing where the packet is no such reply.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
+    let ctx = packet.context();
+    if SETTINGS.get(0)?.flags & TRANSLATES == 0 {
+        return None;
+    }
+    let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
+    let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
+    let Some(to) = F::translation(&flow).filter(|to| to.is_reply()) else {
+        let vip = maps::vip(&F::address(F::destination(ip)));
+        let untold = maps::takes_over() || vip.is_some_and(ownership::may_be_told);
+        if !untold || transport.ports.destination < FIRST_PORT || is_anothers(ctx, ethernet) {
+            return None;
+        }
+        // Its record is on the way. The kernel would end the connection by an RST.
+        count::reason(Reason::Unsettled);
+        return Some(Verdict::Done(Action::Drop));
+    };
+    if to.link().ifindex == 0 {
+        count::reason(Reason::NatClientUnknown);
+        return Some(Verdict::Done(Action::Drop));
+    }
+    nat::known::<F>(ctx, ethernet, ip, transport, &flow, to, None)
+}

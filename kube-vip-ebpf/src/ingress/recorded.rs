@@ -1,0 +1,33 @@
+//! The packet that began a flow, once that is recorded.
+
+use super::{Action, Chosen, Verdict, deliver, transport};
+use crate::family::{Family, Record as _};
+use crate::hook::Hook;
+use crate::maps::BACKENDS;
+use crate::packet::{Packet, length};
+
+stage!(run[recorded4, recorded6, tc_recorded4, tc_recorded6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::port(word));
+    verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
+}
+
+/// The record is made again, which costs less than to look it up. Nothing where the packet is not what the
+/// caller saw.
+#[inline(always)]
+fn handle<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    chosen: Chosen,
+    client_port: u16,
+) -> Option<Verdict> {
+    let ctx = packet.context();
+    let id = chosen.slot.backend();
+    let backend = BACKENDS.get(id)?;
+    let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
+    *endpoint.client_port() = client_port;
+    let (_, ip, transport) = transport::headers::<F>(packet)?;
+    let bytes = length(ctx, F::length(ip));
+    Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+}

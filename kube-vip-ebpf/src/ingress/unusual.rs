@@ -1,0 +1,47 @@
+//! For an address of ours and no plain TCP or UDP, which [`judge`](super::judge) has at hand: with
+//! extension headers, in fragments, of another protocol.
+
+use network_types::eth::EthHdr;
+
+use super::{Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_anothers};
+use crate::family::{Family, Payload, protocol};
+use crate::frame::Cursor;
+use crate::hook::Hook;
+use crate::packet::Packet;
+
+stage!(run[unusual4, unusual6, tc_unusual4, tc_unusual6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    let mut first = 0;
+    let verdict = handle::<F>(packet, &mut first);
+    verdict.pack() | first
+}
+
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, first: &mut u64) -> Verdict {
+    let ctx = packet.context();
+    let mut cursor = Cursor::new(packet);
+    let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
+        return Verdict::Done(Action::Next);
+    };
+    let payload = F::payload(ctx, ip, &mut cursor);
+    match payload {
+        Payload::LaterFragment => return Verdict::Follow,
+        Payload::Protocol(protocol) if protocol == F::ICMP && error::is_one::<F>(&cursor) => {
+            return Verdict::Error;
+        }
+        // Of a packet that is only flooded here nothing is remembered.
+        Payload::FirstFragment(_) if !is_anothers(ctx, ethernet) => {
+            fragments::begin::<F>(ip, cursor.fragment);
+            *first = FIRST_FRAGMENT;
+        }
+        _ => {}
+    }
+    match payload.protocol() {
+        Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) => {
+            Verdict::Located(TransportOffset::of::<F>(protocol, &cursor, ctx))
+        }
+        _ => Verdict::Unbalanced,
+    }
+}

@@ -1,0 +1,126 @@
+//! VLAN tags (IEEE 802.1Q), one or two: taken off before anything else, so that every other stage
+//! sees plain Ethernet, and put on again in front of what is passed up or sent.
+//!
+//! Frames that cannot be ours are not changed at all.
+//!
+//! At TC the outer tag is metadata, which stays with the packet. A frame with a second tag is left to its VLAN device.
+
+use aya_ebpf::bindings::xdp_md;
+use aya_ebpf::programs::XdpContext;
+use kube_vip_common::filter::{ADDRESSES, Filter};
+use kube_vip_common::stats::Reason;
+use network_types::arp::ArpHdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+
+use super::{Action, nd};
+use crate::family::{Family, Halves, V4, V6};
+use crate::frame::{Both, Cursor, Word};
+use crate::hook::{Headroom, Hook, Raw};
+use crate::maps::FILTER;
+use crate::packet::Packet;
+use crate::{count, ethertype};
+
+/// Both Ethernet addresses.
+type Addresses = [Word; 3];
+
+/// The tags of a frame, the outer one in the lower half: type and control information as they lie
+/// in memory. No tag is 0.
+type Tags = u64;
+
+/// Takes the tags off; 0 where the frame stays as it is, because it cannot be ours.
+#[inline(always)]
+pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
+    #[unsafe(no_mangle)]
+    #[inline(never)]
+    extern "C" fn pop_tags(ctx: *mut xdp_md) -> Tags {
+        pop_from(&mut Packet::xdp(&mut XdpContext::new(ctx))).unwrap_or(0)
+    }
+    match packet.context().raw() {
+        Raw::Xdp(ctx) => pop_tags(ctx),
+        Raw::Tc(_) => 0,
+    }
+}
+
+#[inline(always)]
+fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
+    let mut cursor = Cursor::new(packet);
+    let addresses = *cursor.take::<Addresses>()?;
+    let outer = u32::from_ne_bytes(*cursor.take::<Word>()?);
+    let mut inner = 0;
+    if let Some([a, b, c, d]) = cursor.peek::<Word>()
+        && ethertype::is_tag(u16::from_ne_bytes([a, b]))
+    {
+        inner = u32::from_ne_bytes([a, b, c, d]);
+        cursor.skip(size_of::<Word>());
+    }
+    let ether_type = u16::from_ne_bytes(*cursor.take::<[u8; 2]>()?);
+    let ours = is_ours(ether_type, &cursor, FILTER.get(ADDRESSES)?);
+    if !ours {
+        return None;
+    }
+    packet.adjust_head(Headroom::Bytes(-length(inner)))?;
+    *Cursor::new(packet).take::<Addresses>()? = addresses;
+    Some(u64::from(outer) | u64::from(inner) << 32)
+}
+
+/// Length of the tags, given the inner one or 0.
+#[inline(always)]
+const fn length(inner: u32) -> i32 {
+    (if inner == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
+}
+
+/// Whether what lies behind the tags can be for an address of ours, or about one.
+#[inline(always)]
+fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
+    match ether_type {
+        ethertype::ARP => cursor
+            .peek::<ArpHdr>()
+            .is_some_and(|arp| V4::bit(arp.spa).is_set(filter) || V4::bit(arp.tpa).is_set(filter)),
+        ethertype::IPV4 => {
+            cursor.peek::<Ipv4Hdr>().is_some_and(|ip| V4::bit(V4::destination(&ip)).is_set(filter))
+        }
+        // The target of a solicitation or advertisement stands where others have data.
+        ethertype::IPV6 if nd::is_solicitation_or_advertisement(cursor) => cursor
+            .peek::<Both<Ipv6Hdr, Both<[Word; 2], [u8; 16]>>>()
+            .is_some_and(|Both(ip, Both(_, target))| {
+                V6::bit(V6::source(&ip)).is_set(filter)
+                    || V6::bit(Halves::of(&target)).is_set(filter)
+            }),
+        ethertype::IPV6 => {
+            cursor.peek::<Ipv6Hdr>().is_some_and(|ip| V6::bit(V6::destination(&ip)).is_set(filter))
+        }
+        _ => false,
+    }
+}
+
+/// Puts the tags on again; what to do with the frame.
+#[inline(always)]
+pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 {
+    #[unsafe(no_mangle)]
+    #[inline(never)]
+    extern "C" fn push_tags(ctx: *mut xdp_md, tags: Tags, action: u32) -> u32 {
+        if push_onto(&mut Packet::xdp(&mut XdpContext::new(ctx)), tags).is_some() {
+            return action;
+        }
+        count::reason(Reason::TagLost);
+        Action::Drop as u32
+    }
+    match packet.context().raw() {
+        Raw::Xdp(ctx) => push_tags(ctx, tags, action),
+        Raw::Tc(_) => action,
+    }
+}
+
+#[inline(always)]
+fn push_onto(packet: &mut Packet<'_, impl Hook>, tags: Tags) -> Option<()> {
+    let addresses = *Cursor::new(packet).take::<Addresses>()?;
+    let (outer, inner) = (tags as u32, (tags >> 32) as u32);
+    packet.adjust_head(Headroom::Bytes(length(inner)))?;
+    let mut cursor = Cursor::new(packet);
+    *cursor.take::<Addresses>()? = addresses;
+    *cursor.take::<Word>()? = outer.to_ne_bytes();
+    if inner != 0 {
+        *cursor.take::<Word>()? = inner.to_ne_bytes();
+    }
+    Some(())
+}

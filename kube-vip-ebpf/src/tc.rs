@@ -1,0 +1,130 @@
+//! Runs the balancer at TC ingress: makes a socket buffer look like a frame, and translates the verdict.
+
+use core::mem::offset_of;
+
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
+use aya_ebpf::helpers::generated::bpf_skb_change_head;
+use aya_ebpf::programs::TcContext;
+use kube_vip_common::filter::{ADDRESSES, Bit};
+use kube_vip_common::stats::Reason;
+use network_types::eth::EthHdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+use network_types::tcp::TcpHdr;
+use network_types::udp::UdpHdr;
+
+use crate::family::{Family, V4, V6, protocol};
+use crate::frame::Cursor;
+use crate::hook::{Frame as _, Hook as _, Tc};
+use crate::ingress::{self, Action};
+use crate::maps::FILTER;
+use crate::packet::Packet;
+use crate::{count, device, ethertype, helpers};
+
+/// Bytes that are made linear where the length of the headers is not obvious.
+const MAX_HEADERS: usize = 512;
+
+/// Results of [`tc_prepare`].
+const SKIP: u32 = 0;
+const READY: u32 = 1;
+const ETHERNET_ADDED: u32 = 2;
+
+/// Handles one packet. The result means the same to TCX and to clsact with direct action.
+#[inline(always)]
+pub fn handle(ctx: &mut TcContext) -> i32 {
+    let prepared = tc_prepare(ctx.skb.skb);
+    if prepared == SKIP {
+        return TC_ACT_UNSPEC;
+    }
+    let action = ingress::handle(&mut Packet::tc(ctx));
+    tc_finish(ctx.skb.skb, action as u32, prepared)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
+    let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
+    if device::is_for_upper_uplink(tc) {
+        return SKIP;
+    }
+    let mut prepared = READY;
+    if device::lacks_ethernet(&ctx) {
+        if add_ethernet(&mut ctx).is_none() {
+            return SKIP;
+        }
+        prepared = ETHERNET_ADDED;
+    }
+    if tc.linear() < tc.received() && !has_linear_headers(&ctx) {
+        Packet::tc(&mut ctx).pull(MAX_HEADERS);
+    }
+    tc.begin();
+    prepared
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tc_finish(skb: *mut __sk_buff, action: u32, prepared: u32) -> i32 {
+    // Later programs on a device without Ethernet would misread the added header. The kernel skips it.
+    let pass = if prepared == ETHERNET_ADDED { TC_ACT_OK } else { TC_ACT_UNSPEC };
+    let verdict = match Action::from_number(action.into()) {
+        Action::Next => return pass,
+        Action::Drop => return TC_ACT_SHOT,
+        Action::Pass => pass,
+        Action::Redirect => TC_ACT_REDIRECT,
+        Action::Transmit => helpers::redirect(Tc(skb).ifindex()) as i32,
+    };
+    if Tc::commit(&mut TcContext::new(skb)).is_none() {
+        count::reason(Reason::RewriteFailed);
+        return TC_ACT_SHOT;
+    }
+    verdict
+}
+
+/// Whether this is TCP or UDP with all headers in the linear part. Pulling more would copy payload.
+#[inline(always)]
+fn has_linear_headers(ctx: &TcContext) -> bool {
+    let mut cursor = Cursor::read(ctx);
+    match cursor.take::<EthHdr>().map_or(0, |ethernet| ethernet.ether_type) {
+        ethertype::IPV4 => transport_header::<V4>(cursor).is_some(),
+        ethertype::IPV6 => transport_header::<V6>(cursor).is_some(),
+        _ => false,
+    }
+}
+
+#[inline(always)]
+fn transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
+    let mut next = F::bare(cursor.take()?)?;
+    if next == F::ENCAPSULATED {
+        next = F::bare(cursor.take()?)?;
+    }
+    match next {
+        protocol::TCP => cursor.take::<TcpHdr>().map(drop),
+        protocol::UDP => cursor.take::<UdpHdr>().map(drop),
+        _ => None,
+    }
+}
+
+/// Puts an Ethernet header with zero addresses before a packet that may be ours. A redirect to a device without
+/// Ethernet removes it again (net/core/filter.c, `__bpf_redirect_no_mac`).
+#[inline(always)]
+fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
+    let ether_type = Tc(ctx.skb.skb).protocol();
+    let bit = match ether_type {
+        ethertype::IPV4 => {
+            V4::bit(ctx.load::<u32>(offset_of!(Ipv4Hdr, dst_addr)).ok()?.to_ne_bytes())
+        }
+        ethertype::IPV6 => {
+            let [high, low] = ctx.load(offset_of!(Ipv6Hdr, dst_addr)).ok()?;
+            Bit::of_v6(high, low)
+        }
+        _ => return None,
+    };
+    if !bit.is_set(FILTER.get(ADDRESSES)?) {
+        return None;
+    }
+    // SAFETY: the context is the program's own; `&mut` ends every borrow of the frame.
+    if unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<EthHdr>() as u32, 0) } != 0 {
+        return None;
+    }
+    Cursor::new(&mut Packet::tc(ctx)).take::<EthHdr>()?.ether_type = ether_type;
+    Some(())
+}

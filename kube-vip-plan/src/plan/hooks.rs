@@ -1,0 +1,230 @@
+//! Chooses between native XDP and TC ingress for the uplinks.
+
+use std::collections::BTreeMap;
+
+use super::Uplink;
+use crate::config::XdpMode;
+use crate::view::Link;
+
+type Links = BTreeMap<String, Link>;
+
+/// Drivers that take an XDP program by reconfiguring their queues, without renegotiating the link.
+const NATIVE_DRIVERS: [&str; 4] = ["virtio_net", "mlx5_core", "i40e", "ice"];
+
+/// Drivers on which even an attached program does harm (Linux 6.12).
+const HARMFUL_DRIVERS: [(&str, &str); 3] = [
+    ("igc", "resets the link whenever the XDP program is replaced"),
+    ("vif", "drops large frames under XDP, and may not run the program at all"),
+    ("vmxnet3", "resets the link for XDP, and some versions then send oversized frames"),
+];
+
+/// Network plugins that manage the XDP hook of the host's interfaces, by the prefixes of their own devices.
+const XDP_MANAGERS: [(&str, &[&str]); 2] = [
+    ("Calico", &["cali", "vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "bpfin.cali"]),
+    ("Cilium", &["cilium_"]),
+];
+
+/// The deepest stack of devices (`MAX_NEST_DEV`, include/linux/netdevice.h).
+const MAX_NESTING: usize = 8;
+
+/// Why an uplink does not use XDP.
+struct Obstacle {
+    reason: String,
+    /// Only attaching and detaching may do harm.
+    keeps_native: bool,
+}
+
+impl From<String> for Obstacle {
+    fn from(reason: String) -> Self {
+        Self { reason, keeps_native: false }
+    }
+}
+
+/// Plans these uplinks. [`XdpMode::Auto`] remains where native XDP should be tried.
+pub fn choose_hooks<'a>(
+    mode: XdpMode,
+    names: impl IntoIterator<Item = &'a String>,
+    links: &Links,
+) -> BTreeMap<String, Uplink> {
+    let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
+    let upper =
+        |link| uplinks.iter().find(|(_, it)| is_above(it, link, links)).map(|(name, _)| name);
+    let obstacle = |link| match (mode, upper(link)) {
+        (XdpMode::Tc | XdpMode::None, _) => None,
+        // net/core/dev.c, `dev_xdp_attach`.
+        (_, Some(upper)) => {
+            Some(format!("uplink {upper} is stacked on it, and XDP cannot serve both").into())
+        }
+        _ if link.lacks_ethernet => Some("XDP needs an Ethernet header".to_owned().into()),
+        (XdpMode::Auto, None) => xdp_manager(links).or_else(|| device_obstacle(link, links)),
+        _ => None,
+    };
+    let obstacles: BTreeMap<_, Obstacle> =
+        uplinks.iter().filter_map(|(name, link)| Some((*name, obstacle(link)?))).collect();
+    let plan = |&(name, link): &(&String, _)| {
+        let own = obstacles.get(name).map(|it| it.reason.clone());
+        let reason = own.or_else(|| obstacles.keys().next().map(|other| shares_tc_with(other)));
+        let uplink = Uplink {
+            has_upper_uplink: upper(link).is_some(),
+            index: link.index,
+            mac: link.mac,
+            xdp: if reason.is_some() { XdpMode::Tc } else { mode },
+            keeps_native: reason.is_some() && obstacles.values().all(|it| it.keeps_native),
+            reason,
+            ports: bond_ports(link, links).map(|port| port.index).collect(),
+            lacks_ethernet: link.lacks_ethernet,
+            macvlan_vips: Vec::new(),
+        };
+        (name.clone(), uplink)
+    };
+    uplinks.iter().map(plan).collect()
+}
+
+/// The reason of an uplink that uses TC because another one does. Most drivers drop frames that native XDP redirects
+/// to them unless they run a program themselves.
+pub fn shares_tc_with(other: &str) -> String {
+    format!("{other} uses TC, and could lose frames that XDP redirects to it")
+}
+
+fn xdp_manager(links: &Links) -> Option<Obstacle> {
+    let exists = |prefix: &&str| links.keys().any(|name| name.starts_with(prefix));
+    let (product, _) = XDP_MANAGERS.iter().find(|(_, prefixes)| prefixes.iter().any(exists))?;
+    Some(format!("{product} manages the XDP hook on this host").into())
+}
+
+fn device_obstacle(link: &Link, links: &Links) -> Option<Obstacle> {
+    match link.kind.as_str() {
+        "" => driver_obstacle(&link.driver),
+        "tun" => None,
+        "bond" => bond_ports(link, links).find_map(|port| device_obstacle(port, links)),
+        // drivers/net/veth.c, `veth_xdp_xmit`.
+        "veth" => Some(
+            "a veth needs an XDP program at its other end too; if it has one, set xdpMode: native"
+                .to_owned()
+                .into(),
+        ),
+        kind => Some(format!("a {kind} has no native XDP").into()),
+    }
+}
+
+fn driver_obstacle(driver: &str) -> Option<Obstacle> {
+    if NATIVE_DRIVERS.contains(&driver) {
+        return None;
+    }
+    if let Some((_, harm)) = HARMFUL_DRIVERS.iter().find(|(name, _)| *name == driver) {
+        return Some(format!("driver {driver} {harm}").into());
+    }
+    let driver =
+        if driver.is_empty() { "its driver".to_owned() } else { format!("driver {driver}") };
+    let reason =
+        format!("{driver} is not known to take XDP without a link reset; xdpMode: native tries it");
+    Some(Obstacle { reason, keeps_native: true })
+}
+
+fn bond_ports<'a>(link: &'a Link, links: &'a Links) -> impl Iterator<Item = &'a Link> {
+    links.values().filter(|port| link.kind == "bond" && port.controller == Some(link.index))
+}
+
+fn is_above(upper: &Link, lower: &Link, links: &Links) -> bool {
+    // The parent of a veth is its other end.
+    let parent = |link: &&Link| {
+        links.values().find(|it| link.kind != "veth" && link.parent == Some(it.index))
+    };
+    std::iter::successors(parent(&upper), parent)
+        .take(MAX_NESTING)
+        .any(|it| it.index == lower.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::XdpMode::{Auto, Generic, Native, Tc};
+
+    fn card(driver: &str) -> Link {
+        Link { driver: driver.to_owned(), ..Link::default() }
+    }
+
+    fn device(kind: &str) -> Link {
+        Link { kind: kind.to_owned(), ..Link::default() }
+    }
+
+    /// Plans the first `uplinks` of these links, which are numbered from 1.
+    fn choose(mode: XdpMode, uplinks: usize, links: &[(&str, Link)]) -> BTreeMap<String, Uplink> {
+        let names: Vec<_> = links.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let links = (1..).zip(links).map(|(index, (_, link))| Link { index, ..link.clone() });
+        choose_hooks(mode, &names[..uplinks], &names.iter().cloned().zip(links).collect())
+    }
+
+    #[track_caller]
+    fn assert_tc(uplink: &Uplink, reason: &str) {
+        assert!(
+            uplink.xdp == Tc && uplink.reason.as_ref().is_some_and(|it| it.contains(reason)),
+            "{uplink:?}"
+        );
+    }
+
+    #[test]
+    fn auto_never_attaches_xdp_to_a_driver_that_may_reset_its_link() {
+        for driver in
+            ["igc", "igb", "ixgbe", "stmmaceth", "vmxnet3", "vif", "bcmgenet", "r8169", ""]
+        {
+            let uplink = &choose(Auto, 1, &[("eth0", card(driver))])["eth0"];
+            assert_tc(uplink, driver);
+            assert_eq!(uplink.keeps_native, !["igc", "vmxnet3", "vif"].contains(&driver));
+            assert_eq!(choose(Native, 1, &[("eth0", card(driver))])["eth0"].xdp, Native);
+        }
+        assert_eq!(choose(Auto, 1, &[("eth0", card("virtio_net"))])["eth0"].xdp, Auto);
+    }
+
+    #[test]
+    fn virtual_devices_use_tc_unless_a_mode_is_forced() {
+        for kind in ["veth", "bridge", "vlan", "macvlan"] {
+            assert_tc(&choose(Auto, 1, &[("eth0", device(kind))])["eth0"], kind);
+            for mode in [Native, Generic, Tc] {
+                let uplink = &choose(mode, 1, &[("eth0", device(kind))])["eth0"];
+                assert_eq!((uplink.xdp, &uplink.reason), (mode, &None));
+            }
+        }
+    }
+
+    #[test]
+    fn a_bond_follows_its_ports() {
+        let port = |driver| Link { controller: Some(1), ..card(driver) };
+        let bond = |second| {
+            choose(Auto, 1, &[("bond0", device("bond")), ("a", port("ice")), ("b", port(second))])
+        };
+        let native = &bond("ice")["bond0"];
+        assert_eq!((native.xdp, &native.ports[..]), (Auto, &[2, 3][..]));
+        assert_tc(&bond("igb")["bond0"], "igb");
+    }
+
+    #[test]
+    fn xdp_is_left_to_a_network_plugin_that_manages_it() {
+        for (name, product) in
+            [("cali12ab", "Calico"), ("vxlan.calico", "Calico"), ("cilium_host", "Cilium")]
+        {
+            assert_tc(
+                &choose(Auto, 1, &[("eth0", card("ice")), (name, device("veth"))])["eth0"],
+                product,
+            );
+        }
+    }
+
+    #[test]
+    fn one_uplink_at_tc_moves_all_there() {
+        let uplinks = choose(Auto, 2, &[("eth0", card("ice")), ("br0", device("bridge"))]);
+        assert_tc(&uplinks["eth0"], "br0 uses TC");
+    }
+
+    #[test]
+    fn stacked_uplinks_use_tc_even_if_xdp_is_forced() {
+        let on = |parent, kind| Link { parent: Some(parent), ..device(kind) };
+        let links = [("eth0", card("ice")), ("mv0", on(3, "macvlan")), ("eth0.5", on(1, "vlan"))];
+        for mode in [Auto, Native, Generic] {
+            let uplinks = choose(mode, 2, &links);
+            assert_tc(&uplinks["eth0"], "mv0 is stacked");
+            assert_eq!(uplinks["mv0"].xdp, Tc);
+            assert!(uplinks["eth0"].has_upper_uplink && !uplinks["mv0"].has_upper_uplink);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Writes `UPLINKS`, `DEVICES` and `VIP_MACS`, which describe the interfaces to the programs.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+use aya::Pod;
+use aya::maps::{self, MapData};
+use kube_vip_common::address::{Address, MacAddress};
+use kube_vip_common::device::{Device, HAS_UPPER_UPLINK, NO_ETHERNET};
+use kube_vip_common::node::Uplink;
+
+use super::maps::Maps;
+use super::sync::SyncError;
+use crate::plan::DataPlane;
+
+/// The content of these maps.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Devices {
+    uplinks: HashMap<u32, Uplink>,
+    devices: HashMap<u32, Device>,
+    vip_macs: HashMap<Address, Uplink>,
+}
+
+impl Devices {
+    pub(super) fn of(desired: &DataPlane) -> Self {
+        let mut all = Self::default();
+        for uplink in desired.uplinks.values() {
+            let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
+            all.uplinks.insert(uplink.index, own);
+            all.vip_macs.extend(uplink.macvlan_vips.iter().map(|vip| (Address::from(*vip), own)));
+            for port in &uplink.ports {
+                all.uplinks.insert(*port, own);
+                all.devices.insert(*port, Device { bond: uplink.index, flags: 0 });
+            }
+        }
+        for link in desired.uplinks.values().chain(desired.reply_devices.values()) {
+            let flags =
+                [(link.lacks_ethernet, NO_ETHERNET), (link.has_upper_uplink, HAS_UPPER_UPLINK)];
+            for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
+                all.devices.entry(link.index).or_default().flags |= flag;
+            }
+        }
+        all
+    }
+
+    pub(super) fn write(&self, maps: &mut Maps) -> Result<(), SyncError> {
+        replace(&mut maps.uplinks, "UPLINKS", &self.uplinks)?;
+        replace(&mut maps.vip_macs, "VIP_MACS", &self.vip_macs)?;
+        replace(&mut maps.devices, "DEVICES", &self.devices)
+    }
+}
+
+fn replace<K: Pod + Eq + Hash, V: Pod>(
+    map: &mut maps::HashMap<MapData, K, V>,
+    name: &'static str,
+    entries: &HashMap<K, V>,
+) -> Result<(), SyncError> {
+    let error = |source| SyncError::Map { map: name, source };
+    let stale: Vec<K> = map.keys().flatten().filter(|key| !entries.contains_key(key)).collect();
+    stale.iter().try_for_each(|key| map.remove(key)).map_err(error)?;
+    entries.iter().try_for_each(|(key, value)| map.insert(key, value, 0)).map_err(error)
+}
