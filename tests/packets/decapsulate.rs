@@ -25,7 +25,7 @@ fn marked(packet: Packet) -> Packet {
 }
 
 /// In a tunnel from the peer to this host, as the router hands it over.
-fn from_peer(inner: &Packet) -> Packet {
+pub(crate) fn from_peer(inner: &Packet) -> Packet {
     let v6 = inner.source.is_ipv6();
     Packet::other(v6, encapsulated(v6), &inner.network())
         .between(peer(v6), host(v6))

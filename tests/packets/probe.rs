@@ -1,10 +1,13 @@
 //! Another agent's probes, answered by the data plane.
 
+use std::net::IpAddr;
+
 use kube_vip_common::hash::HASH_VERSION;
 use kube_vip_common::probe::{Kind, Message, VERSION};
 use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
+use super::decapsulate::from_peer;
 use super::frames::*;
 use super::kernel::*;
 
@@ -58,6 +61,41 @@ fn peers_are_answered() {
                 let expected = expected.unwrap_or_else(|| answering(v6, 0));
                 outcome.transmitted(&expected, &[Reason::ProbeAnswered]);
             }
+        }
+    }
+}
+
+fn path_probe(source: IpAddr, sender: IpAddr, digest: u64) -> Packet {
+    let mut data = Message { kind: Kind::PathProbe, digest, ..question() }.words().concat();
+    match sender {
+        IpAddr::V4(sender) => data.extend(sender.octets()),
+        IpAddr::V6(sender) => data.extend(sender.octets()),
+    }
+    let v6 = source.is_ipv6();
+    Packet::udp(v6, (ASKER, PROBE), &data).between(source, host(v6)).link(PEER, HOST).ttl(240)
+}
+
+#[test]
+fn path_probes_are_answered_to_the_peer_that_they_name() {
+    let mut kernel = Kernel::new(&held(everywhere(&[])));
+    kernel.wind_clock();
+    for v6 in FAMILIES {
+        let direct = path_probe(client(v6), peer(v6), DIGEST);
+        for (probe, counted) in [
+            (direct.clone(), &[Reason::ProbeAnswered][..]),
+            (path_probe(vip(v6), peer(v6), DIGEST), &[Reason::ProbeAnswered]),
+            (from_peer(&direct), &[Reason::Decapsulated, Reason::ProbeAnswered]),
+        ] {
+            let outcome = kernel.xdp(&probe.frame());
+            let age = (0..10).find(|age| answering(v6, *age) == outcome.frame);
+            outcome.transmitted(&answering(v6, age.unwrap_or(0)), counted);
+        }
+        for ignored in [
+            path_probe(peer(v6), client(v6), DIGEST),
+            path_probe(peer(v6), peer(v6), DIGEST ^ 1),
+            Packet { data: direct.data[..35].to_vec(), ..direct },
+        ] {
+            kernel.xdp(&ignored.frame()).untouched(&ignored.frame());
         }
     }
 }

@@ -216,7 +216,7 @@ fn nobody_but_a_peer_tunnels_to_a_host() -> Result<()> {
         c2.send_frame("eth0", &frame(n1.v4()))?;
         cluster.agents.on("n2").wait_until("one is refused and one is not", |status| {
             let count = |name: &str| status["counters"][name].as_u64().unwrap_or_default();
-            count("tunnel_refused") == 1 && count("decapsulated") == 2
+            count("tunnel_refused") == 1 && count("delivered_for_peer") >= 1
         })?;
         Ok(())
     })

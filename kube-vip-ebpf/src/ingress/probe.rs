@@ -1,17 +1,22 @@
 //! Another agent asks whether this data plane works: what it answers here, no agent has to.
+//!
+//! A path probe has a foreign source address and may come out of a tunnel, so its answer goes to the peer that it
+//! names, by the next hop in `NODES`.
 
+use kube_vip_common::address::Address;
 use kube_vip_common::checksum::{self, Sum};
 use kube_vip_common::hash::HASH_VERSION;
+use kube_vip_common::node::LINKED;
 use kube_vip_common::probe::{Kind, Message, VERSION, WORDS};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 use network_types::udp::UdpHdr;
 
-use super::{Action, Verdict, turn};
+use super::{Action, Verdict, forward, turn};
 use crate::family::{Family, Payload, protocol};
 use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
-use crate::maps::{self, CLOCK, SETTINGS};
+use crate::maps::{self, CLOCK, NODES, SETTINGS};
 use crate::packet::Packet;
 use crate::{count, helpers};
 
@@ -23,13 +28,13 @@ const SHORTEST_FRAME: usize = 60;
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     // What is no question, or not from a peer, is not for this instance.
-    Verdict::Done(handle::<F>(packet).unwrap_or(Action::Next)).pack()
+    handle::<F>(packet).unwrap_or(Verdict::Done(Action::Next)).pack()
 }
 
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
-    packet.pull(size_of::<(EthHdr, F::Header, UdpHdr, [Word; WORDS])>());
+    packet.pull(size_of::<(EthHdr, F::Header, UdpHdr, [Word; WORDS], [u8; 16])>());
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
@@ -39,13 +44,23 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
         return None;
     }
     let udp = *cursor.take::<UdpHdr>()?;
-    let question = Message::read(cursor.peek::<[Word; WORDS]>()?)?;
-    let (asker, own, claimed) = (F::source(ip), F::destination(ip), F::length(ip));
-    if question.kind != Kind::Question {
-        return None;
-    }
-    maps::peer_at(&F::address(asker))?;
+    let question = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
+    let (own, claimed) = (F::destination(ip), F::length(ip));
     let (settings, clock) = (SETTINGS.get(0)?, CLOCK.get(0)?);
+    let asker = match question.kind {
+        Kind::Question => F::source(ip),
+        // Without the digest, any client could have answers sent to a peer.
+        Kind::PathProbe if question.digest == settings.digest => F::bytes(&match F::ICMP {
+            protocol::ICMP => Address::from_v4(cursor.peek()?),
+            _ => Address::from_v6(cursor.peek()?),
+        }),
+        _ => return None,
+    };
+    let peer = maps::peer_at(&F::address(asker))? & !LINKED;
+    let hop = match question.kind {
+        Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
+        _ => None,
+    };
     let now = (helpers::boot_time() / 1_000_000_000) as u32;
     let answer = Message {
         kind: Kind::Answer,
@@ -62,10 +77,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     if packet.resize_for_reply(claimed, frame.max(SHORTEST_FRAME) as u64).is_none() {
         // Shorter than it says, and shorter still by now.
         count::reason(Reason::Malformed);
-        return Some(Action::Drop);
+        return Some(Verdict::Done(Action::Drop));
     }
     let mut cursor = Cursor::new(packet);
-    turn(cursor.take::<EthHdr>()?);
+    let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let head = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
@@ -79,5 +94,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();
     *head = [[s0, s1, d0, d1], [l0, l1, c0, c1]];
     count::reason(Reason::ProbeAnswered);
-    Some(Action::Transmit)
+    let Some(hop) = hop else {
+        turn(ethernet);
+        return Some(Verdict::Done(Action::Transmit));
+    };
+    ethernet.dst_addr = hop.mac.octets;
+    ethernet.src_addr = hop.source_mac.octets;
+    Some(forward::out(ctx, hop))
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::frame::{Body, Carries, Damage, Frame, Ip};
 use super::random::Random;
-use super::world::{CLOSED_PORT, HOSTS, PROBE_PORT, ROUTER, World, address, mac, pod, vip};
+use super::world::{CLOSED_PORT, DIGEST, HOSTS, PROBE_PORT, ROUTER, World, address, mac, pod, vip};
 use crate::reference::checksum;
 use crate::reference::host::Port;
 use crate::reference::packet::{ACK, FIN, Mac, RST, SCTP, SYN, TCP, UDP, pseudo};
@@ -346,6 +346,15 @@ impl Traffic {
     fn probe(&self, host: usize, random: &mut Random) -> Frame {
         let v4 = random.percent(50);
         let mut data = b"kvip\x01\x01\x00\x01".to_vec();
+        if random.percent(50) {
+            // A path probe.
+            data[5] = 6;
+            data.extend([random.next(), DIGEST, 0].map(u64::to_be_bytes).concat());
+            match address(random.below(HOSTS + 1), v4) {
+                IpAddr::V4(sender) => data.extend(sender.octets()),
+                IpAddr::V6(sender) => data.extend(sender.octets()),
+            }
+        }
         if random.percent(15) {
             data[random.below(6)] ^= 1 << random.below(3);
         }

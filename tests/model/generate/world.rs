@@ -21,6 +21,8 @@ pub(crate) const HOSTS: usize = 3;
 pub(crate) const CLOSED_PORT: u16 = 65000;
 
 pub(crate) const PROBE_PORT: u16 = 10000;
+/// The digest of most hosts, which path probes must know.
+pub(super) const DIGEST: u64 = 0x0123_4567_89ab_cdef;
 
 /// Leads to hosts in other networks.
 pub(crate) const ROUTER: Mac = [2, 0, 0, 0, 0, 0xf0];
@@ -227,7 +229,7 @@ impl World {
             served,
             closed_port,
             probe_port,
-            digest: random.next(),
+            digest: if random.percent(80) { DIGEST } else { random.next() },
         };
         configuration.tables = self.tables(host, &configuration, random);
         configuration.strays = self.strays(random);

@@ -8,6 +8,7 @@ use kube_vip_common::stats::Reason;
 use super::checksum::checksum;
 use super::host::Host;
 use super::packet::{Content, Frame, Ip, UDP, pseudo};
+use super::tunnel::LINKED;
 use super::{End, Verdict};
 
 const HASH_VERSION: [u8; 2] = [0, 1];
@@ -25,7 +26,17 @@ fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
     let plain = ip.header_length() == if ip.is_v4() { 20 } else { 40 };
     let ((Content::Whole(UDP), 0), true) = (ip.content(), plain) else { return None };
     let question: [u8; 32] = *ip.behind(8).first_chunk()?;
-    if question[..6] != *b"kvip\x01\x01" || !host.is.peer_ips.contains_key(&ip.source) {
+    let is_path_probe =
+        question[..6] == *b"kvip\x01\x06" && question[16..24] == host.is.digest.to_be_bytes();
+    let asker = match (is_path_probe, ip.is_v4()) {
+        (true, true) => IpAddr::from(*ip.behind(40).first_chunk::<4>()?),
+        (true, false) => IpAddr::from(*ip.behind(40).first_chunk::<16>()?),
+        _ if question[..6] == *b"kvip\x01\x01" => ip.source,
+        _ => return None,
+    };
+    let peer = host.is.peer_ips.get(&asker)? & !LINKED;
+    let hop = host.is.nodes.get(&peer).copied().unwrap_or_default().hop(ip.is_v4());
+    if is_path_probe && hop.interface == 0 {
         return None;
     }
     if !frame.is_complete(ip) {
@@ -39,12 +50,17 @@ fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
     segment.extend(host.age.to_be_bytes());
     let version = env!("CARGO_PKG_VERSION").split('.').map(|part| part.parse().unwrap_or(0));
     segment.extend(version.chain([0]).take(4).collect::<Vec<u8>>());
-    let (own, asker): (IpAddr, IpAddr) = (ip.destination, ip.source);
+    let own = ip.destination;
     let check = match checksum(&pseudo(own, asker, UDP, &segment)) {
         0 => 0xffff,
         check => check,
     };
     segment[6..8].copy_from_slice(&check.to_be_bytes());
     let rest = Ip::new(own, asker, UDP, segment).bytes();
+    if is_path_probe {
+        let verdict = if hop.interface == 1 { Verdict::Transmit } else { Verdict::Redirect };
+        let frame = Frame { to: hop.mac, from: hop.own, rest, ..frame.clone() };
+        return Some(End::Changed(verdict, frame, vec![Reason::ProbeAnswered]));
+    }
     Some(End::Changed(Verdict::Transmit, frame.returned(rest), vec![Reason::ProbeAnswered]))
 }
