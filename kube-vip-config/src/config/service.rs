@@ -53,6 +53,9 @@ pub struct Trouble {
 }
 
 impl Trouble {
+    /// The reason for a port that is left to the service proxy.
+    pub const DELEGATED: &str = "LeftToKubeProxy";
+
     /// Something that does not end by itself.
     pub fn new(reason: &'static str, text: String) -> Self {
         Self { reason, text, waits: false }

@@ -37,6 +37,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         list.always(&["svc_enable", "svc_leasename"]);
         list.changed(&["svc_election", "svc_leases", "lb_class_only", "enable_service_security"]);
         list.changed(&["svc_namespace", "svc_allowed_networks", "svc_allowed_interfaces"]);
+        list.changed(&["svc_announce_only"]);
         list.changed(&["pools_enable", "KUBEVIP_CONFIG_MAP", "KUBEVIP_NAMESPACE"]);
     }
     if settings.is_on("vip_leaderelection") {

@@ -243,6 +243,8 @@ pub struct Services {
     pub interfaces: Option<Vec<String>>,
     /// Nobody reaches a node by their addresses, but at their ports.
     pub guards: bool,
+    /// Balancing is left to the service proxy, unless a Service's annotation says otherwise.
+    pub announce_only: bool,
     /// Their status and an annotation say where they are found.
     pub writes: bool,
     /// Their class.

@@ -434,6 +434,7 @@ impl Reader<'_> {
             networks: self.networks("svc_allowed_networks"),
             interfaces: self.names("svc_allowed_interfaces"),
             guards: s.is_on("enable_service_security"),
+            announce_only: s.is_on("svc_announce_only"),
             writes: !s.is_on("disable_service_updates"),
             class: Class {
                 name: s.text("lb_class_name").to_owned(),

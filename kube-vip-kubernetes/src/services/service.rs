@@ -16,8 +16,9 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 const PREFIX: &str = "kube-vip.io/";
 
 /// How the names go on of those that mean something here.
-const ANNOTATIONS: [&str; 13] = [
+const ANNOTATIONS: [&str; 14] = [
     "allow-reconcile-without-endpoints",
+    "announce-only",
     "bgp-communities",
     "bgp-local-pref",
     "bgp-med",

@@ -101,7 +101,12 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
     let mut frontends = Vec::with_capacity(changed.len());
     let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);
     for (place, balancer) in changed.iter().filter(|(place, _)| is_here(place)) {
-        let Some(known) = dataplane.frontends.get(place) else { return false };
+        let is_needed = frontends::needs_frontend(view, balancer, &place.0);
+        let known = match dataplane.frontends.get(place) {
+            Some(known) if is_needed => known,
+            None if !is_needed => continue,
+            _ => return false,
+        };
         let new = Arc::new(frontends::of_service(&places, balancer, place.0));
         // Such next hops of translated packets are found for all ports together.
         if known.has_hops() || new.has_hops() {

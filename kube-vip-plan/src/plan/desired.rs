@@ -327,6 +327,9 @@ pub struct Frontend {
     pub backends: BTreeMap<SocketAddr, Backend>,
     /// Who serves a Service there, where that can be said in short.
     pub pods: Option<Pods>,
+    /// Why new connections are left to the service proxy, which is then a local backend at the frontend's own
+    /// address. The other backends only keep their connections.
+    pub delegated: Option<Box<str>>,
 }
 
 /// Pods that are reached as the nodes are that they run on. There may be a hundred thousand of them, so they are not
@@ -352,11 +355,12 @@ impl Frontend {
         };
         let of = |it: &config::Backend| {
             let way = ways.get(it.node.as_deref()?)?.clone();
-            let backend = Backend::new(it.node, it.weight, way);
+            let weight = if self.delegated.is_some() { 0 } else { it.weight };
+            let backend = Backend::new(it.node, weight, way);
             Some((SocketAddr::new(it.address, it.port), backend))
         };
         let backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == *v4);
-        Cow::Owned(backends.filter_map(of).collect())
+        Cow::Owned(backends.filter_map(of).chain(self.backends.clone()).collect())
     }
 
     /// Whether packets to any backend are translated for it alone. Those to `pods` are as their nodes are reached.

@@ -1,5 +1,7 @@
 //! Balanced ports and the ways to their backends.
 
+mod delegation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -7,6 +9,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
+pub(super) use self::delegation::needs_frontend;
 use super::changes::Changes;
 use super::places::Places;
 use super::vips::{Vips, host_addresses, is_owned};
@@ -31,9 +34,14 @@ pub(super) fn plan(
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = places.view;
-    let same = last.filter(|last| last.has_same_ways(places) && !last.moves_backend(places));
+    let same = last.filter(|last| {
+        last.view.has_service_proxy == view.has_service_proxy
+            && last.has_same_ways(places)
+            && !last.moves_backend(places)
+    });
     let of_service = |(place, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
-        let is_served = is_balanced(balancer) && places.vips.contains_key(&place.0);
+        let is_served =
+            needs_frontend(view, balancer, &place.0) && places.vips.contains_key(&place.0);
         let known = last.and_then(|last| last.frontend(place));
         let frontend = || match known {
             Some(known) if same.is_some_and(|it| it.has_same_pods(place, balancer)) => {
@@ -143,13 +151,20 @@ pub(super) fn of_service(
     balancer: &Arc<LoadBalancer>,
     vip: IpAddr,
 ) -> Frontend {
+    let mut frontend = with_pods(places, balancer, vip);
+    delegation::apply(places, balancer, vip, &mut frontend);
+    frontend
+}
+
+/// A Service port with this host's own paths to its Pods.
+fn with_pods(places: &Places<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
     let (v4, ways) = (vip.is_ipv4(), places.ways(balancer, vip));
     let is_usual = |it: &config::Backend| {
         let is_known = it.node.as_deref().is_some_and(|node| ways.contains_key(node));
         is_known && !places.hosts.contains(&it.address) && !places.is_virtual(&it.address)
     };
     let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == v4);
-    let is_plain = balancer.forwarding == Forwarding::Auto
+    let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
         && !nat::is_from_node(balancer);
     if !is_plain || !backends.all(is_usual) {

@@ -20,7 +20,10 @@ impl Display for Explanation {
         for (stage, text) in [
             ("owner", Some(self.owner())),
             ("frontend", self.frontend()),
-            ("slot", self.frontend.as_ref().map(slot)),
+            (
+                "slot",
+                self.frontend.as_ref().map(|it| slot(it, self.destination, self.owner.is_some())),
+            ),
             ("record", self.record.as_ref().map(record)),
             ("way", Some(self.way())),
             ("there", self.there()),
@@ -155,10 +158,13 @@ impl Explanation {
     }
 }
 
-fn slot(frontend: &Frontend) -> String {
+fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
     let stays = if frontend.stays { ", which this client stays with" } else { "" };
     let slot = frontend.slot;
     let led = match &frontend.backend {
+        Some(Backend { address, .. }) if is_virtual && *address == destination => {
+            format!("{slot}: this node's service proxy; `kube-vip status` shows why")
+        }
         Some(Backend { address, host: Some(host), .. }) => format!("{slot}: {address} on {host}"),
         Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without agent"),
         None => format!("{slot}: nobody, no backend is ready"),

@@ -24,7 +24,7 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
         while !sender.is_closed() {
             if let Some(address) = answering(&server, &mut api).await {
                 info!(
-                    "a service proxy answers at {address}: UDP of this node's Pods and processes is left to it"
+                    "a service proxy answers at {address}: it gets UDP from this node, and ports with Pods that kube-vip cannot reach directly"
                 );
                 sender.send_replace(true);
                 return;

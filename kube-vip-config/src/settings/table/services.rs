@@ -27,6 +27,11 @@ pub(super) const SERVICES: Group = Group {
             .key("servicesLeases")
             .does("Spread Services' addresses over so many Leases, and so over the nodes; same on all")
             .service(),
+        switch("svc_announce_only")
+            .flag("servicesAnnounceOnly")
+            .key("servicesAnnounceOnly")
+            .does("Only hold and announce Services' addresses; leave balancing to the service proxy")
+            .service(),
         text("svc_namespace")
             .key("serviceNamespace")
             .does("Serve only this namespace; generated manifests are for this one too")

@@ -1,5 +1,7 @@
 //! Plans of many Services, and what is left to do where few have changed.
 
+mod delegation;
+
 use super::*;
 use crate::config::NatSource;
 
@@ -255,6 +257,8 @@ enum Event {
     OnHosts,
     OnlyIpv4,
     Rules,
+    ServiceProxy,
+    Bypassed,
     Pause,
 }
 
@@ -343,6 +347,11 @@ impl Event {
                 config.limits.ipv6 = true;
             }
             (Self::Rules, _) => view.forwards = view.forwards.take().xor(Some(Default::default())),
+            (Self::ServiceProxy, _) => view.has_service_proxy = !view.has_service_proxy,
+            (Self::Bypassed, Some(_)) => {
+                let balancer = view.ports.get_mut(&place).expect("a port");
+                Arc::make_mut(balancer).forwarding = Forwarding::Bypass;
+            }
             _ => {}
         }
     }
@@ -362,6 +371,8 @@ fn event() -> impl Strategy<Value = Event> {
         Event::Owner(Some(false)),
         Event::Held,
         Event::Guarded,
+        Event::Bypassed,
+        Event::ServiceProxy,
     ]);
     let of_all = some(&[
         Event::Interface(VipInterface::Missing),

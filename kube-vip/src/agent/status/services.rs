@@ -8,7 +8,9 @@ use kube_vip_kubernetes::services::IngressPort;
 
 use super::routing;
 use crate::agent::state::State;
-use crate::config::{self, LoadBalancer, Protocol, ServicePorts, TransportAddr, Trouble};
+use crate::config::{
+    self, Forwarding, LoadBalancer, Protocol, ServicePorts, TransportAddr, Trouble,
+};
 use crate::publish::{ServiceStatus, TroubleStatus};
 
 pub(super) fn services<'a>(
@@ -21,9 +23,33 @@ pub(super) fn services<'a>(
     let with_routes = |service: &Arc<config::Service>| {
         let route = |vip| routing::route(state, vip, unheard.as_deref());
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
-        ServiceStatus { announced, ..of(service, &state.view.ports, owner, packets) }
+        let mut status = of(service, &state.view.ports, owner, packets);
+        status.troubles.extend(delegations(state, service));
+        ServiceStatus { announced, ..status }
     };
     services.map(with_routes).collect()
+}
+
+/// The ports that this node leaves to the service proxy, grouped by cause.
+fn delegations(state: &State, service: &config::Service) -> Vec<TroubleStatus> {
+    let is_reported = service.troubles.iter().any(|it| it.reason == Trouble::DELEGATED);
+    let cause = |port: &TransportAddr| match state.view.ports.get(port)?.forwarding {
+        Forwarding::Bypass if is_reported && port.2 == Protocol::Sctp => None,
+        Forwarding::Bypass => Some("svc_announce_only or kube-vip.io/announce-only is set"),
+        _ => state.desired.dataplane.frontends.get(port)?.delegated.as_deref(),
+    };
+    let mut by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
+    for port in ports(service) {
+        if let Some(cause) = cause(&port) {
+            by_cause.entry(cause).or_default().insert((port.1, port.2.name()));
+        }
+    }
+    let describe = |(cause, ports): (&str, BTreeSet<(u16, &str)>)| {
+        let ports: Vec<_> = ports.iter().map(|(port, name)| format!("{port}/{name}")).collect();
+        let text = format!("{} left to the service proxy: {cause}", ports.join(", "));
+        TroubleStatus { reason: Trouble::DELEGATED.to_owned(), text }
+    };
+    by_cause.into_iter().map(describe).collect()
 }
 
 fn of(

@@ -244,8 +244,10 @@ impl Mirror {
         for (port, frontend) in changed {
             let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
             let affinity = frontend.affinity == Affinity::ClientIp;
+            // The service proxy may have connections that were never recorded here, or were evicted.
+            let is_shared = frontend.host_address || frontend.delegated.is_some();
             let flags = if affinity { CLIENT_AFFINITY } else { 0 }
-                | if frontend.host_address { HOST_ADDRESS } else { 0 }
+                | if is_shared { HOST_ADDRESS } else { 0 }
                 | if frontend.from_node { FROM_NODE } else { 0 }
                 | if frontend.sources.is_some() { RESTRICTED } else { 0 }
                 | if frontend.silent { SILENT } else { 0 };

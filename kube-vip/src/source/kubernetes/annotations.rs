@@ -6,8 +6,9 @@ use crate::config::Trouble;
 use crate::text::{nearest, quote};
 
 /// Those that say yes or no.
-const SWITCHES: [&str; 5] = [
+const SWITCHES: [&str; 6] = [
     "allow-reconcile-without-endpoints",
+    "announce-only",
     "flush-conntrack",
     "forcePerServiceElection",
     "ignore",
@@ -50,7 +51,7 @@ pub(super) fn odd(service: &Service) -> impl Iterator<Item = Trouble> {
     let unclear = SWITCHES.iter().filter_map(|name| {
         let text = service.annotations.get(name).filter(|text| boolean(text).is_none())?;
         Some(format!(
-            "the annotation kube-vip.io/{name} is {}, which is neither true nor false, so it counts as false",
+            "the annotation kube-vip.io/{name} is {}, which is neither true nor false, so it is ignored",
             quote(text)
         ))
     });

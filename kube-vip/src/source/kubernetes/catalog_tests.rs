@@ -60,7 +60,7 @@ impl Cluster {
         let host = control_plane::Host { device: None, interface: "eth0".to_owned(), addresses };
         let mut plain = control_plane::config(&manager, &CONTROL_PLANE, &host, &nodes).unwrap();
         services::prepare(&mut plain);
-        (plain.limits.frontends, plain.limits.backends) = (frontends, 100_000);
+        (plain.limits.frontends, plain.limits.backends) = (frontends, frontends + 100_000);
         let links = [("eth0".to_owned(), link(2, &["10.0.0.1/24"]))].into();
         Self { manager, nodes, links, plain }
     }

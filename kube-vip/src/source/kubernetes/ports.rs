@@ -5,11 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::services::{Name, Port, Service, Slice};
+use kube_vip_kubernetes::services::{Name, Port, Service, Slice, boolean};
 
 use crate::config::{
-    Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol, TableSize,
+    Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol,
+    TableSize, Trouble,
 };
+use crate::settings::Services;
 use crate::text::quote;
 
 /// Slots of a Service's tables, unless its annotation says another number: there may be thousands of them, and
@@ -32,6 +34,11 @@ pub(super) fn table_size(service: &Service) -> (TableSize, Option<String>) {
     }
 }
 
+/// Whether a Service's balancing is left to the service proxy. Its annotation overrides the setting.
+pub(super) fn is_announce_only(rules: &Services, service: &Service) -> bool {
+    service.annotations.get("announce-only").and_then(boolean).unwrap_or(rules.announce_only)
+}
+
 /// A Service's port on these addresses.
 pub(super) fn balancer(
     (name, service): (&Name, &Service),
@@ -41,9 +48,8 @@ pub(super) fn balancer(
     source_ranges: Option<Vec<IpNet>>,
 ) -> LoadBalancer {
     let backends = backends(port, slices);
-    let keeps_port = backends.iter().all(|backend| backend.port == port.port);
     // kube-proxy serves it too, by the owner.
-    let left = protocol == Protocol::Sctp && !keeps_port;
+    let left = remaps_sctp(protocol, port.port, &backends);
     LoadBalancer {
         name: match &*port.name {
             "" => name.to_string().into(),
@@ -69,6 +75,19 @@ pub(super) fn balancer(
         source_ranges,
         backends,
     }
+}
+
+fn remaps_sctp(protocol: Protocol, port: u16, backends: &[Backend]) -> bool {
+    protocol == Protocol::Sctp && backends.iter().any(|backend| backend.port != port)
+}
+
+/// The warning for a port that kube-vip cannot balance.
+pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<Trouble> {
+    let LoadBalancer { protocol, port, backends, .. } = balancer;
+    remaps_sctp(*protocol, *port, backends).then(|| {
+        let why = "SCTP is balanced only where Pods listen at the same port";
+        Trouble::new(Trouble::DELEGATED, format!("port {port} is left to kube-proxy: {why}"))
+    })
 }
 
 /// Who serves a port. Those that end keep what they have; new connections come to them only where there is
@@ -98,4 +117,30 @@ fn merged(served: &[Arc<[Backend]>]) -> Arc<[Backend]> {
         }
     }
     all.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::resolve;
+
+    #[test]
+    fn a_valid_announce_only_annotation_overrides_the_setting() {
+        for (setting, annotation, expected) in [
+            ("false", None, false),
+            ("true", None, true),
+            ("false", Some("true"), true),
+            ("true", Some("false"), false),
+            ("false", Some("yes"), false),
+            ("true", Some("yes"), true),
+        ] {
+            let variables = [("vip_arp", "1"), ("svc_enable", "1"), ("svc_announce_only", setting)];
+            let variables = variables.iter().map(|(name, it)| ((*name).into(), (*it).into()));
+            let manager = resolve(&Vec::new(), &variables.collect(), None).manager().unwrap();
+            let annotations = annotation.map(|it| ("announce-only", it)).into_iter().collect();
+            let service = Service { annotations, ..Service::default() };
+            let found = is_announce_only(&manager.services.unwrap(), &service);
+            assert_eq!(found, expected, "{setting} {annotation:?}");
+        }
+    }
 }

@@ -48,9 +48,14 @@ pub(super) fn slots(balancer: &LoadBalancer) -> usize {
 pub(super) fn usual(limits: &Limits) -> Limits {
     Limits {
         frontends: limits.frontends.max(FRONTENDS),
-        backends: limits.backends.max(BACKENDS),
+        backends: limits.backends.max(BACKENDS + FRONTENDS),
         ..limits.clone()
     }
+}
+
+/// The backends that Pods may use. One per port is reserved for the service proxy, so delegation never fails.
+pub(super) fn for_pods(limits: &Limits) -> usize {
+    limits.backends.saturating_sub(limits.frontends) as usize
 }
 
 /// What there is room for where no Services are served.
@@ -77,11 +82,9 @@ pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits
         true => u32::try_from((2 * need).next_power_of_two()).unwrap_or(u32::MAX),
         false => usual,
     };
-    Limits {
-        frontends: room(limits.frontends, ports),
-        backends: room(limits.backends, backends),
-        ..limits
-    }
+    let frontends = room(limits.frontends, ports);
+    let backends = room(for_pods(&limits) as u32, backends).saturating_add(frontends);
+    Limits { frontends, backends, ..limits }
 }
 
 /// The backends so far. Several Services may have the same, which is looked at only where they would be too many

@@ -22,7 +22,7 @@ use kube_vip_kubernetes::services::{
 
 use super::known::Snapshot;
 use super::memory::{Memory, Remembered};
-use super::ports::{TABLE_SIZE, balancer, table_size};
+use super::ports::{TABLE_SIZE, balancer, is_announce_only, table_size, unsupported};
 use super::room::{self, Backends, MORE, SLOTS};
 use super::{addresses, annotations, routing, shares, source_ranges, wishes};
 use crate::config::{
@@ -107,7 +107,7 @@ pub(super) fn add(
         }
         config.vips = vips.into_iter().collect();
         config.services = told.into_iter().map(|it| (it.name.clone(), it)).collect();
-        let spare = backends.spare(config.limits.backends as usize);
+        let spare = backends.spare(room::for_pods(&config.limits));
         memory.learn(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();
     }
@@ -252,7 +252,7 @@ impl<'a> Adding<'a, '_> {
             && self.taken.len() + places().count() <= self.config.limits.frontends as usize
             && !told.vips.iter().any(|vip| self.nodes.contains_key(vip))
             && !places().any(|place| self.other(&place, name).is_some());
-        let most = self.config.limits.backends as usize;
+        let most = room::for_pods(&self.config.limits);
         let mut balancers = known.balancers.iter();
         let fits = fits && balancers.all(|it| self.backends.take(it, &self.ports, most));
         self.backends.end(fits);
@@ -354,13 +354,18 @@ impl<'a> Adding<'a, '_> {
         }
         let (mut balancers, mut ports) =
             (Vec::with_capacity(service.ports.len()), Vec::with_capacity(service.ports.len()));
+        let announce_only = is_announce_only(self.rules, service);
         for port in &service.ports {
             let made = |vips: Vec<IpAddr>, protocol| {
                 let same =
                     |it: &&Arc<LoadBalancer>| it.port == port.port && it.protocol == protocol;
                 let ranges = sources.clone();
                 let new = balancer((name, service), (port, protocol), vips, slices, ranges);
-                reuse(before.iter().find(same), LoadBalancer { table_size: size, ..new })
+                let forwarding = if announce_only { Forwarding::Bypass } else { new.forwarding };
+                reuse(
+                    before.iter().find(same),
+                    LoadBalancer { table_size: size, forwarding, ..new },
+                )
             };
             if let Some(balancer) = self.port(told, name, port, &vips, made)? {
                 balancers.push(balancer);
@@ -469,12 +474,8 @@ impl<'a> Adding<'a, '_> {
             return Err(self.full(self.config.limits.frontends as usize, "ports", MORE));
         }
         let balancer = made(free.clone(), protocol);
-        if balancer.forwarding == Forwarding::Bypass {
-            let why = "SCTP is balanced only where Pods listen at the same port";
-            let why = format!("port {} is left to kube-proxy: {why}", port.port);
-            told.troubles.push(Trouble::new("LeftToKubeProxy", why));
-        }
-        let most = self.config.limits.backends as usize;
+        told.troubles.extend(unsupported(&balancer));
+        let most = room::for_pods(&self.config.limits);
         if !self.backends.take(&balancer, &self.ports, most) {
             return Err(self.full(most, "backends", MORE));
         }

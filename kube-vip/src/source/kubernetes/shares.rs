@@ -26,7 +26,7 @@ pub(super) const BACKENDS: usize = 2;
 
 /// The room that there is.
 pub(super) fn room(limits: &Limits) -> Amounts {
-    [LEASES, limits.frontends as usize, limits.backends as usize, RANGES, SLOTS]
+    [LEASES, limits.frontends as usize, room::for_pods(limits), RANGES, SLOTS]
 }
 
 /// The share of it that a Service with so many addresses asks for.

@@ -1,0 +1,80 @@
+//! Service ports that are left to the node's service proxy.
+//!
+//! The proxy becomes the port's only backend: a local one, at the frontend's own address. Its packets thus reach the
+//! kernel unchanged, and a switch in either direction is an ordinary table change, which keeps open connections.
+//!
+//! A port is delegated as a whole. The proxy picks among all Pods, so giving it only the slots of unreachable ones
+//! would starve those.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::config::{Forwarding, Holding, LoadBalancer, Peer};
+use crate::plan::places::Places;
+use crate::plan::{Backend, Frontend, Way, nat, peers};
+use crate::view::{Hop, View};
+
+/// Whether a Service port has a frontend. A bypassed one needs it only where the eBPF programs would otherwise drop or
+/// refuse its packets.
+pub(in crate::plan) fn needs_frontend(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
+    balancer.forwarding != Forwarding::Bypass
+        || view.config.vips.get(vip).is_some_and(|it| it.guarded || it.holding == Holding::Nowhere)
+}
+
+/// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.
+pub(super) fn apply(
+    places: &Places<'_>,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+    frontend: &mut Frontend,
+) {
+    frontend.delegated = match balancer.forwarding {
+        Forwarding::Bypass => Some("kube-vip only announces the address".into()),
+        _ if places.view.has_service_proxy => reason(places, balancer, frontend).map(Into::into),
+        _ => None,
+    };
+    if frontend.delegated.is_some() {
+        frontend.backends.values_mut().for_each(|backend| backend.weight = 0);
+        let proxy = Backend::new(Some((&places.view.config.local_peer.id).into()), 1, Way::Here);
+        frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
+    }
+}
+
+/// Why the service proxy serves a port better.
+///
+/// NAT counts as no path: it goes around the network plugin with the VIP as its source, which NetworkPolicies and
+/// port security reject, and no probe can tell whether they do.
+fn reason(places: &Places<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
+    let backends = frontend.served_by();
+    let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !places.is_virtual(&at.ip()));
+    let has_path = |backend: &Backend| !matches!(backend.way, Way::Nat(_) | Way::None(_));
+    let mut unreachable = ready.clone().filter(|(_, it)| !has_path(it));
+    let (address, backend) = match ready.clone().any(|(_, it)| has_path(it)) {
+        false => unreachable.next()?,
+        // With policy Local the proxy would give outside clients only this node's Pods.
+        true if nat::shows_clients(balancer) => return None,
+        true => unreachable.find(|(at, it)| !is_offline(places.view, at.ip(), it))?,
+    };
+    let peer = node_of(places.view, backend);
+    let obstacle = peer
+        .and_then(|it| peers::obstacle(places.seed, &places.view.probes, it, address.is_ipv4()));
+    let cause = obstacle.as_deref().unwrap_or(match &backend.way {
+        Way::None(cause) => cause,
+        _ => "it is not on a node with an agent",
+    });
+    Some(format!("no direct path to endpoint {}: {cause}", address.ip()))
+}
+
+/// Whether a backend's host does not even answer ARP or neighbour discovery. The proxy would keep sending it
+/// connections until Kubernetes notices.
+fn is_offline(view: &View, address: IpAddr, backend: &Backend) -> bool {
+    let is_unresolved =
+        |it: &IpAddr| matches!(view.hops.get(it), Some(Hop::Unresolved { .. }) | None);
+    match node_of(view, backend) {
+        Some(node) => node.addresses.iter().all(is_unresolved),
+        None => matches!(view.hops.get(&address), Some(Hop::Unresolved { .. })),
+    }
+}
+
+fn node_of<'a>(view: &'a View, backend: &Backend) -> Option<&'a Peer> {
+    view.config.remote_peers.iter().find(|peer| Some(&*peer.id) == backend.node.as_deref())
+}

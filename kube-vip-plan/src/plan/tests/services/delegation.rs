@@ -1,0 +1,98 @@
+//! Which ports are left to the service proxy.
+
+use super::*;
+use crate::config::Holding;
+
+/// Node n1 beside a service proxy, with Pods on these nodes. n3 has no agent.
+fn beside_proxy(nodes: &[u8]) -> (View, TransportAddr) {
+    let mut view = with_services(&[80]);
+    Arc::make_mut(&mut view.config).load_balancers.clear();
+    view.has_service_proxy = true;
+    view.probes.insert(address(3), Probe::Silent);
+    let port = place(&view, 80);
+    serve(&mut view, port, nodes);
+    (view, port)
+}
+
+fn balancer(view: &mut View, port: TransportAddr) -> &mut LoadBalancer {
+    Arc::make_mut(view.ports.get_mut(&port).expect("a port"))
+}
+
+/// Whether new connections go to the proxy, and to nothing else.
+fn is_delegated(view: &View, port: TransportAddr) -> bool {
+    let desired = plan(view);
+    let frontend = &desired.dataplane.frontends[&port];
+    let backends = frontend.served_by();
+    let usable = backends.iter().filter(|(_, it)| it.is_usable());
+    let usable: Vec<_> = usable.map(|(at, it)| (at.ip(), at.port(), &it.way)).collect();
+    assert_eq!(usable == [(port.0, port.1, &Way::Here)], frontend.delegated.is_some());
+    frontend.delegated.is_some()
+}
+
+#[test]
+fn ports_are_delegated_when_the_proxy_reaches_more_pods() {
+    let mac = Mac([3; 6]);
+    let on_link = Hop::Neighbour { mac, interface: 2 };
+    let routed = Hop::Routed { gateway: address(254), interface: 2, mac: Some(mac), mtu: None };
+    let offline = Hop::Unresolved { interface: 2 };
+    for (nodes, hop, cluster, local) in [
+        (&[][..], &on_link, false, false),
+        (&[1, 2], &on_link, false, false),
+        (&[3], &on_link, true, true),
+        (&[3], &routed, true, true),
+        (&[2, 3], &on_link, true, false),
+        (&[1, 3], &routed, true, false),
+        (&[1, 3], &offline, false, false),
+        (&[3], &offline, true, true),
+        // n9 is not a known node.
+        (&[1, 9], &on_link, true, false),
+    ] {
+        for (policy, expected) in [(NatSource::Vip, cluster), (NatSource::Nobody, local)] {
+            let (mut view, port) = beside_proxy(nodes);
+            view.hops.insert(address(3), hop.clone());
+            balancer(&mut view, port).nat_source = policy;
+            assert_eq!(is_delegated(&view, port), expected, "{nodes:?} {hop:?} {policy:?}");
+            view.has_service_proxy = false;
+            assert!(!is_delegated(&view, port), "{nodes:?} {hop:?} {policy:?}");
+        }
+    }
+}
+
+#[test]
+fn terminating_pods_and_vips_cause_no_delegation() {
+    let (mut view, port) = beside_proxy(&[1, 3]);
+    Arc::make_mut(&mut balancer(&mut view, port).backends)[1].weight = 0;
+    assert!(!is_delegated(&view, port));
+    let (mut view, port) = beside_proxy(&[3]);
+    Arc::make_mut(&mut view.config).vips.insert([10, 1, 3, 1].into(), config::Vip::default());
+    assert!(!is_delegated(&view, port));
+}
+
+#[test]
+fn a_proxy_that_starts_late_gets_existing_ports() {
+    let (view, _) = beside_proxy(&[3]);
+    let before = View { has_service_proxy: false, ..view.clone() };
+    assert_eq!(replan(&view, Some(Last { view: &before, desired: &plan(&before) })), plan(&view));
+}
+
+#[test]
+fn a_bypassed_port_has_a_frontend_only_where_packets_would_be_refused() {
+    for (guarded, holding, has_frontend) in [
+        (false, Holding::Interface, false),
+        (true, Holding::Interface, true),
+        (false, Holding::Nowhere, true),
+    ] {
+        let (mut view, port) = beside_proxy(&[1, 2]);
+        view.has_service_proxy = false;
+        balancer(&mut view, port).forwarding = Forwarding::Bypass;
+        let vips = &mut Arc::make_mut(&mut view.config).vips;
+        vips.update(&port.0, |vip| (vip.guarded, vip.holding) = (guarded, holding));
+        let (known, mut desired) = (view.clone(), plan(&view));
+        assert_eq!(desired.dataplane.frontends.contains_key(&port), has_frontend);
+        assert!(!has_frontend || is_delegated(&view, port));
+
+        serve(&mut view, port, &[2, 3]);
+        assert!(follow(&known, &mut desired, &[(port, Arc::clone(&view.ports[&port]))]));
+        assert_eq!(desired, plan(&view));
+    }
+}
