@@ -81,25 +81,44 @@ impl Lab {
 
     /// A Pod on a node, with a server at this port.
     pub fn pod(&self, node: &str, number: u8, port: u16) -> Result<Pod> {
+        self.pod_with(node, number, port, attach_to_bridge)
+    }
+
+    /// A Pod whose network is set up by `attach(node, pod)`.
+    pub(crate) fn pod_with(
+        &self,
+        node: &str,
+        number: u8,
+        port: u16,
+        attach: impl FnOnce(&Host, &Host) -> Result<()>,
+    ) -> Result<Pod> {
         let node = self.host(node).clone();
-        let (own, gateway) = (addresses(&node, number), addresses(&node, GATEWAY));
+        let own @ Addresses { v4, v6, .. } = addresses(&node, number);
         let host = self.start_in(&node, &format!("p{number}"), own)?;
-        let link = format!("pod{number}");
-        let mut batch = String::new();
-        join(&mut batch, BRIDGE, &link, "eth0", host.holder(), own.mac)?;
-        // kube-proxy may lead a Pod to itself.
-        writeln!(batch, "link set {link} type bridge_slave hairpin on")?;
-        node.feed(&["ip", "-batch", "-"], &batch)?;
-        let Addresses { v4, v6, .. } = own;
-        let batch = format!(
-            "link set lo up\nlink set eth0 up\naddr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad\n\
-             route add default via {}\nroute add default via {}\n",
-            gateway.v4, gateway.v6
-        );
-        host.feed(&["ip", "-batch", "-"], &batch)?;
+        attach(&node, &host)?;
         let places: [SocketAddr; 2] = [(v4, port).into(), (v6, port).into()];
         Ok(Pod { server: Server::start(&host, &places)?, worker: None, host, node })
     }
+}
+
+/// Connects a Pod's namespace to the bridge of [`Lab::pod_network`].
+pub(crate) fn attach_to_bridge(node: &Host, host: &Host) -> Result<()> {
+    let number = host.v4().octets()[3];
+    let (own, gateway) = (addresses(node, number), addresses(node, GATEWAY));
+    let link = format!("pod{number}");
+    let mut batch = String::new();
+    join(&mut batch, BRIDGE, &link, "eth0", host.holder(), own.mac)?;
+    // kube-proxy may lead a Pod to itself.
+    writeln!(batch, "link set {link} type bridge_slave hairpin on")?;
+    node.feed(&["ip", "-batch", "-"], &batch)?;
+    let Addresses { v4, v6, .. } = own;
+    let batch = format!(
+        "link set lo up\nlink set eth0 up\naddr add {v4}/24 dev eth0\naddr add {v6}/64 dev eth0 nodad\n\
+         route add default via {}\nroute add default via {}\n",
+        gateway.v4, gateway.v6
+    );
+    host.feed(&["ip", "-batch", "-"], &batch)?;
+    Ok(())
 }
 
 impl Pod {

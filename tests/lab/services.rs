@@ -16,7 +16,8 @@ use crate::build::Lab;
 use crate::client::{Burst, Client};
 use crate::control_plane::managing;
 use crate::controllers::controllers;
-use crate::pods::Pod;
+use crate::host::Host;
+use crate::pods::{Pod, attach_to_bridge};
 use crate::process::Process;
 use crate::report::Report;
 use crate::topology::Topology;
@@ -86,6 +87,14 @@ impl Services {
         adapt: impl Fn(Launch) -> Launch,
     ) -> Result<Self> {
         lab.pod_network()?;
+        let mut cluster = Self::without_agents(lab)?;
+        let start = |node| Agent::start_as(node, "", &adapt(cluster.manager(node, more)));
+        cluster.agents = cluster.lab.nodes().map(start).collect::<Result<_>>()?;
+        Ok(cluster)
+    }
+
+    /// Starts only the control plane. The Pod network and the agents are up to the caller.
+    pub fn without_agents(lab: Lab) -> Result<Self> {
         let server = ApiServer::start(lab.host("x1"))?;
         lab.nodes().try_for_each(|node| server.register(node, true))?;
         let _controllers = controllers(&server)?;
@@ -93,14 +102,21 @@ impl Services {
         eventually(PATIENCE, "the account that Pods run as", || {
             admin.get("/api/v1/namespaces/default/serviceaccounts/default")
         })?;
-        let settings = [&SETTINGS[..], more].concat();
-        let kubeconfig = server.kubeconfig();
-        let start =
-            |node| Agent::start_as(node, "", &adapt(managing(node, &kubeconfig, &settings)));
-        let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
         let client = Client::start(lab.host("c1"))?;
-        let (pods, numbers) = (Vec::new(), 0);
+        let (pods, numbers, agents) = (Vec::new(), 0, Vec::new());
         Ok(Self { pods, numbers, agents, admin, client, _controllers, server, lab })
+    }
+
+    fn manager(&self, node: &Host, more: &[(&str, &str)]) -> Launch {
+        managing(node, &self.server.kubeconfig(), &[&SETTINGS[..], more].concat())
+    }
+
+    /// Starts an agent with extra settings, killing the node's previous one. Does not wait for it.
+    pub fn start_agent(&mut self, node: &str, more: &[(&str, &str)]) -> Result<()> {
+        self.agents.retain(|agent| agent.host().name() != node);
+        let node = self.lab.host(node);
+        self.agents.push(Agent::start_as(node, "", &self.manager(node, more))?);
+        Ok(())
     }
 
     /// Runs a test and adds what the agents know to what it fails with.
@@ -116,12 +132,17 @@ impl Services {
             let result = case(&mut self);
             println!("{name}: {}", if result.is_ok() { "ok" } else { "FAILED" });
             failures.extend(result.err().map(|it| format!("{name}: {}", self.explanation(&it))));
-            self.delete_services()?;
-            let pods: Vec<String> = self.pods.iter().map(|pod| pod.name().to_owned()).collect();
-            pods.iter().try_for_each(|pod| self.end_pod(pod))?;
+            self.clear()?;
         }
         ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
         Ok(())
+    }
+
+    /// Deletes all Pods, and the Services of the namespace `default`.
+    pub fn clear(&mut self) -> Result<()> {
+        self.delete_services()?;
+        let pods: Vec<String> = self.pods.iter().map(|pod| pod.name().to_owned()).collect();
+        pods.iter().try_for_each(|pod| self.end_pod(pod))
     }
 
     fn delete_services(&self) -> Result<()> {
@@ -164,9 +185,19 @@ impl Services {
 
     /// Starts a Pod of this app, as a kubelet does; its name.
     pub fn run_pod(&mut self, node: &str, app: &str) -> Result<String> {
+        self.run_pod_with(node, app, attach_to_bridge)
+    }
+
+    /// Starts a Pod whose network is set up by `attach(node, pod)`; its name.
+    pub fn run_pod_with(
+        &mut self,
+        node: &str,
+        app: &str,
+        attach: impl FnOnce(&Host, &Host) -> Result<()>,
+    ) -> Result<String> {
         // An address may be another Pod's after a while, as everywhere.
         self.numbers = self.numbers % 240 + 1;
-        let pod = self.lab.pod(node, 9 + self.numbers, PORT)?;
+        let pod = self.lab.pod_with(node, 9 + self.numbers, PORT, attach)?;
         let name = pod.name().to_owned();
         self.admin.apply(&format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: default, \
@@ -186,10 +217,12 @@ impl Services {
     /// Whether a Pod is ready, as its kubelet says.
     pub fn set_ready(&self, name: &str, ready: bool) -> Result<()> {
         let pod = self.pods.iter().find(|pod| pod.name() == name);
-        let pod = pod.with_context(|| format!("no Pod {name}"))?.host();
+        let pod = pod.with_context(|| format!("no Pod {name}"))?;
+        let (node, pod) = (pod.node(), pod.host());
         let [v4, v6] = [IpAddr::from(pod.v4()), pod.v6().into()];
         let status = json!({
             "phase": "Running",
+            "hostIP": node.v4(),
             "podIP": v4,
             "podIPs": [{ "ip": v4 }, { "ip": v6 }],
             "conditions": [{ "type": "Ready", "status": if ready { "True" } else { "False" } }],

@@ -14,10 +14,9 @@ pub(crate) const TESTS: &str = "cluster::";
 /// The one that is part of a run of everything.
 pub(crate) const ALWAYS: &str = "cluster::making::begins_as_the_readme_says";
 
-const PROGRAMS: [Program; 4] = [
+const PROGRAMS: [Program; 3] = [
     Program { name: "containerd", package: "containerd", why: "runs containers on the nodes" },
     Program { name: "runc", package: "runc", why: "starts them" },
-    Program { name: "iptables", package: "iptables", why: "kube-proxy's rules" },
     Program { name: "conntrack", package: "conntrack", why: "kube-proxy ends connections" },
 ];
 

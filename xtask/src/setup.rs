@@ -19,6 +19,8 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "ethtool", package: "ethtool", why: "switches off offloads on lab links" },
     Program { name: "tcpdump", package: "tcpdump", why: "captures on lab links" },
     Program { name: "nft", package: "nftables", why: "masquerade rules in lab hosts" },
+    Program { name: "iptables", package: "iptables", why: "kube-proxy's rules" },
+    Program { name: "ipset", package: "ipset", why: "address sets of network plugins and IPVS" },
     Program { name: "ping", package: "iputils-ping", why: "echo requests to a VIP" },
     Program { name: "curl", package: "curl", why: "requests through the HTTP proxy" },
     Program { name: "openssl", package: "openssl", why: "makes a certificate of version 1" },
