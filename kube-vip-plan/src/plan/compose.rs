@@ -101,7 +101,7 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
     let mut frontends = Vec::with_capacity(changed.len());
     let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);
     for (place, balancer) in changed.iter().filter(|(place, _)| is_here(place)) {
-        let is_needed = frontends::needs_frontend(view, balancer, &place.0);
+        let is_needed = frontends::needs_frontend(places.vips, balancer, &place.0);
         let known = match dataplane.frontends.get(place) {
             Some(known) if is_needed => known,
             None if !is_needed => continue,

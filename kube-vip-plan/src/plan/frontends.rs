@@ -41,7 +41,7 @@ pub(super) fn plan(
     });
     let of_service = |(place, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
         let is_served =
-            needs_frontend(view, balancer, &place.0) && places.vips.contains_key(&place.0);
+            needs_frontend(places.vips, balancer, &place.0) && places.vips.contains_key(&place.0);
         let known = last.and_then(|last| last.frontend(place));
         let frontend = || match known {
             Some(known) if same.is_some_and(|it| it.has_same_pods(place, balancer)) => {

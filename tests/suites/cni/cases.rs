@@ -1,6 +1,6 @@
 //! What must work on every Pod network.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,8 +13,8 @@ use super::network::POD_RANGES;
 const CLUSTER: &str = "externalTrafficPolicy: Cluster";
 const LOCAL: &str = "externalTrafficPolicy: Local";
 
-/// The last case changes the agents' settings.
-pub(super) const ALL: [Case; 9] = [
+/// The last two cases change the agents' settings.
+pub(super) const ALL: [Case; 10] = [
     ("Pods on nodes with agents", pods_beside_agents),
     ("a worker behind a router", worker_behind_router),
     ("policy Local on a worker", local_policy_on_worker),
@@ -23,6 +23,7 @@ pub(super) const ALL: [Case; 9] = [
     ("connections while the balancer changes", changing_balancer),
     ("the announce-only annotation", announce_only_annotation),
     ("failover", failover),
+    ("agents that disagree", disagreement),
     ("the announce-only setting with service security", announce_only_setting),
 ];
 
@@ -149,6 +150,23 @@ fn failover(cluster: &mut Cluster) -> Result<()> {
         .and_then(|()| expect_alive(&mut open));
     cluster.services.lab.plug_in(owner)?;
     result
+}
+
+/// During a rolling update the owner forwards to a node that already leaves the port to the proxy.
+fn disagreement(cluster: &mut Cluster) -> Result<()> {
+    let service = cluster.serve("rolling", &AGENTS, CLUSTER)?;
+    cluster.expect_outside(&service, KubeVip)?;
+    let mut open = hold(cluster, &service)?;
+    let [_, follower] = roles(cluster, &service)?;
+    cluster.services.start_agent(follower, &[("svc_announce_only", "true")])?;
+    let client = IpAddr::from(cluster.host("c1").v4());
+    eventually(TIMEOUT, "connections through both balancers", || {
+        let report = cluster.services.client.connect(Burst::new(service.targets[0], 60))?;
+        let seen = &report.by_client;
+        ensure!(seen.contains_key(&client) && seen.len() > 1, "Pods saw {seen:?}");
+        report.expect_all(60)
+    })?;
+    expect_alive(&mut open)
 }
 
 fn announce_only_setting(cluster: &mut Cluster) -> Result<()> {

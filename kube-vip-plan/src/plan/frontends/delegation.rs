@@ -8,16 +8,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::config::{Forwarding, Holding, LoadBalancer, Peer};
+use crate::config::{Forwarding, LoadBalancer, Peer};
 use crate::plan::places::Places;
+use crate::plan::vips::Vips;
 use crate::plan::{Backend, Frontend, Way, nat, peers};
 use crate::view::{Hop, View};
 
 /// Whether a Service port has a frontend. A bypassed one needs it only where the eBPF programs would otherwise drop or
-/// refuse its packets.
-pub(in crate::plan) fn needs_frontend(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
+/// refuse its packets. That includes nodes without the address, to which an owner with older settings still forwards.
+pub(in crate::plan) fn needs_frontend(vips: &Vips, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
     balancer.forwarding != Forwarding::Bypass
-        || view.config.vips.get(vip).is_some_and(|it| it.guarded || it.holding == Holding::Nowhere)
+        || vips.get(vip).is_some_and(|it| it.guarded || !it.held)
 }
 
 /// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.

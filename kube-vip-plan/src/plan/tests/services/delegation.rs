@@ -1,7 +1,6 @@
 //! Which ports are left to the service proxy.
 
 use super::*;
-use crate::config::Holding;
 
 /// Node n1 beside a service proxy, with Pods on these nodes. n3 has no agent.
 fn beside_proxy(nodes: &[u8]) -> (View, TransportAddr) {
@@ -77,16 +76,17 @@ fn a_proxy_that_starts_late_gets_existing_ports() {
 
 #[test]
 fn a_bypassed_port_has_a_frontend_only_where_packets_would_be_refused() {
-    for (guarded, holding, has_frontend) in [
-        (false, Holding::Interface, false),
-        (true, Holding::Interface, true),
-        (false, Holding::Nowhere, true),
-    ] {
+    for (guarded, owned, has_frontend) in
+        [(false, true, false), (true, true, true), (false, false, true)]
+    {
         let (mut view, port) = beside_proxy(&[1, 2]);
         view.has_service_proxy = false;
         balancer(&mut view, port).forwarding = Forwarding::Bypass;
         let vips = &mut Arc::make_mut(&mut view.config).vips;
-        vips.update(&port.0, |vip| (vip.guarded, vip.holding) = (guarded, holding));
+        vips.update(&port.0, |vip| vip.guarded = guarded);
+        if !owned {
+            view.standings.remove(&port.0);
+        }
         let (known, mut desired) = (view.clone(), plan(&view));
         assert_eq!(desired.dataplane.frontends.contains_key(&port), has_frontend);
         assert!(!has_frontend || is_delegated(&view, port));
