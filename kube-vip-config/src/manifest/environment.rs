@@ -85,7 +85,7 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     list.changed(&["enable_endpoints", "disable_service_updates", "mirror_dest_interface"]);
     list.changed(&["prometheus_details", "health_check_port"]);
     list.changed(&["vip_preserve_on_leadership_loss", "debounce_time"]);
-    list.changed(&["vip_cgrouproot"]);
+    list.changed(&["vip_cgrouproot", "vip_xdpmode"]);
     list.variables
 }
 

@@ -11,7 +11,7 @@ use kube_vip_kubernetes::services::Name;
 
 use super::OtherFamily;
 use crate::config::{
-    Announce, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker, VipInterface,
+    Announce, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker, VipInterface, XdpMode,
 };
 
 /// What `kube-vip manager` is to do.
@@ -45,6 +45,8 @@ pub struct Manager {
     pub conflict_detection: bool,
     /// The cgroup2 directory whose processes are led to backends, where it is not to be looked for.
     pub cgroup_root: Option<PathBuf>,
+    /// The hook for arriving packets.
+    pub xdp_mode: XdpMode,
     /// The owner's Node has a label.
     pub label_node: bool,
     /// Time between two announcements after the first burst.

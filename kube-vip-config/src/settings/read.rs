@@ -17,7 +17,7 @@ use super::manager::{
 use super::peers::named_peers;
 use super::resolve::{Origin, Problem, Settings};
 use crate::config::rules::LOWEST_PAGE_PORT;
-use crate::config::{Forwarding, SecretSource, VipInterface};
+use crate::config::{Forwarding, SecretSource, VipInterface, XdpMode};
 use crate::text::hosts::listen_address;
 use crate::text::{host_name, looks_like_a_name, quote, words};
 
@@ -91,6 +91,7 @@ impl Reader<'_> {
             keeps_data_plane: s.is_on("vip_keeponexit"),
             conflict_detection: s.is_on("vip_conflictdetection"),
             cgroup_root: self.some("vip_cgrouproot").map(PathBuf::from),
+            xdp_mode: self.xdp_mode(),
             label_node: s.is_on("enable_node_labeling"),
             announce_interval: Duration::from_millis(if interval < 500 { 3000 } else { interval }),
             kubernetes: Kubernetes {
@@ -136,6 +137,11 @@ impl Reader<'_> {
             "dual" => DnsMode::Dual,
             _ => DnsMode::First,
         }
+    }
+
+    fn xdp_mode(&self) -> XdpMode {
+        let word = self.settings.text("vip_xdpmode");
+        XdpMode::ALL.iter().find(|(known, _)| *known == word).map_or(XdpMode::Auto, |it| it.1)
     }
 
     fn mode(&mut self) -> Mode {
@@ -457,4 +463,23 @@ pub(super) fn forwarding(word: &str) -> Option<Forwarding> {
     }
     let known = Forwarding::ALL.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
     known.map(|(_, way)| *way)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::XdpMode;
+    use crate::settings::resolve;
+
+    #[test]
+    fn every_xdp_mode_is_accepted_and_nothing_else() {
+        let read = |word: &str| {
+            let variables = [("vip_arp", "1"), ("svc_enable", "1"), ("vip_xdpmode", word)];
+            let variables = variables.iter().map(|(name, it)| ((*name).into(), (*it).into()));
+            resolve(&Vec::new(), &variables.collect(), None).manager().ok().map(|it| it.xdp_mode)
+        };
+        for (word, mode) in XdpMode::ALL {
+            assert_eq!(read(word), Some(mode));
+        }
+        assert_eq!(read("offload"), None);
+    }
 }

@@ -13,8 +13,8 @@ use super::network::POD_RANGES;
 const CLUSTER: &str = "externalTrafficPolicy: Cluster";
 const LOCAL: &str = "externalTrafficPolicy: Local";
 
-/// The last two cases change the agents' settings.
-pub(super) const ALL: [Case; 10] = [
+/// The last three cases change the agents' settings.
+pub(super) const ALL: [Case; 11] = [
     ("Pods on nodes with agents", pods_beside_agents),
     ("a worker behind a router", worker_behind_router),
     ("policy Local on a worker", local_policy_on_worker),
@@ -25,6 +25,7 @@ pub(super) const ALL: [Case; 10] = [
     ("failover", failover),
     ("agents that disagree", disagreement),
     ("the announce-only setting with service security", announce_only_setting),
+    ("no ingress hook", no_ingress_hook),
 ];
 
 fn pods_beside_agents(cluster: &mut Cluster) -> Result<()> {
@@ -184,6 +185,13 @@ fn announce_only_setting(cluster: &mut Cluster) -> Result<()> {
     let _sshd = Server::start(owner, &[([0; 4], 22).into()])?;
     expect_access(cluster.host("c1"), (owner.v4(), 22).into(), true)?;
     expect_access(cluster.host("c1"), (announced.targets[0].ip(), 22).into(), false)
+}
+
+fn no_ingress_hook(cluster: &mut Cluster) -> Result<()> {
+    cluster.start_agents(&[("vip_xdpmode", "none")])?;
+    let service = cluster.serve("unhooked", &AGENTS, CLUSTER)?;
+    cluster.expect_outside(&service, KubeProxy)?;
+    cluster.expect_inside(&service)
 }
 
 /// The owner of a Service's address, and the other agent's node.

@@ -57,6 +57,10 @@ pub(super) const HOST: Group = Group {
             .flag("keepOnExit")
             .key("keepOnExit")
             .does("SIGTERM leaves kernel programs and connections to the next agent, for upgrades"),
+        setting("vip_xdpmode", Kind::Word(&["auto", "native", "tc", "generic", "none"]), "auto")
+            .flag("xdpMode")
+            .key("xdpMode")
+            .does("Hook for arriving packets: auto (native XDP where safe, else TC), native, tc, generic, none"),
         text("vip_cgrouproot")
             .flag("cgroupRoot")
             .key("cgroupRoot")

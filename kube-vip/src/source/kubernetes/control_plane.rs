@@ -93,6 +93,7 @@ pub(super) fn config(
         prometheus_server: manager.prometheus_server,
         prometheus_details: manager.prometheus_details || manager.prometheus_server.is_none(),
         health_check_port: manager.health_check_port,
+        xdp_mode: manager.xdp_mode,
         cgroup_root: manager.cgroup_root.clone(),
         ..Config::new(instance::file_name(&manager.instance), host.interface.clone(), local_peer)
     };
