@@ -94,7 +94,7 @@ fn cuts_and_losses_are_as_told() -> Result<()> {
 
 #[test]
 fn what_passes_is_captured_and_counted() -> Result<()> {
-    let lab = Lab::bridge(1, 1)?;
+    let lab = Lab::native(1, 1)?;
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _server = Server::on_port(node, 80)?;
     let capture = Capture::of_host(&lab, "n1")?;

@@ -79,9 +79,19 @@ const BARE: [&str; 10] = [
 ];
 
 /// Maps that nothing in this cluster fills: no backend is translated to, no client is
-/// limited or kept out, no packet is cut, no slot has moved.
-const UNFILLED: [&str; 8] =
-    ["AFFINITIES", "FRAGS", "NAT4", "NAT6", "RATES", "SOURCE_RANGES", "STRAYS4", "STRAYS6"];
+/// limited or kept out, no packet is cut, no slot has moved, the uplink is plain.
+const UNFILLED: [&str; 10] = [
+    "AFFINITIES",
+    "DEVICES",
+    "FRAGS",
+    "NAT4",
+    "NAT6",
+    "RATES",
+    "SOURCE_RANGES",
+    "STRAYS4",
+    "STRAYS6",
+    "VIP_MACS",
+];
 
 #[test]
 fn every_map_shows_its_fields_by_name() -> Result<()> {
@@ -99,7 +109,10 @@ fn every_map_shows_its_fields_by_name() -> Result<()> {
             for pin in pins {
                 let name = pin.rsplit('/').next().unwrap_or_default();
                 // Links are pinned beside the maps, and tables in a directory of their own.
-                if BARE.contains(&name) || name.contains('-') || name == "tables" {
+                if BARE.contains(&name)
+                    || name.contains('-')
+                    || ["tables", "ingress", "object"].contains(&name)
+                {
                     continue;
                 }
                 let wanted = left.remove(name).unwrap_or_default();
