@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -41,6 +42,16 @@ fn expect_served(cluster: &Cluster) -> Result<()> {
         report.expect_all(120)?;
         report.expect_even(&nodes, 0.6)
     })
+}
+
+/// Opens connections, and returns a step that uses each of them.
+fn open_connections(cluster: &Cluster) -> Result<impl FnMut() -> Result<()> + use<>> {
+    let mut held = Vec::new();
+    for vip in VIPS {
+        held.append(&mut cluster.client.connect(Burst::new((vip, 80), 10).hold())?.held);
+    }
+    ensure!(held.len() == 20);
+    Ok(move || held.iter_mut().try_for_each(|(_, connection)| connection.echo("still here")))
 }
 
 fn transfer(client: &Host, target: SocketAddr, bytes: u64) -> Result<()> {
@@ -137,13 +148,7 @@ fn auto_leaves_xdp_to_other_products() -> Result<()> {
 #[test]
 fn hooks_interoperate_and_change_without_losing_a_connection() -> Result<()> {
     Cluster::run_native(2, web, |cluster| {
-        let mut held = Vec::new();
-        for vip in VIPS {
-            held.append(&mut cluster.client.connect(Burst::new((vip, 80), 10).hold())?.held);
-        }
-        ensure!(held.len() == 20);
-        let echo = || held.iter_mut().try_for_each(|(_, connection)| connection.echo("still here"));
-        repeating(echo, || {
+        repeating(open_connections(cluster)?, || {
             for (name, xdp_mode) in
                 [("n1", "tc"), ("n2", "generic"), ("n2", "tc"), ("n1", "generic"), ("n1", "native")]
             {
@@ -157,6 +162,51 @@ fn hooks_interoperate_and_change_without_losing_a_connection() -> Result<()> {
             }
             Ok(())
         })
+    })
+}
+
+#[test]
+#[ignore = "needs the path of an agent that predates the TC hook in KUBE_VIP_RELEASED"]
+fn connections_survive_an_upgrade_from_generic_xdp_and_a_downgrade() -> Result<()> {
+    let released = PathBuf::from(
+        std::env::var_os("KUBE_VIP_RELEASED").context("KUBE_VIP_RELEASED is not set")?,
+    );
+    let current = lab::program()?;
+    let lab = Lab::native(2, 1)?;
+    let balancers = web(&lab);
+    let setup = Setup {
+        adapt: |config| config.xdp_mode = "auto",
+        launch: Launch::default().program(&released),
+        hosts: None,
+    };
+    let replace = |cluster: &mut Cluster, program: &Path, xdp_mode, hook| {
+        for name in ["n2", "n1"] {
+            let config =
+                Config { xdp_mode, ..Config::of(&cluster.lab, cluster.host(name), &balancers) };
+            let agent = cluster.agents.on(name);
+            agent.process().kill()?;
+            agent.replace_program(program);
+            agent.rewrite(&config)?;
+            agent.restart()?;
+            wait_for_hook(agent, hook, "")?;
+            expect_served(cluster)?;
+        }
+        anyhow::Ok(())
+    };
+    Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
+        repeating(open_connections(cluster)?, || {
+            replace(cluster, &current, "auto", "tc")?;
+            replace(cluster, &current, "generic", "generic")?;
+            replace(cluster, &released, "auto", "generic")?;
+            replace(cluster, &current, "auto", "tc")
+        })?;
+        // Straight from TC, connections may end, but no program stays behind.
+        replace(cluster, &released, "auto", "generic")?;
+        ensure!(
+            cluster.agents.on("n1").stop()?.success()
+                && !cluster.host("n1").has_balancer("eth0")?
+        );
+        Ok(())
     })
 }
 

@@ -327,7 +327,8 @@ fn clients_without_icmp_send_what_fits_if_told_to() -> Result<()> {
         }
         let counters = &cluster.agents.on("n1").status()?["counters"];
         ensure!(counters["too_big"].is_null(), "{counters}");
-        ensure!(counters["tunnelled"].as_u64() > Some(10_000), "{counters}");
+        // A GSO packet counts once.
+        ensure!(counters["tunnelled"].as_u64() > Some(40_000_000 >> 16), "{counters}");
         Ok(())
     })
 }

@@ -56,10 +56,7 @@ fn metrics_tell_what_has_happened() -> Result<()> {
         ensure!(value(&page, &lease("kube_vip_is_leader"))? == 1.0, "{page}");
         let left = value(&page, &format!("kube_vip_lease_remaining_seconds{{vip=\"{vip}\"}}"))?;
         ensure!(left > 0.0 && left < 0.2, "{left} s left of a lease of 180 ms");
-        ensure!(
-            page.contains("xdp=\"native\"}} 1") || page.contains("xdp=\"native\"} 1"),
-            "{page}"
-        );
+        ensure!(page.contains("xdp=\"tc\"} 1"), "{page}");
         ensure!(value(&page, "kube_vip_quorum_term")? >= 1.0);
 
         // The same over IPv6; and the VIP moves.

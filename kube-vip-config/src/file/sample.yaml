@@ -25,7 +25,7 @@ vip: 192.168.0.100
 # The network interface the virtual IP lives on. Further ones that packets arrive on and peers are
 # reached through: `interface: eth0,eth1`.
 interface: eth0
-# Overlay devices that carry replies to other hosts' Pods are found by their kind (vxlan, geneve);
+# Overlay devices that carry replies to other hosts' Pods are found by their kind (such as vxlan);
 # others are named: `replyDevices: [auto, "tun*"]`.
 
 # Tell the network where the virtual IP is, at once when it moves and again every three seconds.

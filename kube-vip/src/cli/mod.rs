@@ -28,7 +28,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 /// A virtual IP and load balancer for Kubernetes and for plain hosts.
 ///
 /// One of several hosts owns a virtual IP and answers for it; all of them balance what arrives
-/// there over backends on any of them, in the kernel, by XDP programs.
+/// there over backends on any of them, in the kernel, by eBPF programs.
 #[derive(Debug, Parser)]
 #[command(name = "kube-vip", version, propagate_version = false, max_term_width = 100)]
 #[command(after_help = EXAMPLES)]
