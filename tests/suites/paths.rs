@@ -85,7 +85,7 @@ fn connections_to(cluster: &Cluster, host: &str) -> Result<Vec<Connection>> {
 
 #[test]
 fn secured_ports_get_tunnels_before_and_after_failover() -> Result<()> {
-    let lab = Lab::bridge(3, 2)?;
+    let lab = Lab::native(3, 2)?;
     NODES.iter().try_for_each(|node| secure_port(&lab, node, &VIPS))?;
     lab::electing_in(lab, web)?.explain(|cluster| {
         for node in NODES {
@@ -128,6 +128,7 @@ fn a_path_degrades_step_by_step_and_recovers() -> Result<()> {
         await_path(cluster.agents.on("n1"), &["n2", "n3"], "fallback tunnel")?;
         await_path(cluster.agents.on("n2"), &["n1", "n3"], "link")?;
         expect_served(cluster, &NODES, true)?;
+        held.iter_mut().try_for_each(|it| it.upload(10_000_000))?;
         expect_metric(cluster, 1)?;
         let text = cluster.agents.on("n1").cli(&["status"])?;
         ensure!(text.contains("forwarding to n2 through a tunnel"), "{text}");
@@ -148,6 +149,11 @@ fn a_path_degrades_step_by_step_and_recovers() -> Result<()> {
         await_path(cluster.agents.on("n1"), &["n2", "n3"], "nat")?;
         expect_served(cluster, &NODES, false)?;
         let mut translated = connections_to(cluster, "n2")?;
+        cluster.agents.on("n1").process().kill()?;
+        cluster.agents.on("n1").restart()?;
+        cluster.agents.on("n1").wait_ready()?;
+        translated.iter_mut().try_for_each(|it| it.echo("while paths are probed again"))?;
+        await_path(cluster.agents.on("n1"), &["n2", "n3"], "nat")?;
 
         cluster.lab.wire().shell("nft delete table netdev ports")?;
         await_path(cluster.agents.on("n1"), &["n2", "n3"], "link")?;
@@ -193,7 +199,7 @@ fn a_routed_peer_gets_nat_when_its_tunnel_is_filtered() -> Result<()> {
         IpAddr::V4(Ipv4Addr::new(10, 77, 1, 100)),
         IpAddr::V6(Ipv6Addr::new(0xfd77, 0, 0, 1, 0, 0, 0, 0x100)),
     ];
-    let lab = Lab::new(&Topology::routed(&[&["n1", "c1"], &["n2"]])?)?;
+    let lab = Lab::new(&Topology::routed(&[&["n1", "c1"], &["n2"]])?.native())?;
     let web = Balancer::new("web", Transport::Tcp, 80, backends([lab.host("n2")], BACKEND_PORT));
     let setup = Setup { adapt: |config| config.vips = VIPS.to_vec(), ..Setup::default() };
     Cluster::start_as(lab, &[web], setup)?.explain(|cluster| {
