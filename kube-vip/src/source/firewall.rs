@@ -159,7 +159,10 @@ fn named_frontend<'a>(
     rule.addresses().into_iter().find_map(|vip| {
         let ports = balanced.frontends.starting_at(&(vip, 0, Protocol::Tcp));
         let mut ports = ports.take_while(|(port, _)| port.0 == vip);
-        ports.find(|(port, it)| !it.host_address && rule.matches(vip, port.2 as u8, port.1))
+        // A delegated port's packets reach netfilter unchanged.
+        ports.find(|(port, it)| {
+            !it.host_address && it.delegated.is_none() && rule.matches(vip, port.2 as u8, port.1)
+        })
     })
 }
 
