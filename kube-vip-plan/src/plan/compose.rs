@@ -70,6 +70,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             addresses_expire,
             cut_off: view.cut_off,
             mss: mss::plan(config.mss_clamp, &nodes, &detours),
+            stopped: frontends::stopped(view, &detours),
             nodes,
             detours,
             drain_timeout: config.drain_timeout,

@@ -96,7 +96,10 @@ pub struct DataPlane {
     pub senders: BTreeMap<Mac, String>,
     /// Hosts that take part, by id.
     pub nodes: BTreeMap<String, Node>,
-    /// Of those, peers that some packets go to in another way, by [`Detour`]'s name.
+    /// Names in `nodes` and `detours` that get no second chances: the host's programs were removed, so its service
+    /// proxy would reset a segment instead of passing it on.
+    pub stopped: BTreeSet<String>,
+    /// Of `nodes`, peers that some packets go to in another way, by [`Detour`]'s name.
     pub detours: BTreeMap<String, Detour>,
     /// Where translated packets go next, by a name for each: hosts without agent, or routers.
     pub hops: BTreeMap<String, NextHop>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
-pub(super) use self::delegation::needs_frontend;
+pub(super) use self::delegation::{needs_frontend, stopped};
 use super::changes::Changes;
 use super::places::Places;
 use super::vips::{Vips, host_addresses, is_owned};

@@ -100,6 +100,10 @@ impl<'a> Finder<'a> {
         }
         let port = flow.port()?;
         let frontend = self.world.frontends.get(&port)?;
+        // Each node's table leads to its own service proxy, so segments stay at the owner, as with an empty slot.
+        if frontend.frontend.delegated.is_some() && !frontend.frontend.routed {
+            return Some((0, false));
+        }
         let slots = self.tables.entry(port).or_insert_with(|| frontend.slots());
         Some((*slots.get(frontend.slot(flow)?)?, frontend.frontend.routed))
     }

@@ -24,6 +24,9 @@ const SETTINGS: [(&str, &str); 9] = [
     ("FELIX_LOGSEVERITYSYS", "none"),
 ];
 
+/// Felix exits with 129 to have calico-node restart it, as when a link goes down and the detected MTU changes.
+const SUPERVISOR: &str = r#"while setpriv --pdeathsig KILL "$0"; [ $? = 129 ]; do :; done"#;
+
 /// What calico-node creates before it starts Felix.
 const OBJECTS: &str = "\
 {apiVersion: crd.projectcalico.org/v1, kind: ClusterInformation, metadata: {name: default}, spec: {datastoreReady: true}}
@@ -69,7 +72,8 @@ fn start_felix(services: &Services) -> Result<Vec<Process>> {
     for node in services.lab.nodes() {
         // A restarted Felix appends to its predecessor's log.
         fs::write(node.directory().join("felix.out"), "")?;
-        let mut command = node.command(&program);
+        let mut command = node.command("sh");
+        command.args(["-c", SUPERVISOR]).arg(&program);
         command.envs(SETTINGS).env("FELIX_FELIXHOSTNAME", node.name());
         command.env("KUBECONFIG", services.server.kubeconfig());
         daemons.push(node.spawn("felix", command)?);

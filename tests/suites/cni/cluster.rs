@@ -59,10 +59,11 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts or replaces the agents.
+    /// Starts or replaces the agents. n2 goes first to become the owner, which is the harder case: its second
+    /// chances visit the workers before n1.
     pub(super) fn start_agents(&mut self, settings: &[(&str, &str)]) -> Result<()> {
-        AGENTS.iter().try_for_each(|node| self.services.start_agent(node, settings))?;
-        AGENTS.iter().try_for_each(|node| {
+        AGENTS.iter().rev().try_for_each(|node| {
+            self.services.start_agent(node, settings)?;
             eventually(TIMEOUT, "a ready agent", || {
                 self.services.agent(node).wait_ready().map(drop)
             })

@@ -6,13 +6,14 @@
 //! A port is delegated as a whole. The proxy picks among all Pods, so giving it only the slots of unreachable ones
 //! would starve those.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::config::{Forwarding, LoadBalancer, Peer};
 use crate::plan::places::Places;
 use crate::plan::vips::Vips;
-use crate::plan::{Backend, Frontend, Way, nat, peers};
-use crate::view::{Hop, View};
+use crate::plan::{Backend, Detour, Frontend, Way, nat, peers};
+use crate::view::{Hop, Probe, View};
 
 /// Whether a Service port has a frontend. A bypassed one needs it only where the eBPF programs would otherwise drop or
 /// refuse its packets. That includes nodes without the address, to which an owner with older settings still forwards.
@@ -38,6 +39,25 @@ pub(super) fn apply(
         let proxy = Backend::new(Some((&places.view.config.local_peer.id).into()), 1, Way::Here);
         frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
     }
+}
+
+/// See [`DataPlane::stopped`](crate::plan::DataPlane::stopped). A silent peer is not included, because its connections
+/// may outlast a partition.
+pub(in crate::plan) fn stopped(
+    view: &View,
+    detours: &BTreeMap<String, Detour>,
+) -> BTreeSet<String> {
+    let has_left = |address: &IpAddr| view.probes.get(address) == Some(&Probe::Left);
+    let peers = view
+        .config
+        .remote_peers
+        .iter()
+        .filter(|peer| view.has_service_proxy && peer.addresses.iter().any(has_left));
+    let names = peers.flat_map(|peer| {
+        let detours = detours.iter().filter(|(_, detour)| detour.peer == peer.id);
+        detours.map(|(name, _)| name).chain([&peer.id])
+    });
+    names.cloned().collect()
 }
 
 /// Why the service proxy serves a port better.

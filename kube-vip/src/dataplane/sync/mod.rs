@@ -387,7 +387,8 @@ impl Mirror {
         sure: bool,
     ) -> Result<Changes, SyncError> {
         let clients = self.keep_clients(maps, delta, recipes)?;
-        let kept = self.kept_nodes(desired);
+        let stopped = desired.stopped.iter().filter_map(|name| self.node_id(desired, name));
+        let kept = &self.kept_nodes(desired) - &stopped.collect();
         let tables = self.swap_tables(maps, recipes.to_vec(), &kept)?;
         let besides = match sure {
             true => Vec::new(),
