@@ -6,6 +6,7 @@ mod kernels {
     mod cards;
     mod confined;
     mod host;
+    mod ipvs;
     mod pages;
     mod stacked;
     mod verifier;

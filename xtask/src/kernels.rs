@@ -62,7 +62,13 @@ const KERNELS: [Kernel; 4] = [
 ];
 
 /// What the tests that need them are called.
-const TESTS: [&str; 3] = ["kernels::confined::", "kernels::host::", "kernels::verifier::"];
+const TESTS: [&str; 5] = [
+    "kernels::confined::",
+    "kernels::host::",
+    "kernels::ipvs::",
+    "kernels::stacked::",
+    "kernels::verifier::",
+];
 
 /// Their test program, and its package.
 const PROGRAM: &str = "kernels";
@@ -86,7 +92,7 @@ pub(crate) fn ensure_for(
 /// The directory that has them, with what runs them.
 pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<PathBuf> {
     setup(&[Need::Machines], toolchain)?;
-    Store::with(&KERNELS, &[])
+    Store::with(&KERNELS, &[BUSYBOX])
 }
 
 fn setup(needs: &[Need], toolchain: ToolchainArgs) -> Result<()> {
@@ -104,6 +110,14 @@ struct Tools {
     architecture: &'static str,
     packages: &'static [&'static str],
 }
+
+/// The shell of guests with this machine's architecture.
+const BUSYBOX: Tools = Tools {
+    name: "busybox-amd64",
+    release: "trixie",
+    architecture: "amd64",
+    packages: &["busybox-static"],
+};
 
 /// Installed, these would start as services of the machine.
 const ROUTERS: Tools = Tools {
