@@ -36,6 +36,7 @@ const SHOWN: Duration = Duration::from_secs(10);
 /// The annotation on this host's Node. It is written once, and again when the API shows another.
 #[derive(Debug)]
 pub struct Annotation {
+    text: watch::Sender<String>,
     end: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
@@ -51,20 +52,26 @@ impl Annotation {
         trouble: watch::Sender<Option<String>>,
     ) -> Self {
         let (end, ended) = oneshot::channel();
+        let text = watch::Sender::new(text.to_owned());
         let writer = Writer {
             server: Occasional::new(server),
             node: node.to_owned(),
             key,
-            text: text.to_owned(),
+            text: text.subscribe(),
             nodes,
             trouble,
         };
-        Self { end, task: tokio::spawn(writer.run(ended)) }
+        Self { text, end, task: tokio::spawn(writer.run(ended)) }
+    }
+
+    /// Replaces the text.
+    pub fn set(&self, text: String) {
+        self.text.send_replace(text);
     }
 
     /// Takes it away, and ends when that is done or after `patience`.
     pub async fn stop(self, patience: Duration) {
-        let Self { end, mut task } = self;
+        let Self { end, mut task, .. } = self;
         let _ = end.send(());
         if timeout(patience, &mut task).await.is_err() {
             task.abort();
@@ -76,7 +83,7 @@ struct Writer {
     server: Occasional,
     node: String,
     key: &'static str,
-    text: String,
+    text: watch::Receiver<String>,
     nodes: watch::Receiver<Option<Nodes>>,
     trouble: watch::Sender<Option<String>>,
 }
@@ -97,12 +104,13 @@ impl Writer {
         let mut pause = RETRY;
         loop {
             if self.is_shown() != Some(false) {
-                if self.nodes.changed().await.is_err() {
-                    return;
+                tokio::select! {
+                    changed = self.nodes.changed() => if changed.is_err() { return },
+                    Ok(()) = self.text.changed() => {}
                 }
                 continue;
             }
-            let text = self.text.clone();
+            let text = self.text.borrow().clone();
             let result = self.write(Some(&text)).await;
             let failed = result.is_err();
             self.log(result.err().map(|error| trouble::of_request(&error)));
@@ -114,7 +122,10 @@ impl Writer {
             }
             pause = RETRY;
             let shown = async {
-                while self.is_shown() == Some(false) && self.nodes.changed().await.is_ok() {}
+                while self.is_shown() == Some(false)
+                    && *self.text.borrow() == text
+                    && self.nodes.changed().await.is_ok()
+                {}
             };
             let _ = timeout(SHOWN, shown).await;
         }
@@ -124,7 +135,7 @@ impl Writer {
     fn is_shown(&mut self) -> Option<bool> {
         let nodes = self.nodes.borrow_and_update();
         let own = nodes.as_ref()?.get(&self.node)?;
-        Some(own.peers.get(self.key) == Some(&self.text))
+        Some(own.peers.get(self.key) == Some(&*self.text.borrow()))
     }
 
     async fn write(&mut self, text: Option<&str>) -> kube::Result<()> {

@@ -40,7 +40,7 @@ pub struct Discovery {
     /// Where this agent listens.
     pub port: u16,
     /// The addresses of this node that its object does not have.
-    pub addresses: Vec<IpAddr>,
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// Addresses that are no certain node's.
     pub vips: Vec<IpAddr>,
     /// The nodes, as the API has them.
@@ -81,21 +81,31 @@ impl Discovery {
             mesh = self.listen(&receiver, &trouble) => mesh,
             _ = &mut ended => return,
         };
-        let (key, leases, addresses) = (mesh.key(), self.leases, self.addresses.clone());
-        let card = PeerAnnotation { port: self.port, key, leases, addresses };
-        let card = serde_json::to_string(&card).expect("numbers and texts");
+        let card = self.card(&mesh);
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
         let annotation = Annotation::start(server, &self.node, (self.key, &card), nodes, trouble);
         post.send_replace(Some(mesh.post()));
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
-            mesh.know(self.others(&known, &card));
+            // The key identifies this agent, whichever of its addresses the API shows.
+            let shown = known.get(&self.node).and_then(|it| it.peers.get(self.key));
+            let is_own = |text: &&String| {
+                serde_json::from_str(text).is_ok_and(|it: PeerAnnotation| it.key == mesh.key())
+            };
+            mesh.know(self.others(&known, shown.filter(is_own).unwrap_or(&card)));
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
+                Ok(()) = self.addresses.changed() => annotation.set(self.card(&mesh)),
                 _ = &mut ended => break,
             }
         }
         annotation.stop(PARTING).await;
+    }
+
+    fn card(&self, mesh: &Mesh) -> String {
+        let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
+        serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses })
+            .expect("numbers and texts")
     }
 
     /// Whom this agent can talk with: nobody before the API shows its own `card`, since they would not
@@ -191,7 +201,7 @@ mod tests {
             node: "n1".to_owned(),
             key,
             port: 10000,
-            addresses: Vec::new(),
+            addresses: watch::channel(Vec::new()).1,
             vips: vec!["10.0.0.100".parse().unwrap()],
             nodes: watch::channel(None).1,
             leases: 1,

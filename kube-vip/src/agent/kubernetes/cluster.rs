@@ -71,7 +71,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         node: manager.node.clone(),
         key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
         port: manager.peer_port,
-        addresses: watches.link_addresses,
+        addresses: watches.link_address_updates,
         vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
         nodes,
         leases: manager.services.as_ref().map_or(1, |services| services.leases),

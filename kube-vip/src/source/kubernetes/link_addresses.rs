@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
+use tokio::sync::watch;
 
 use crate::config::{Config, Peer, is_network};
 use crate::peer_annotation;
@@ -14,9 +15,25 @@ use crate::source::links::Links;
 /// A node tells of so many at most.
 const MOST: usize = 16;
 
-/// What this node tells.
-pub(super) fn own(config: &Config, links: &Links) -> Vec<IpAddr> {
-    let Peer { addresses, pods, .. } = &config.local_peer;
+/// The addresses that this node publishes. An interface for Services may be added while the agent runs.
+pub(super) fn follow_own(
+    local: Peer,
+    mut links: watch::Receiver<Links>,
+) -> watch::Receiver<Vec<IpAddr>> {
+    let (sender, receiver) = watch::channel(own(&local, &links.borrow()));
+    tokio::spawn(async move {
+        while links.changed().await.is_ok() && !sender.is_closed() {
+            let now = own(&local, &links.borrow());
+            if now != *sender.borrow() {
+                sender.send_replace(now);
+            }
+        }
+    });
+    receiver
+}
+
+fn own(local: &Peer, links: &Links) -> Vec<IpAddr> {
+    let Peer { addresses, pods, .. } = local;
     let is_further =
         |ip: &IpAddr| !addresses.contains(ip) && !pods.iter().any(|it| it.contains(ip));
     networks(links).map(IpNet::addr).filter(is_further).take(MOST).collect()
@@ -75,7 +92,8 @@ mod tests {
 
     #[test]
     fn a_node_tells_what_its_object_does_not_have() {
-        let told: Vec<_> = own(&config(), &links()).iter().map(ToString::to_string).collect();
+        let told: Vec<_> =
+            own(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
         assert_eq!(told, ["10.1.0.1", "fd01::1"]);
     }
 

@@ -41,6 +41,8 @@ pub struct Watches {
     pub reserved: Reserved,
     /// The addresses of this node that its object does not have.
     pub link_addresses: Vec<IpAddr>,
+    /// The same, as interfaces come and go.
+    pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
 }
 
 /// Follows the cluster. It begins without the API server: the first one of a cluster may only come up once its virtual
@@ -99,6 +101,9 @@ pub async fn follow(
     if node.claims.answered().await {
         (config, ports) = node.look(&mut following, &BTreeMap::new())?;
     }
+    let link_address_updates =
+        link_addresses::follow_own(config.local_peer.clone(), node.links.clone());
+    let link_addresses = link_address_updates.borrow().clone();
     let watches = Watches {
         nodes: following.nodes(),
         services: following.services(),
@@ -107,7 +112,8 @@ pub async fn follow(
             names: following.names(),
             facts: node.claims.facts(),
         },
-        link_addresses: link_addresses::own(&config, &node.links.borrow()),
+        link_addresses,
+        link_address_updates,
     };
     let (sender, changes) = mpsc::channel(1);
     tokio::spawn(node.follow((config.clone(), ports.clone()), following, sender));
