@@ -86,23 +86,23 @@ impl Instance {
 
 #[test]
 fn whoever_of_two_instances_leaves_or_returns_the_other_loses_nothing() -> Result<()> {
-    two_instances(Lab::native(3, 1)?, "native")
+    two_instances(&Lab::native(3, 1)?, "native")
 }
 
 #[test]
 fn two_instances_share_an_interface_at_tc() -> Result<()> {
-    two_instances(Lab::bridge(3, 1)?, "tc")
+    two_instances(&Lab::bridge(3, 1)?, "tc")
 }
 
-fn two_instances(lab: Lab, hook: &str) -> Result<()> {
+fn two_instances(lab: &Lab, hook: &str) -> Result<()> {
     let serve = |node| Ok([0, 1].map(|number| Server::on_port(node, BACKEND_PORT + number)));
     let servers = lab.nodes().map(serve).collect::<Result<Vec<_>>>()?;
     let _servers = servers.into_iter().flatten().collect::<Result<Vec<_>>>()?;
     let found = lab.nodes().map(Host::snapshot).collect::<Result<Vec<_>>>()?;
     let client = Client::start(lab.host("c1"))?;
     let other = ["10.77.0.99", "fd77::99"].map(|vip| vip.parse().expect("an address"));
-    let mut first = Instance::start(&lab, "first", VIPS, 0)?;
-    let mut second = Instance::start(&lab, "second", other, 1)?;
+    let mut first = Instance::start(lab, "first", VIPS, 0)?;
+    let mut second = Instance::start(lab, "second", other, 1)?;
     let test = |first: &mut Instance, second: &mut Instance| -> Result<()> {
         for node in NODES {
             let uplink = second.on(node).status()?["uplinks"][0].clone();

@@ -9,7 +9,7 @@ use crate::view::Link;
 type Links = BTreeMap<String, Link>;
 
 /// Drivers that take an XDP program by reconfiguring their queues, without renegotiating the link.
-const NATIVE_DRIVERS: [&str; 4] = ["virtio_net", "mlx5_core", "i40e", "ice"];
+const NATIVE_DRIVERS: [&str; 3] = ["virtio_net", "mlx5_core", "ice"];
 
 /// Drivers on which even an attached program does harm (Linux 6.12).
 const HARMFUL_DRIVERS: [(&str, &str); 3] = [
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn auto_never_attaches_xdp_to_a_driver_that_may_reset_its_link() {
         for driver in
-            ["igc", "igb", "ixgbe", "stmmaceth", "vmxnet3", "vif", "bcmgenet", "r8169", ""]
+            ["igc", "igb", "ixgbe", "i40e", "stmmaceth", "vmxnet3", "vif", "bcmgenet", "r8169", ""]
         {
             let uplink = &choose(Auto, 1, &[("eth0", card(driver))])["eth0"];
             assert_tc(uplink, driver);

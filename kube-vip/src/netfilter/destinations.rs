@@ -138,7 +138,7 @@ impl<'a> Parser<'a> {
             "payload" => self.payload(body)?,
             // `NFT_META_L4PROTO`.
             "meta" => {
-                self.load(register(body, 1)?, (number(body, 2)? == 16).then_some(Field::Protocol))
+                self.load(register(body, 1)?, (number(body, 2)? == 16).then_some(Field::Protocol));
             }
             "ct" => {
                 // `NFT_CT_PROTO_DST`, `NFT_CT_DST_IP` and `NFT_CT_DST_IP6`, in `IP_CT_DIR_ORIGINAL`.

@@ -24,7 +24,7 @@ use crate::config::XdpMode;
 use crate::plan::Uplink;
 
 /// The time that a link gets to renegotiate after its driver has reset it.
-const RESET_TIMEOUT: Duration = Duration::from_secs(15);
+const RESET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bounds of the backoff between moves to the front of a TC chain.
 const MIN_MOVE_DELAY: Duration = Duration::from_secs(1);
