@@ -100,6 +100,7 @@ fn secured_ports_get_tunnels_before_and_after_failover() -> Result<()> {
         for agent in cluster.agents.all() {
             let counters = &agent.status()?["counters"];
             ensure!(counters["address_conflict"].is_null(), "{counters}");
+            ensure!(counters["too_big"].is_null(), "the MSS was not clamped: {counters}");
         }
         cluster.lab.unplug(&owner)?;
         cluster.lab.owner_other_than(&owner, VIPS[0])?;

@@ -69,7 +69,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             abandoned_after: config.abandoned_after,
             addresses_expire,
             cut_off: view.cut_off,
-            mss: mss::plan(config.mss_clamp, &nodes, &detours),
+            mss: mss::of(view, &nodes, &detours),
             stopped: frontends::stopped(view, &detours),
             nodes,
             detours,

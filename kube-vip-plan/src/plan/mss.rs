@@ -1,16 +1,37 @@
-//! The most that clients may be told to send in a TCP segment, where the file limits it.
+//! The most that clients may be told to send in a TCP segment.
 
 use std::collections::BTreeMap;
 
-use super::{Detour, Mss, Node, Through};
+use super::{Detour, Mss, Node, Through, paths};
 use crate::config::MssClamp;
+use crate::view::View;
 
 /// Bytes of an IP header without options and extension headers.
 const HEADER4: u32 = 20;
 const HEADER6: u32 = 40;
 const TCP: u32 = 20;
 
-pub(super) fn plan(
+/// A peer may fall back to a tunnel that no setting asked for, so clients must not need ICMP to find its MTU.
+pub(super) fn of(
+    view: &View,
+    nodes: &BTreeMap<String, Node>,
+    detours: &BTreeMap<String, Detour>,
+) -> Mss {
+    let configured = plan(view.config.mss_clamp, nodes, detours);
+    let tunnelling =
+        view.config.remote_peers.iter().filter(|peer| paths::needs_tunnel(&view.probes, peer));
+    let limit = |v4, header, configured| {
+        let hops = tunnelling.clone().filter_map(|peer| nodes.get(&peer.id)?.hop(v4));
+        hops.map(|hop| fits(hop.mtu, 2 * header + TCP))
+            .chain([configured])
+            .filter(|mss| *mss != 0)
+            .min()
+            .unwrap_or(0)
+    };
+    Mss { v4: limit(true, HEADER4, configured.v4), v6: limit(false, HEADER6, configured.v6) }
+}
+
+fn plan(
     clamp: MssClamp,
     nodes: &BTreeMap<String, Node>,
     detours: &BTreeMap<String, Detour>,

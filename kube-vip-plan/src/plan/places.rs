@@ -123,7 +123,7 @@ impl<'a> Places<'a> {
                     .or_else(|| peers::lacks(view, balancer, peer, vip));
                 match (through, obstacle) {
                     (Some(Through::Tunnel), _) if method == Forwarding::DirectRoute => {
-                        excluded("the peer is behind a router")
+                        excluded("the peer can only be reached through a tunnel")
                     }
                     (Some(Through::Link), None) if method == Forwarding::Tunnel => {
                         let tunnel = detours.get(&Detour::tunnel(&peer.id));
