@@ -108,6 +108,7 @@ pub const CLIENT_AFFINITY: u32 = 1;
 
 /// Flag of [`Frontend`]: it is on a host's own address, where the kernel may have connections of its
 /// own at that port: what has no flow here is left to it.
+/// A port that is left to a service proxy has this flag too.
 pub const HOST_ADDRESS: u32 = 2;
 
 /// Flag of [`Frontend`]: connections that are translated come from this host's own address, with

@@ -14,7 +14,7 @@ use crate::tcp::{Line, Plan, compare};
 const ADDRESS: &str = "10.77.0.110";
 
 /// The programs that a packet may meet.
-const PROGRAMS: [&str; 2] = ["kube_vip_xdp", "kube_vip_egress"];
+const PROGRAMS: [&str; 2] = ["kube_vip_tc", "kube_vip_egress"];
 
 pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let mut cluster = Services::start(&[])?;

@@ -142,7 +142,12 @@ fn auto_leaves_xdp_to_other_products() -> Result<()> {
     node.shell("ip link add cali0123 type veth")?;
     wait_for_hook(&mut agent, "tc", "Calico")?;
     ensure!(node.xdp_program("tap0")?.is_none(), "Calico would keep trying to remove the program");
-    Ok(())
+
+    // All that Felix shows of itself on a Canal node without Pods.
+    agent.process().kill()?;
+    node.shell("ip link del cali0123; mkdir -p /sys/fs/bpf/calico/xdp")?;
+    agent.restart()?;
+    wait_for_hook(&mut agent, "tc", "Calico")
 }
 
 #[test]

@@ -62,7 +62,8 @@ const KERNELS: [Kernel; 4] = [
 ];
 
 /// What the tests that need them are called.
-const TESTS: [&str; 5] = [
+const TESTS: [&str; 6] = [
+    "kernels::cards::",
     "kernels::confined::",
     "kernels::host::",
     "kernels::ipvs::",

@@ -2,6 +2,7 @@
 //! together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use tracing::{info, warn};
@@ -18,6 +19,10 @@ use crate::plan::{DataPlane, Uplink, shares_tc_with};
 
 /// An interface that could not be attached to is tried again this often.
 const RETRY: Duration = Duration::from_secs(10);
+
+/// Felix creates this when it manages XDP. The plan sees only Calico's devices, and with Canal a node without Pods
+/// has none.
+const CALICO_PINS: &str = "/sys/fs/bpf/calico/xdp";
 
 /// What the programs are attached to.
 #[derive(Default)]
@@ -65,6 +70,14 @@ impl Interfaces {
         if self.devices.as_ref() != Some(&devices) {
             devices.write(&mut means.object.maps)?;
             self.devices = Some(devices);
+        }
+        let auto =
+            desired.uplinks.iter().find(|(_, it)| it.xdp == XdpMode::Auto || it.keeps_native);
+        if let Some((name, _)) =
+            auto.filter(|_| self.fallback.is_none() && Path::new(CALICO_PINS).exists())
+        {
+            self.fallback =
+                Some((name.clone(), "Calico manages the XDP hook on this host".to_owned()));
         }
         // Others send packets here, on all links, once the first uplink answers them: it comes last.
         let local = desired.nodes.values().find(|node| node.local);
