@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::nodes::link;
 use super::{Detour, Mss, Node, Through, paths};
 use crate::config::MssClamp;
 use crate::view::View;
@@ -18,8 +19,11 @@ pub(super) fn of(
     detours: &BTreeMap<String, Detour>,
 ) -> Mss {
     let configured = plan(view.config.mss_clamp, nodes, detours);
-    let tunnelling =
-        view.config.remote_peers.iter().filter(|peer| paths::needs_tunnel(&view.probes, peer));
+    // Behind a router the tunnel is no surprise, and `mssClamp` decides.
+    let tunnelling = view.config.remote_peers.iter().filter(|peer| {
+        paths::needs_tunnel(&view.probes, peer)
+            && peer.addresses.iter().any(|address| link(view, *address).is_some())
+    });
     let limit = |v4, header, configured| {
         let hops = tunnelling.clone().filter_map(|peer| nodes.get(&peer.id)?.hop(v4));
         hops.map(|hop| fits(hop.mtu, 2 * header + TCP))
