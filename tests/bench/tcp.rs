@@ -44,7 +44,8 @@ impl Plan {
         if quick {
             Self { samples: 1, each: Duration::from_millis(300) }
         } else {
-            Self { samples: 5, each: Duration::from_millis(1000) }
+            // A shared machine's speed changes by a fifth from second to second, so compared samples must be close.
+            Self { samples: 61, each: Duration::from_millis(100) }
         }
     }
 }
@@ -105,7 +106,9 @@ pub(crate) fn compare(lines: &mut [Line], client: &Client, host: &Host, plan: &P
     }
     for sample in 1..=plan.samples {
         progress(&format!("real TCP: sample {sample} of {}", plan.samples));
-        for line in lines.iter_mut() {
+        for index in 0..lines.len() {
+            // In alternating order, so that no line always follows the same one.
+            let line = &mut lines[if sample % 2 == 0 { index } else { lines.len() - 1 - index }];
             line.sample(client, host, plan.each).with_context(|| line.name)?;
         }
     }
