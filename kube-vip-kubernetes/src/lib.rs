@@ -21,6 +21,7 @@ mod metadata;
 pub mod nodes;
 mod objects;
 pub mod own_node;
+pub mod ownership;
 pub mod pools;
 pub mod requests;
 pub mod secrets;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 pub use kube_vip_bgp::fuzzing::{bfd, bgp};
 use kube_vip_common::probe::{Message, WORDS};
-pub use kube_vip_kubernetes::fuzzing::pool;
+pub use kube_vip_kubernetes::fuzzing::{pool, registry};
 pub use kube_vip_quorum::fuzzing::{question, state, stream};
 use kube_vip_quorum::transport::Secrets;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
@@ -44,6 +44,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("pool", pool),
     ("probe", probe),
     ("question", question),
+    ("registry", registry),
     ("rule", rule),
     ("secret", secret),
     ("settings", settings),

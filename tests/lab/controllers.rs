@@ -17,14 +17,23 @@ const CONTROLLERS: &str = "serviceaccount-controller,endpointslice-controller";
 
 /// Starts them beside an API server.
 pub fn controllers(server: &ApiServer) -> Result<Process> {
+    controller_manager(server, "kube-controller-manager", CONTROLLERS)
+}
+
+/// Starts the controller that deletes objects whose owner is gone.
+pub fn garbage_collector(server: &ApiServer) -> Result<Process> {
+    controller_manager(server, "garbage-collector", "garbage-collector-controller")
+}
+
+fn controller_manager(server: &ApiServer, name: &str, controllers: &str) -> Result<Process> {
     let host = server.host();
     let mut command = kubernetes_command(host, "kube-controller-manager")?;
     command.arg("--kubeconfig").arg(server.kubeconfig());
-    command.arg(format!("--controllers={CONTROLLERS}"));
+    command.arg(format!("--controllers={controllers}"));
     // It would make an RSA key for a port that nobody asks.
     command.arg("--secure-port=0");
     command.args(["--leader-elect=false", "--use-service-account-credentials=false"]);
-    host.spawn("kube-controller-manager", command)
+    host.spawn(name, command)
 }
 
 /// Starts kube-proxy on a node, and waits for its rules.

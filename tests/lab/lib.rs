@@ -92,7 +92,7 @@ pub use config::{Balancer, Config, Peer, Transport, backends};
 pub use connection::{Attempt, Connection, Who, ask_by_datagram};
 pub use contender::{ClientGo, Contender, Contest};
 pub use control_plane::{ControlPlane, LEASE, kubectl, managing};
-pub use controllers::{controllers, kube_proxy, kube_proxy_with};
+pub use controllers::{controllers, garbage_collector, kube_proxy, kube_proxy_with};
 pub use credentials::{Credentials, User};
 pub use dice::Dice;
 pub use election::{SECRET, STATE_DIR, by_quorum, electing, electing_in, electing_over};

@@ -28,6 +28,7 @@ mod fence;
 mod files;
 mod firewall;
 mod flags;
+mod handover;
 mod health;
 mod hooks;
 mod http;

@@ -33,10 +33,11 @@ const FEW: [(&str, usize); 4] =
 const LONGEST: Duration = Duration::from_secs(600);
 
 /// Programs that run beside the others, with a nice value: those that only compute and look at no clock make way.
-const BESIDE: [(&str, i8); 6] = [
+const BESIDE: [(&str, i8); 7] = [
     ("kube_vip", crew::NICE),
     ("differential", LOWEST),
     ("simulation", LOWEST),
+    ("ownership", LOWEST),
     ("kube_vip_config", LOWEST),
     ("kube_vip_quorum", 0),
     ("loopback", 0),

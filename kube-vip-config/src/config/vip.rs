@@ -29,6 +29,8 @@ pub struct Vip {
     pub needs_local_server: bool,
     /// A DNS name of the control plane resolves to it.
     pub named: bool,
+    /// It exists only for Services, so its owner records it in the address registry.
+    pub of_service: bool,
     /// Only its balanced ports can be reached.
     pub guarded: bool,
     /// Its entries in connection tracking are deleted when this host takes it.
@@ -70,8 +72,7 @@ pub enum Owner {
     Lease {
         /// `None` is the main Lease, which the settings name.
         name: Option<LeaseName>,
-        /// Leases of further Services at the address that were made in the same second: a node that does not know
-        /// all of these Services yet may go by one of their Leases.
+        /// Leases of the other Services at the address. Go kube-vip answers under any of them.
         tied: BTreeSet<LeaseName>,
     },
     /// All hosts at once: routers choose among them.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use kube_vip_kubernetes::ownership::REGISTRY;
 use serde_json::{Value, json};
 
 use super::rbac::Feature;
@@ -63,6 +64,9 @@ pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
     }
     if duties.elects_each || role {
         rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
+    } else if duties.services {
+        // Agents with svc_election may still hold a Service's own Lease.
+        rules.push(rule(LEASES, &["leases"], &["list"]));
     }
     rules
 }
@@ -108,6 +112,7 @@ pub(super) fn leases(settings: &Settings, features: &[Feature]) -> BTreeMap<Stri
         let first = settings.text("svc_leasename");
         let number: u32 = settings.number("svc_leases");
         add(first);
+        add(REGISTRY);
         (2..=number).for_each(|index| add(&format!("{first}-{index}-of-{number}")));
     }
     if features.contains(&Feature::Pools) {

@@ -1,6 +1,7 @@
 //! The Lease on the API server: records to objects and back, and one request at a time.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use k8s_openapi::api::coordination::v1::LeaseSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
@@ -8,7 +9,9 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
 use kube::{Api, Client};
 
-use super::{Answer, LeaseName, Record, Request, Sight, Timing, several};
+use super::{
+    Answer, LeaseName, Observer, Record, Request, Sight, Snapshot, Timing, several, snapshot,
+};
 use crate::client::Access;
 use crate::objects::Lease;
 
@@ -37,6 +40,7 @@ pub(super) struct LeaseApi {
     owner: Option<OwnerReference>,
     /// What was seen last: a write keeps the labels and whatever else others have added.
     recent: VecDeque<ObjectMeta>,
+    pub(super) observer: Option<Arc<dyn Observer>>,
 }
 
 impl LeaseApi {
@@ -48,7 +52,7 @@ impl LeaseApi {
         owner: Option<OwnerReference>,
     ) -> Self {
         let api = Api::namespaced(client, &name.namespace);
-        Self { api, name, annotations, number, owner, recent: VecDeque::new() }
+        Self { api, name, annotations, number, owner, recent: VecDeque::new(), observer: None }
     }
 
     /// Asks by another client from now on.
@@ -58,6 +62,9 @@ impl LeaseApi {
 
     /// Takes an object in, and says what it says.
     pub(super) fn see(&mut self, lease: Option<Lease>) -> Sight {
+        if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
+            observer.observe(&Snapshot::of(lease));
+        }
         let Some(Lease { metadata, spec }) = lease else { return Sight { lease: None } };
         let version = metadata.resource_version.clone().unwrap_or_default();
         let record = spec.as_ref().map(record).unwrap_or_default();
@@ -137,6 +144,12 @@ impl LeaseApi {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.extend(self.annotations.clone());
             annotations.extend(number);
+        }
+        if let Some(observer) = &self.observer {
+            metadata
+                .annotations
+                .get_or_insert_default()
+                .extend(snapshot::annotations(&**observer, record));
         }
         Lease { metadata, spec: Some(spec(record)) }
     }

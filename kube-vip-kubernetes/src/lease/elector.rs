@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::api::{self, LeaseApi};
-use super::{Action, Candidate, Event, LeaseName, Many, Now, Request, Standing, Timing};
+use super::{Action, Candidate, Event, LeaseName, Many, Now, Observer, Request, Standing, Timing};
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
 use crate::elector::{Elector, Fence, Wish};
@@ -68,9 +68,20 @@ struct LeaseProtocol {
 
 /// Stands for a Lease from now on.
 pub fn stand(client: Client, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
+    stand_observed(client, settings, fence, None)
+}
+
+/// Like [`stand`], and shows each version of the Lease to `observer`.
+pub fn stand_observed(
+    client: Client,
+    settings: Settings,
+    fence: Arc<dyn Fence>,
+    observer: Option<Arc<dyn Observer>>,
+) -> Elector {
     Elector::start(|wishes, office| async move {
         let (lease, grace) = (settings.lease.to_string(), settings.timing.renew);
-        let protocol = LeaseProtocol::new(client, settings, fence.now());
+        let mut protocol = LeaseProtocol::new(client, settings, fence.now());
+        protocol.api.observer = observer;
         Campaign::new(protocol, lease, fence, office).run(wishes, grace).await;
     })
 }

@@ -48,6 +48,11 @@ impl Record {
         Self { holder: String::new(), seconds: 1, renewed, ..self.clone() }
     }
 
+    /// Whether its holder released it, as opposed to an edit or a release by client-go.
+    pub(crate) fn is_released_by_holder(&self) -> bool {
+        self.holder.is_empty() && self.seconds == 1 && !self.is_released_by_client_go()
+    }
+
     /// Whether client-go gave it back, perhaps without having held it.
     pub(super) fn is_released_by_client_go(&self) -> bool {
         self.holder.is_empty() && self.acquired == self.renewed

@@ -12,7 +12,7 @@ use tracing::{error, info, warn};
 use super::drivers::{Outcome, Transition};
 use super::state::{Agent, Phase, State};
 use super::vacancy::Vacancy;
-use crate::election::{Eligibility, Priority};
+use crate::election::{Eligibility, Placement, Priority};
 use crate::peers::Peers;
 use crate::plan::{self, Desired, HeldAddress, Last};
 use crate::view::{Forwards, Probe, Standing, Standings, View};
@@ -110,7 +110,10 @@ impl Agent {
             Phase::Serving | Phase::Leaving => self.election.standings(&self.written),
         };
         if let Some(vacancy) = &mut self.vacancy {
-            vacancy.judge(&mut standings, self.election.summary().first_epoch);
+            vacancy.judge(&mut standings, self.election.summary().first_epoch, |vip| {
+                self.election.is_verified(vip)
+            });
+            self.election.set_unverified(&vacancy.unverified());
         }
         Elected { standings, unready: self.election.member().and_then(|member| member.unready()) }
     }
@@ -191,6 +194,12 @@ impl Agent {
             health: &self.sources.health.borrow(),
         };
         self.election.set_priority(&self.written, priority);
+        let peers = state.drivers.peers.iter().flat_map(|peers| peers.report().sent);
+        self.election.set_placement(Placement {
+            ports: view.ports.clone(),
+            peers: peers.filter(|(_, progress)| progress.reached).map(|(name, _)| name).collect(),
+            forwards: state.drivers.dataplane.unavailable.is_none(),
+        });
     }
 
     pub(super) fn set_eligibility(&mut self, state: &State, view: &View) {

@@ -106,9 +106,10 @@ pub(super) async fn run(
     // Programs without a clock would tell other hosts that they have no agent.
     let mut clock_writer = dataplane.clock_writer();
     clock_writer.set()?;
-    // The VIPs of an earlier agent's data plane have been probed for.
+    // The VIPs of an earlier agent's data plane have been probed for. A Lease records which ones.
     let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
-    let vacancy = (!is_inherited).then(|| Vacancy::start(&config, &links));
+    let has_lease = matches!(candidacy, Some(Candidacy { by: By::Lease { .. }, .. }));
+    let vacancy = (has_lease || !is_inherited).then(|| Vacancy::start(&config, &links));
     dataplane.silence(uplinks, config.vips.elected())?;
     let parameters = parameters(&dir, &config, &dataplane);
     let heartbeat = watch::Sender::new(Instant::now());
@@ -227,8 +228,8 @@ async fn election(
                 settings.fenced = dataplane.unavailable.is_none()
                     || dataplane.strength(&config.interface).keeps_deadlines();
             }
-            let probes = sources.probes.clone();
-            Box::new(Candidates::start(config, candidacy, fence, unlinked, probes, heartbeat)?)
+            let links = sources.links.clone();
+            Box::new(Candidates::new(config, candidacy, fence, unlinked, links, heartbeat)?)
         }
         (config::Election::Lease { .. }, None) => bail!("the settings name no Lease to stand for"),
     })

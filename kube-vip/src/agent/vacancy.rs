@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use tracing::{error, info};
 
 use super::sources::update;
-use crate::config::{Config, is_network};
+use crate::config::Config;
 use crate::source::duplicates::{self, Answer, Answers, Questions, Segment};
 use crate::source::links::Links;
-use crate::view::{Link, Mac, Standing, Standings};
+use crate::view::{Mac, Standing, Standings};
 
 pub(super) struct Vacancy {
     questions: watch::Sender<Questions>,
@@ -46,7 +46,9 @@ impl Vacancy {
         let vips = on_link.filter(|vip| !of_services.contains(vip));
         let open = vips.filter(|vip| config.conflict_detection && !self.settled.contains(vip));
         let addresses: BTreeMap<IpAddr, Segment> = open
-            .filter_map(|vip| Some((*vip, place(*vip, links.get(config.interface_of(vip)?)?)?)))
+            .filter_map(|vip| {
+                Some((*vip, Segment::of(*vip, links.get(config.interface_of(vip)?)?)?))
+            })
             .collect();
         let further = config.link_addresses.values().flatten();
         let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses).chain(further);
@@ -62,19 +64,26 @@ impl Vacancy {
     }
 
     /// Leaves out what this host is to own and somebody else has, or may have. `first_epoch` is that of a VIP's
-    /// first owner.
-    pub(super) fn judge(&mut self, standings: &mut Standings, first_epoch: u64) {
-        let asked: Vec<IpAddr> = self.questions.borrow().addresses.keys().copied().collect();
-        for vip in asked {
+    /// first owner; it decides where `is_verified` has no record.
+    pub(super) fn judge(
+        &mut self,
+        standings: &mut Standings,
+        first_epoch: u64,
+        is_verified: impl Fn(&IpAddr) -> Option<bool>,
+    ) {
+        for vip in self.unverified() {
             let is_new = match standings.get(&vip) {
                 Some(Standing::Owner { epoch }) => *epoch == first_epoch,
                 Some(Standing::Follower { owner: Some(_) }) => false,
                 Some(Standing::Follower { owner: None }) | None => continue,
             };
+            let is_new = is_verified(&vip).map_or(is_new, |is_verified| !is_verified);
+            let owns = matches!(standings.get(&vip), Some(Standing::Owner { .. }));
             let answer = self.answers.borrow().get(&vip).cloned();
             match answer {
                 _ if !is_new => self.settle(&vip),
                 Some(Answer::Nobody) => self.settle(&vip),
+                _ if !owns => {}
                 Some(Answer::Somebody(mac)) => {
                     standings.insert(vip, Standing::Follower { owner: None });
                     if self.taken.insert(vip, mac) != Some(mac) {
@@ -86,6 +95,11 @@ impl Vacancy {
                 }
             }
         }
+    }
+
+    /// The addresses that have not passed conflict detection.
+    pub(super) fn unverified(&self) -> BTreeSet<IpAddr> {
+        self.questions.borrow().addresses.keys().copied().collect()
     }
 
     /// Why this host does not answer for a virtual IP.
@@ -111,13 +125,6 @@ fn taken(vip: IpAddr, mac: Mac) -> String {
     )
 }
 
-/// Where others would answer for an address; nothing where it is behind a router.
-fn place(vip: IpAddr, link: &Link) -> Option<Segment> {
-    let network = link.addresses.iter().find(|it| is_network(it) && it.contains(&vip))?.trunc();
-    let (interface, mac) = (link.index, link.mac);
-    (mac != Mac::default()).then_some(Segment { interface, mac, network })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,7 +146,7 @@ mod tests {
         };
         vacancy.ask(&config, &links);
         let mut standings: Standings = [(VIP, standing)].into();
-        vacancy.judge(&mut standings, epoch);
+        vacancy.judge(&mut standings, epoch, |_| None);
         let owns = matches!(standings.get(&VIP), Some(Standing::Owner { .. }));
         let asks = !vacancy.questions.borrow().addresses.is_empty();
         assert_eq!(vacancy.notice().is_some(), !vacancy.taken.is_empty());

@@ -1,6 +1,7 @@
 //! What the agent asks of an election, and what it tells one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -30,6 +31,17 @@ pub trait Election: Send + Sync {
 
     /// Says whether other hosts should get VIPs before this one.
     fn set_priority(&mut self, _config: &Config, _priority: Priority<'_>) {}
+
+    /// Says where Services are best owned.
+    fn set_placement(&mut self, _placement: Placement) {}
+
+    /// Whether some host has checked a VIP for conflicts; `None` if the election keeps no such record.
+    fn is_verified(&self, _vip: &IpAddr) -> Option<bool> {
+        None
+    }
+
+    /// Says which VIPs have not passed conflict detection on this host.
+    fn set_unverified(&mut self, _vips: &BTreeSet<IpAddr>) {}
 
     /// Housekeeping, once a second.
     fn tick<'a>(&'a mut self, _config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
@@ -93,6 +105,17 @@ pub struct Priority<'a> {
     pub catching_up: bool,
     /// The results of this host's health checks.
     pub health: &'a BTreeMap<Check, Health>,
+}
+
+/// What decides which node should hold a Service's Lease.
+#[derive(Clone, Debug, Default)]
+pub struct Placement {
+    /// The Services' ports and backends.
+    pub ports: ServicePorts,
+    /// The nodes whose agents are connected to this one.
+    pub peers: BTreeSet<String>,
+    /// This node can forward to Pods on other nodes without the service proxy.
+    pub forwards: bool,
 }
 
 /// One turn of the agent's main loop.

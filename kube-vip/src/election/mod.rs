@@ -15,5 +15,5 @@ mod secret;
 mod shares;
 mod watchdog;
 
-pub use interface::{Election, Eligibility, Priority, Summary, Turn};
+pub use interface::{Election, Eligibility, Placement, Priority, Summary, Turn};
 pub(crate) use watchdog::PATIENCE;

@@ -12,9 +12,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
-use self::ask::ask;
+pub(crate) use self::ask::ask;
 use self::heard::Heard;
-use crate::view::Mac;
+use crate::config::is_network;
+use crate::view::{Link, Mac};
 
 /// Where an address would be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +26,19 @@ pub struct Segment {
     pub mac: Mac,
     /// Its network that the address is in.
     pub network: IpNet,
+}
+
+impl Segment {
+    /// `None` if the address is behind a router, or the link is not Ethernet.
+    pub(crate) fn of(address: IpAddr, link: &Link) -> Option<Self> {
+        let network =
+            link.addresses.iter().find(|it| is_network(it) && it.contains(&address))?.trunc();
+        (link.mac != Mac::default()).then_some(Self {
+            interface: link.index,
+            mac: link.mac,
+            network,
+        })
+    }
 }
 
 /// What is asked for.

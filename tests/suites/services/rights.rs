@@ -176,3 +176,37 @@ fn with_rights_for_one_namespace_its_services_are_served() -> Result<()> {
     let owner = eventually(PATIENCE, "an owner", || lab.owner_of([10, 77, 0, 110].into()));
     owner.map(drop).with_context(|| agent.log())
 }
+
+#[test]
+fn without_access_to_the_registry_services_are_served_with_a_warning() -> Result<()> {
+    const WARNING: &str = "apply `kube-vip manifest rbac`";
+    let lab = Lab::bridge(1, 1)?;
+    let node = lab.host("n1");
+    let server = ApiServer::start(node)?;
+    server.register(node, true)?;
+    let admin = Admin::new(&server, node)?;
+    let rights = printed(node, "manifest rbac --services --arp")?;
+    admin.apply(&rights.replace("kube-vip-addresses", "plndr-svcs-lock"))?;
+    let manifest =
+        printed(node, "manifest daemonset --services --arp --inCluster --interface eth0")?;
+    let mut agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
+    // The first address creates the registry, which the rules of earlier releases allow.
+    for host in [110, 111] {
+        admin.apply(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: web-{host}, namespace: default, annotations: \
+             {{kube-vip.io/allow-reconcile-without-endpoints: 'true'}}}}, \
+             spec: {{type: LoadBalancer, loadBalancerIP: 10.77.0.{host}, ports: [{{port: 80}}]}}}}"
+        ))?;
+        eventually(PATIENCE, "an owner", || lab.owner_of([10, 77, 0, host].into()))
+            .with_context(|| agent.log())?;
+    }
+    agent.wait_until("a warning", |status| status.to_string().contains(WARNING))?;
+    admin.apply(&rights)?;
+    eventually(PATIENCE, "both claims, and no warning", || {
+        let registry = admin
+            .get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-vip-addresses")?;
+        ensure!(registry.to_string().contains("10.77.0.110-10.77.0.111 n1/"), "{registry}");
+        ensure!(!agent.status()?.to_string().contains(WARNING));
+        Ok(())
+    })
+}

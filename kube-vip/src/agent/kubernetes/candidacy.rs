@@ -43,7 +43,7 @@ pub(super) async fn candidacy(
         (By::Etcd { settings, .. }, _) => settings.election.clone(),
     };
     let always = plane.is_some() || services.as_ref().is_some_and(|services| !services.elect_each);
-    Ok(Some(Candidacy { by, always, seed, services: None }))
+    Ok(Some(Candidacy { by, always, seed, services: None, registry: None }))
 }
 
 pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {

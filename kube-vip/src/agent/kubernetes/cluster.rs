@@ -12,7 +12,7 @@ use tracing::warn;
 use super::candidacy::{candidacy, services_leases};
 use super::pools;
 use crate::agent::start::Setup;
-use crate::election::kubernetes::{By, Candidacy, ForServices};
+use crate::election::kubernetes::{By, Candidacy, ForServices, RegistrySettings};
 use crate::peers::Discovery;
 use crate::publish::{KubernetesStatus, RequestStatus};
 use crate::report::Reporter;
@@ -56,6 +56,11 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
         let node = manager.node.clone();
         candidacy.services = leases.map(|leases| ForServices { leases, node, nodes });
+    }
+    if let (Some(candidacy), Some(rules), Some(services)) =
+        (&mut candidacy, &manager.services, &watches.services)
+    {
+        candidacy.registry = Some(RegistrySettings::new(rules, services.clone())?);
     }
     let mut lease = None;
     if let Some(Candidacy { by: By::Lease { settings, .. }, .. }) = &mut candidacy {

@@ -5,6 +5,11 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::{Client, etcd};
 use tokio::sync::watch;
 
+use super::RegistrySettings;
+
+/// A Lease's name; `None` for the main Lease.
+pub(super) type Key = Option<LeaseName>;
+
 /// How this host stands, for what, and as whom.
 #[derive(Clone)]
 pub struct Candidacy {
@@ -17,6 +22,8 @@ pub struct Candidacy {
     /// The Leases of Services' addresses, where this host stands for those and the control plane has
     /// another one.
     pub services: Option<ForServices>,
+    /// Where Service addresses are recorded, if this host serves any.
+    pub registry: Option<RegistrySettings>,
 }
 
 /// How this host stands for Services' addresses.
@@ -50,6 +57,13 @@ pub enum By {
 }
 
 impl By {
+    pub(super) fn node(&self) -> &str {
+        match self {
+            Self::Lease { settings, .. } => &settings.name,
+            Self::Etcd { settings, .. } => &settings.name,
+        }
+    }
+
     /// What a Lease is called here: the one for all has no name.
     pub(super) fn key(&self, lease: LeaseName) -> Option<LeaseName> {
         let for_all = match self {

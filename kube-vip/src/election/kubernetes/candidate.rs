@@ -1,8 +1,7 @@
 //! This host as a candidate for one Lease.
 
-use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_base::CowSet;
@@ -14,10 +13,9 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::By;
-use crate::dataplane::{Fence, Term};
+use super::writer::{Tenure, Writer};
 use crate::election::carrier::Carrier;
 use crate::election::watchdog::watch_over;
-use crate::host::boot_time;
 use crate::view::Standing;
 
 /// Between two looks whether others own by another number of Leases.
@@ -46,18 +44,18 @@ pub(super) struct Guard {
 impl Candidate {
     pub(super) fn start(
         by: By,
-        fence: Fence,
-        vips: CowSet<IpAddr>,
+        writer: Writer,
         guard: Option<Guard>,
         (carrier, is_eligible): (Carrier, bool),
         heartbeat: watch::Receiver<Instant>,
     ) -> Self {
-        let writer = Arc::new(Writer::new(fence, vips, guard.is_some()));
+        let writer = Arc::new(writer);
         let fence = Arc::clone(&writer);
         let (name, elector) = match by {
-            By::Lease { client, settings } => {
-                (settings.name.clone(), lease::stand(client, *settings, fence))
-            }
+            By::Lease { client, settings } => (
+                settings.name.clone(),
+                lease::stand_observed(client, *settings, fence, Some(Arc::clone(&writer) as _)),
+            ),
             By::Etcd { clients, settings } => {
                 (settings.name.clone(), etcd::stand(clients, settings, fence))
             }
@@ -110,16 +108,6 @@ impl Candidate {
         matches!(*self.standing.borrow(), lease::Standing::Owner { .. })
     }
 
-    /// Whether this host's last term has not run out.
-    pub(super) fn has_term(&self) -> bool {
-        self.writer.lock().has_term()
-    }
-
-    /// Whether nobody else has had the Lease before this host.
-    pub(super) fn is_first(&self) -> bool {
-        matches!(*self.standing.borrow(), lease::Standing::Owner { epoch: 0 })
-    }
-
     pub(super) async fn changed(&mut self) {
         let changed = tokio::select! {
             changed = self.standing.changed() => changed,
@@ -136,9 +124,15 @@ impl Candidate {
         }
     }
 
+    /// Ends ownership of all VIPs, and ignores further terms.
+    pub(super) fn retire(&self) {
+        self.take_up(CowSet::new());
+        self.writer.disconnect();
+    }
+
     /// Ends ownership of all other VIPs.
     pub(super) fn keep_only(&self, vips: &CowSet<IpAddr>) {
-        let had = self.writer.lock().vips.clone();
+        let had = self.writer.vips();
         let mut kept = had.clone();
         had.difference(vips).for_each(|vip| kept.remove(vip));
         self.take_up(kept);
@@ -211,118 +205,4 @@ async fn obey(elector: Arc<Elector>, number: u32, mut said: watch::Receiver<Opti
             return;
         }
     }
-}
-
-/// One term of the Lease is one of each VIP.
-struct Writer {
-    fence: Fence,
-    held: Mutex<Held>,
-    /// Others are to be looked for whenever this host begins to own.
-    guarded: bool,
-    tenure: watch::Sender<Tenure>,
-}
-
-struct Held {
-    vips: CowSet<IpAddr>,
-    term: Option<Term>,
-}
-
-impl Held {
-    fn has_term(&self) -> bool {
-        self.term.is_some_and(|term| term.until > boot_time())
-    }
-}
-
-/// A time without gaps for which this host has the Lease.
-#[derive(Clone, Copy, Debug)]
-struct Tenure {
-    number: u64,
-    begun: bool,
-    /// The kernel may answer.
-    open: bool,
-}
-
-impl Writer {
-    fn new(fence: Fence, vips: CowSet<IpAddr>, guarded: bool) -> Self {
-        let tenure = watch::Sender::new(Tenure { number: 0, begun: false, open: !guarded });
-        Self { fence, held: Mutex::new(Held { vips, term: None }), guarded, tenure }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
-        let mut held = self.lock();
-        let old = std::mem::replace(&mut held.vips, vips);
-        all(old.difference(&held.vips).map(|vip| self.fence.withdraw(vip)))?;
-        self.tell_of(held.term, held.vips.difference(&old))
-    }
-
-    /// Has the kernel know of the term, if it may answer.
-    fn tell(&self, held: &Held) -> io::Result<()> {
-        self.tell_of(held.term, held.vips.iter())
-    }
-
-    fn tell_of<'a>(
-        &self,
-        term: Option<Term>,
-        vips: impl Iterator<Item = &'a IpAddr>,
-    ) -> io::Result<()> {
-        match term {
-            Some(term) if self.tenure.borrow().open => {
-                all(vips.map(|vip| self.fence.offer(vip, term)))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Nobody else owns by another number of Leases: what was taken then may be answered for.
-    fn open(&self, number: u64) {
-        let held = self.lock();
-        let is_it = |tenure: &Tenure| tenure.begun && tenure.number == number;
-        let opened = self.tenure.send_if_modified(|tenure| {
-            tenure.open |= is_it(tenure);
-            is_it(tenure)
-        });
-        if opened && let Err(error) = self.tell(&held) {
-            tracing::error!("{error}");
-        }
-    }
-}
-
-impl kube_vip_kubernetes::Fence for Writer {
-    fn now(&self) -> Duration {
-        Duration::from_nanos(boot_time())
-    }
-
-    fn offer(&self, term: lease::Term) -> io::Result<()> {
-        let until = u64::try_from(term.until.as_nanos()).unwrap_or(u64::MAX);
-        let mut held = self.lock();
-        let goes_on = held.has_term();
-        held.term = Some(Term { epoch: term.epoch, until });
-        if self.guarded && !goes_on {
-            self.tenure.send_modify(|tenure| {
-                *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
-            });
-        }
-        self.tell(&held)
-    }
-
-    fn withdraw(&self) -> io::Result<()> {
-        let mut held = self.lock();
-        held.term = None;
-        if self.guarded {
-            self.tenure.send_modify(|tenure| (tenure.begun, tenure.open) = (false, false));
-        }
-        all(held.vips.iter().map(|vip| self.fence.withdraw(vip)))
-    }
-}
-
-/// Does all of them; the first error.
-fn all<E>(results: impl Iterator<Item = Result<(), E>>) -> io::Result<()>
-where
-    E: std::error::Error + Send + Sync + 'static,
-{
-    results.fold(Ok(()), Result::and).map_err(io::Error::other)
 }

@@ -1,10 +1,11 @@
 //! This host as a candidate for every Lease that VIPs hang on.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all, select_all};
+use futures_util::future::{BoxFuture, OptionFuture, join_all, select_all};
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::Part;
 use kube_vip_kubernetes::lease::{Inspector, LeaseName, Many, Said};
@@ -12,18 +13,23 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use super::candidacy::Key;
 use super::candidate::{Candidate, Guard};
 use super::groups::{Groups, LastStandings};
+use super::locality::{OwnLeases, own_leases};
+use super::registry::Registry;
 use super::sharing::Sharing;
-use super::succession::{Holder, Key, Successions};
+use super::verified::Verified;
+use super::writer::Writer;
 use super::{By, Candidacy, ForServices};
 use crate::config::{self, Config, Owner, ServicePorts, Vip};
 use crate::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::LocalServer;
-use crate::election::{Election, Eligibility, Priority, Summary, Turn};
+use crate::election::{Election, Eligibility, Placement, Priority, Summary, Turn};
 use crate::plan;
 use crate::settings::Unlinked;
+use crate::source::links::Links;
 use crate::view::{Probes, Standing, Standings};
 
 /// Where many Leases change hands one after the other, what follows from some of them is done together: after
@@ -39,9 +45,14 @@ pub struct Candidates {
     candidates: BTreeMap<Key, Candidate>,
     groups: Groups,
     standings: Mutex<LastStandings>,
-    successions: Successions,
-    /// What this host does about Leases that addresses have just come to hang on.
-    parts: BTreeMap<Key, Part>,
+    registry: Option<Registry>,
+    verified: Verified,
+    /// The Leases that Service addresses are spread over.
+    shared: BTreeSet<LeaseName>,
+    own: OwnLeases,
+    placement: Placement,
+    /// The configuration has changed since the Leases were last placed.
+    is_placement_due: bool,
     many: Many,
     unlinked: Unlinked,
     able: bool,
@@ -62,38 +73,42 @@ impl Candidates {
     ///
     /// # Errors
     /// What an agent before this one has left in the kernel cannot be ended.
-    pub fn start(
+    pub fn new(
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
         unlinked: Unlinked,
-        probes: watch::Receiver<Probes>,
+        links: watch::Receiver<Links>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
         let many = Many::default();
-        let sharing = candidacy.services.clone().map(|services| Sharing::new(services, probes));
+        let sharing = candidacy.services.clone().map(Sharing::new);
         let said = match (&candidacy.by, &candidacy.services) {
             (By::Lease { settings, .. }, Some(ForServices { leases, .. })) if leases.number > 1 => {
                 Some(leases.follow(&many, &settings.server))
             }
             _ => None,
         };
-        let timing = match &candidacy.by {
-            By::Lease { settings, .. } => settings.timing,
-            By::Etcd { settings, .. } => settings.timing,
+        let registry = match (&candidacy.by, candidacy.registry.clone()) {
+            (By::Lease { settings, .. }, Some(registry)) => {
+                Some(Registry::start(registry, settings, config, fence.clone(), links))
+            }
+            _ => None,
         };
-        let spread = candidacy.services.iter().flat_map(|services| services.leases.names());
-        let spread = spread.map(|lease| candidacy.by.key(lease)).collect();
-        let successions = Successions::new(timing.lease, spread);
+        let shared = candidacy.services.iter().flat_map(|it| it.leases.names()).collect();
         let mut all = Self {
             candidacy,
             fence,
             candidates: BTreeMap::new(),
             groups: Groups::default(),
             standings: Mutex::default(),
-            successions,
-            parts: BTreeMap::new(),
+            registry,
+            verified: Verified::default(),
+            shared,
+            own: OwnLeases::new(),
+            placement: Placement::default(),
+            is_placement_due: true,
             many,
             unlinked,
             able: true,
@@ -104,74 +119,83 @@ impl Candidates {
             sharing,
             said,
         };
-        all.successions.take_up(None, config, |_| Holder::Nobody, Instant::now());
-        all.stand(config);
+        all.configure(config, config);
         Ok(all)
     }
 
-    /// Stands for each Lease that VIPs hang on, or are about to.
+    /// Like [`Self::new`], but does not probe links for legacy owners.
+    ///
+    /// # Errors
+    /// As for [`Self::new`].
+    #[deprecated = "elections no longer use peer probes; use `Candidates::new`"]
+    pub fn start(
+        config: &Config,
+        candidacy: Candidacy,
+        fence: Fence,
+        unlinked: Unlinked,
+        _probes: watch::Receiver<Probes>,
+        heartbeat: watch::Receiver<Instant>,
+    ) -> anyhow::Result<Self> {
+        Self::new(config, candidacy, fence, unlinked, watch::channel(Links::new()).1, heartbeat)
+    }
+
+    /// The Leases that this host must be a candidate for.
+    fn wanted(&self) -> BTreeSet<Key> {
+        let key = |lease: &LeaseName| self.candidacy.by.key(lease.clone());
+        let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
+        wanted.extend(self.candidacy.always.then_some(None));
+        if self.said.is_some() {
+            wanted.extend(self.shared.iter().map(key));
+        }
+        if let Some(registry) = &self.registry {
+            wanted.extend(registry.ownership.lock().leases().map(key));
+        }
+        wanted
+    }
+
+    /// Starts and stops candidates.
     fn stand(&mut self, config: &Config) {
-        self.groups.take_up(&config.vips);
-        let (mut vips, none) = (self.groups.now(config, &self.successions), CowSet::new());
-        let mut wanted: BTreeSet<Key> =
-            vips.keys().chain(self.successions.old()).cloned().collect();
-        if self.candidacy.always {
-            wanted.insert(None);
-        }
-        if let Some(sharing) = &mut self.sharing {
-            sharing.take_up(config);
-            if self.said.is_some() {
-                wanted.extend(sharing.leases().names().map(|lease| self.candidacy.by.key(lease)));
-            }
-        }
-        // What goes to another Lease ends by the old one before it begins by the new one.
-        let done = self.successions.take_done();
+        let wanted = self.wanted();
         for (lease, gone) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease)) {
-            gone.keep_only(&none);
-            if done.contains(&lease) {
-                gone.abandon();
-            } else {
+            gone.retire();
+            if lease.is_none_or(|lease| self.shared.contains(&lease)) {
                 tokio::spawn(gone.stop());
+            } else {
+                // A legacy agent that still sees the Service would take a released Lease, and answer at once.
+                gone.abandon();
             }
-        }
-        for (lease, candidate) in &self.candidates {
-            candidate.keep_only(vips.get(lease).unwrap_or(&none));
         }
         let mut services = None;
         for lease in wanted {
-            let vips = vips.remove(&lease).unwrap_or_default();
-            match self.candidates.get(&lease) {
-                Some(candidate) => candidate.take_up(vips),
-                None => {
-                    let several = self.sharing.as_ref().map(Sharing::leases);
-                    let mut by =
-                        self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
-                    if let (By::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
-                        let services = services.get_or_insert_with(|| with_leases(config));
-                        settings.service = services.get(lease).cloned();
-                    }
-                    let guard = self.guard(&by);
-                    let carrier = Carrier::new(self.unlinked);
-                    let fence = self.fence.clone();
-                    let heartbeat = self.heartbeat.clone();
-                    let fitness = (carrier, self.able && is_here(config, lease.as_ref()));
-                    let candidate = Candidate::start(by, fence, vips, guard, fitness, heartbeat);
-                    candidate.set_reserve(self.reserve);
-                    self.candidates.insert(lease, candidate);
-                }
+            if self.candidates.contains_key(&lease) {
+                continue;
             }
+            let several = self.sharing.as_ref().map(Sharing::leases);
+            let mut by = self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
+            if let (By::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
+                settings.service =
+                    services.get_or_insert_with(|| with_leases(config)).get(lease).cloned();
+            }
+            let guard = self.guard(&by);
+            let registry = self.registry.as_ref().map(|it| it.handle(lease.as_ref()));
+            let verified = lease.is_none().then(|| self.verified.clone());
+            let writer = Writer::new(self.fence.clone(), guard.is_some(), registry, verified);
+            let fitness =
+                (Carrier::new(self.unlinked), self.able && is_here(config, lease.as_ref()));
+            let candidate = Candidate::start(by, writer, guard, fitness, self.heartbeat.clone());
+            candidate.set_reserve(self.reserve);
+            if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
+                // Until `place` knows where the Pods are.
+                candidate.set_part(Part::Waits);
+            }
+            self.candidates.insert(lease, candidate);
         }
-        self.part(config);
     }
 
-    /// Has the host that had an address by its old Lease take the new one, or the other way round.
-    fn part(&mut self, config: &Config) {
-        let holder = |lease: &Key| holder(&self.candidates, lease);
-        let parts = self.successions.parts(config, holder);
-        let before = std::mem::replace(&mut self.parts, parts);
-        for lease in before.keys().chain(self.parts.keys()) {
-            if let Some(candidate) = self.candidates.get(lease) {
-                candidate.set_part(self.parts.get(lease).copied().unwrap_or_default());
+    fn set_parts(&self, parts: BTreeMap<LeaseName, Part>) {
+        for (lease, part) in parts {
+            if let Some(candidate) = self.candidates.get(&self.candidacy.by.key(lease)) {
+                candidate.set_part(part);
             }
         }
     }
@@ -191,16 +215,26 @@ impl Candidates {
     }
 
     /// Takes this host's share of the Leases of Services, and leaves the others theirs.
-    fn share(&mut self, ports: &ServicePorts) {
-        let Some(sharing) = &mut self.sharing else { return };
-        let key = |lease: &LeaseName| self.candidacy.by.key(lease.clone());
-        let holder = |lease: &LeaseName| self.candidates.get(&key(lease))?.holder();
-        for (lease, part) in sharing.parts(ports, holder) {
-            let lease = key(&lease);
-            if let Some(candidate) = self.candidates.get(&lease) {
-                candidate.set_part(self.parts.get(&lease).copied().unwrap_or(part));
+    fn place(&mut self) {
+        let mut parts: BTreeMap<_, _> = match &mut self.sharing {
+            Some(sharing) => {
+                let holder = |it: &LeaseName| {
+                    self.candidates.get(&self.candidacy.by.key(it.clone()))?.holder()
+                };
+                sharing.parts(&self.own, &self.placement, holder).into_iter().collect()
+            }
+            None => self.own.keys().map(|lease| (lease.clone(), Part::Takes)).collect(),
+        };
+        // Like Go, without asking whether another node can take over: holding on would serve no client.
+        for (lease, locality) in &self.own {
+            if locality
+                .pod_nodes(&self.placement)
+                .is_some_and(|it| it.excludes(self.candidacy.by.node()))
+            {
+                parts.insert(lease.clone(), Part::Leaves);
             }
         }
+        self.set_parts(parts);
     }
 
     /// Why this host owns no Services' addresses, where others count Leases differently.
@@ -218,26 +252,44 @@ impl Candidates {
 
 impl Election for Candidates {
     /// Losing or leaving one Lease touches no other.
-    fn configure(&mut self, before: &Config, config: &Config) {
-        let holder = |lease: &Key| holder(&self.candidates, lease);
-        self.successions.take_up(Some(before), config, holder, Instant::now());
+    fn configure(&mut self, _before: &Config, config: &Config) {
+        self.groups.configure(&config.vips, self.registry.is_some());
+        let (groups, none) = (self.groups.by_lease.clone(), CowSet::new());
+        let vips = |lease: &Key| groups.get(lease).unwrap_or(&none);
+        // A VIP ends under its old Lease before it starts under the new one.
+        self.candidates.iter().for_each(|(lease, candidate)| candidate.keep_only(vips(lease)));
+        if let Some(registry) = &mut self.registry {
+            registry.configure(config);
+        }
+        if matches!(self.candidacy.by, By::Lease { .. }) {
+            self.verified.configure(vips(&None).iter());
+        }
+        (self.own, self.is_placement_due) = (own_leases(config, &self.shared), true);
         self.stand(config);
+        self.candidates
+            .iter()
+            .for_each(|(lease, candidate)| candidate.take_up(vips(lease).clone()));
     }
 
-    /// Has VIPs go by their new Leases where nobody owns them by the old ones any more.
     fn settle(&mut self, config: &Config) {
-        let holder = |lease: &Key| holder(&self.candidates, lease);
-        if self.successions.settle(config, holder, Instant::now()) {
-            self.stand(config);
-        } else {
-            self.part(config);
-        }
+        let Some(registry) = &self.registry else { return };
+        let mut ownership = registry.ownership.lock();
+        ownership.refresh();
+        let mut parts = ownership.companion_parts();
+        drop(ownership);
+        // A Service's `leaseName` must not affect who holds a Lease that others depend on.
+        parts.retain(|lease, _| {
+            !self.shared.contains(lease) && self.candidacy.by.key(lease.clone()).is_some()
+        });
+        self.set_parts(parts);
+        self.stand(config);
     }
 
     fn standings(&self, config: &Config) -> Standings {
         let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.standing()));
         let mut last = self.standings.lock().unwrap_or_else(PoisonError::into_inner);
-        last.update(by_lease.collect(), config, &self.successions)
+        let grants = self.registry.as_ref().map(|it| it.ownership.lock().grants().clone());
+        last.update(by_lease.collect(), &config.vips, grants)
     }
 
     fn summary(&self) -> Summary {
@@ -249,8 +301,8 @@ impl Election for Candidates {
             // An epoch is the number of a Lease's transitions.
             first_epoch: 0,
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
-            notice: self.notice(),
-            changes_in: links.chain(self.successions.changes_in(now)).min(),
+            notice: self.notice().or_else(|| self.registry.as_ref()?.notice()),
+            changes_in: links.min(),
         }
     }
 
@@ -294,17 +346,35 @@ impl Election for Candidates {
         }
     }
 
-    fn tick<'a>(&'a mut self, _config: &'a Config, ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
-        Box::pin(async { self.share(ports) })
+    fn set_placement(&mut self, placement: Placement) {
+        self.placement = placement;
+        if std::mem::take(&mut self.is_placement_due) {
+            self.place();
+        }
+    }
+
+    fn is_verified(&self, vip: &IpAddr) -> Option<bool> {
+        self.verified.get(vip)
+    }
+
+    fn set_unverified(&mut self, vips: &BTreeSet<IpAddr>) {
+        self.verified.mark(|vip| !vips.contains(vip));
+    }
+
+    fn tick<'a>(&'a mut self, _config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
+        Box::pin(async { self.place() })
     }
 
     fn changed(&mut self, Turn { began, ended }: Turn) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             sleep_until(ended + LONGEST_REST.min((ended - began) * REST)).await;
-            if self.candidates.is_empty() {
-                std::future::pending::<()>().await;
+            let any = (!self.candidates.is_empty())
+                .then(|| select_all(self.candidates.values_mut().map(|it| Box::pin(it.changed()))));
+            tokio::select! {
+                Some(_) = OptionFuture::from(any) => {}
+                Some(()) = OptionFuture::from(self.registry.as_mut().map(Registry::changed)) => {}
+                else => std::future::pending().await,
             }
-            select_all(self.candidates.values_mut().map(|it| Box::pin(it.changed()))).await;
         })
     }
 
@@ -322,17 +392,6 @@ fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
         (LeaseName::of_service(&it.name), (Arc::clone(&it.name.name), Arc::clone(&it.uid)))
     };
     services.map(of).collect()
-}
-
-/// Who has a Lease, as far as this host knows.
-fn holder(candidates: &BTreeMap<Key, Candidate>, lease: &Key) -> Holder {
-    match candidates.get(lease) {
-        // An agent that stood still may get here before its elector has looked at the clock.
-        Some(candidate) if candidate.owns() && !candidate.has_term() => Holder::Nobody,
-        Some(candidate) if candidate.owns() => Holder::This { first: candidate.is_first() },
-        Some(candidate) if candidate.holder().is_some() => Holder::Another,
-        _ => Holder::Nobody,
-    }
 }
 
 /// Whether this host has an interface for any VIP that hangs on a Lease, or none hangs there yet.

@@ -1,57 +1,43 @@
-//! Which VIPs hang on which Lease, and where this host stands for each: both go by what has changed.
+//! Groups VIPs by Lease and derives their standings, visiting only what has changed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use kube_vip_base::CowSet;
+use kube_vip_base::{CowMap, CowSet};
 
-use super::succession::{Key, Successions};
-use crate::config::{Config, Owner, Vips};
+use super::candidacy::Key;
+use crate::config::{Owner, Vip, Vips};
 use crate::view::{Standing, Standings};
 
-/// The elected VIPs by the Lease that their records name.
+/// The VIPs that follow their Lease without the address registry.
 #[derive(Default)]
 pub(super) struct Groups {
     vips: Vips,
-    by_lease: BTreeMap<Key, CowSet<IpAddr>>,
+    pub(super) by_lease: BTreeMap<Key, CowSet<IpAddr>>,
 }
 
 impl Groups {
-    /// Goes by another configuration's VIPs.
-    pub(super) fn take_up(&mut self, vips: &Vips) {
+    pub(super) fn configure(&mut self, vips: &Vips, has_registry: bool) {
+        let lease = |vips, address| {
+            elected(vips, address)
+                .filter(|vip| !(has_registry && vip.of_service))
+                .map(|vip| vip.lease().cloned())
+        };
         for address in self.vips.differences(vips) {
-            if let Some(old) = named(&self.vips, address) {
+            if let Some(old) = lease(&self.vips, address) {
                 self.by_lease.entry(old).or_default().remove(address);
             }
-            if let Some(new) = named(vips, address) {
+            if let Some(new) = lease(vips, address) {
                 self.by_lease.entry(new).or_default().insert(*address);
             }
         }
         self.by_lease.retain(|_, group| !group.is_empty());
         self.vips = vips.clone();
     }
-
-    /// The VIPs that go by each Lease now. A Lease that its VIPs are yet to come to is there without them.
-    pub(super) fn now(
-        &self,
-        config: &Config,
-        successions: &Successions,
-    ) -> BTreeMap<Key, CowSet<IpAddr>> {
-        let mut groups = self.by_lease.clone();
-        for address in successions.addresses() {
-            let Some(named) = named(&self.vips, address) else { continue };
-            groups.entry(named).or_default().remove(address);
-            if let Some(lease) = successions.lease_of(address, config) {
-                groups.entry(lease.cloned()).or_default().insert(*address);
-            }
-        }
-        groups
-    }
 }
 
-/// The Lease that a VIP's record names; nothing where it is not elected.
-fn named(vips: &Vips, address: &IpAddr) -> Option<Key> {
-    vips.get(address).filter(|vip| vip.owner != Owner::Everyone).map(|vip| vip.lease().cloned())
+fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
+    vips.get(address).filter(|vip| vip.owner != Owner::Everyone)
 }
 
 /// The last standings, and what they followed from.
@@ -60,33 +46,39 @@ pub(super) struct LastStandings {
     standings: Standings,
     by_lease: BTreeMap<Key, Standing>,
     vips: Vips,
-    /// VIPs that were on their way to another Lease.
-    moving: Vec<IpAddr>,
+    grants: CowMap<IpAddr, u64>,
 }
 
 impl LastStandings {
-    /// The standings for all VIPs, by those for each Lease.
+    /// `grants` are the registry's, if there is one.
     pub(super) fn update(
         &mut self,
         by_lease: BTreeMap<Key, Standing>,
-        config: &Config,
-        successions: &Successions,
+        vips: &Vips,
+        grants: Option<CowMap<IpAddr, u64>>,
     ) -> Standings {
+        const UNOWNED: Standing = Standing::Follower { owner: None };
+        let (has_registry, grants) = (grants.is_some(), grants.unwrap_or_default());
         let borrowed: BTreeMap<_, _> =
             by_lease.iter().map(|(key, it)| (key.as_ref(), *it)).collect();
-        let of = |vip: &IpAddr| {
-            let standing = successions.lease_of(vip, config).and_then(|it| borrowed.get(&it));
-            standing.copied().unwrap_or(Standing::Follower { owner: None })
+        let of = |address: &IpAddr| {
+            let vip = elected(vips, address)?;
+            Some(match (grants.get(address), borrowed.get(&vip.lease())) {
+                (Some(&epoch), _) => Standing::Owner { epoch },
+                (None, Some(Standing::Owner { .. })) if has_registry && vip.of_service => UNOWNED,
+                (None, standing) => standing.copied().unwrap_or(UNOWNED),
+            })
         };
-        let moving: Vec<IpAddr> = successions.addresses().copied().collect();
         if by_lease == self.by_lease {
-            for vip in self.vips.differences(&config.vips).chain(&self.moving).chain(&moving) {
-                self.standings.set(vip, named(&config.vips, vip).map(|_| of(vip)));
+            for address in
+                self.vips.differences(vips).chain(self.grants.changes(&grants).map(|it| it.key))
+            {
+                self.standings.set(address, of(address));
             }
         } else {
-            self.standings = config.vips.elected().map(|vip| (*vip, of(vip))).collect();
+            self.standings = vips.addresses().filter_map(|it| Some((*it, of(it)?))).collect();
         }
-        (self.by_lease, self.vips, self.moving) = (by_lease, config.vips.clone(), moving);
+        (self.by_lease, self.vips, self.grants) = (by_lease, vips.clone(), grants);
         self.standings.clone()
     }
 }

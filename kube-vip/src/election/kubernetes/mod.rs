@@ -4,8 +4,13 @@ mod candidacy;
 mod candidate;
 mod candidates;
 mod groups;
+mod legacy;
+mod locality;
+mod registry;
 mod sharing;
-mod succession;
+mod verified;
+mod writer;
 
 pub use candidacy::{By, Candidacy, ForServices};
 pub use candidates::Candidates;
+pub use registry::RegistrySettings;

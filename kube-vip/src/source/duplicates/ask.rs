@@ -30,7 +30,7 @@ const OTHERS: u32 = 4;
 ///
 /// # Errors
 /// No packet can be sent or received.
-pub(super) async fn ask(
+pub(crate) async fn ask(
     addresses: BTreeMap<IpAddr, Segment>,
     nodes: BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {

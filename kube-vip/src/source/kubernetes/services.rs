@@ -17,7 +17,7 @@ use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::lease::{self, LeaseName};
 use kube_vip_kubernetes::services::{
-    IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices, Time,
+    IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices,
 };
 
 use super::known::Snapshot;
@@ -87,7 +87,7 @@ pub(super) fn add(
                 .map(|(address, vip)| (*address, Arc::new(vip.clone())))
                 .collect(),
             records: HashSet::new(),
-            since: HashMap::new(),
+
             nodes: &nodes,
             names,
             told: Vec::with_capacity(ours.len()),
@@ -161,8 +161,6 @@ struct Adding<'a, 'c> {
     vips: BTreeMap<IpAddr, Arc<Vip>>,
     /// One of each distinct record, for the VIPs to share.
     records: HashSet<Arc<Vip>>,
-    /// When the Services were made that addresses go by, where each has a Lease.
-    since: HashMap<IpAddr, Option<Time>>,
     /// Whose address is whose.
     nodes: &'c HashMap<IpAddr, &'c String>,
     names: &'c Names,
@@ -397,9 +395,6 @@ impl<'a> Adding<'a, '_> {
         for address in vips {
             let mut vip = self.vips.get(address).map_or_else(
                 || {
-                    if own.is_some() {
-                        self.since.insert(*address, service.created.clone());
-                    }
                     let owner = match own.is_some() || self.rules.elected {
                         true => {
                             Owner::lease(own.clone().or_else(|| common_lease(self.leases, address)))
@@ -411,6 +406,7 @@ impl<'a> Adding<'a, '_> {
                         announce: self.rules.announce,
                         attributes: attributes.clone(),
                         holding: self.holding,
+                        of_service: true,
                         ..Vip::new(owner)
                     }
                 },
@@ -418,7 +414,7 @@ impl<'a> Adding<'a, '_> {
             );
             if let Owner::Lease { name, tied } = &mut vip.owner
                 && *name != own
-                && self.since.get(address) == Some(&service.created)
+                && vip.of_service
             {
                 tied.extend(own.clone());
             }

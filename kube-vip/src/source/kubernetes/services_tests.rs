@@ -493,7 +493,7 @@ fn each_service_has_a_lease_of_its_own_where_that_is_asked_for() {
 }
 
 #[test]
-fn leases_of_services_that_were_made_in_the_same_second_are_known_besides() {
+fn a_shared_address_lists_the_leases_of_all_its_services() {
     let of = |second: i64, port: u16| {
         let mut service = service("10.0.0.9", &[("", "TCP", port)]);
         service.created =
@@ -510,5 +510,5 @@ fn leases_of_services_that_were_made_in_the_same_second_are_known_besides() {
         panic!("{:?}", config.vips)
     };
     let tied: Vec<_> = tied.iter().collect();
-    assert_eq!(shown(&tied), ["shop/kubevip-c", "shop/kubevip-d"]);
+    assert_eq!(shown(&tied), ["shop/kubevip-a", "shop/kubevip-c", "shop/kubevip-d"]);
 }

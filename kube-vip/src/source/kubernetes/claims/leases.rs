@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::services::{Name, Service};
 
 use crate::config::Trouble;
@@ -24,6 +25,7 @@ pub(super) fn check(
     let Some(lease) = lease(rules, name, service) else { return Ok(()) };
     let whose = match makers.get(&lease) {
         _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
+        _ if lease.name == REGISTRY => Some("the address registry".to_owned()),
         Some(whose) => whose.clone(),
         None => {
             let text = format!("whose Lease {lease} is, is being asked");

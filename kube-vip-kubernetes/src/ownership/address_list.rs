@@ -1,0 +1,113 @@
+//! A set of addresses as text: `10.0.0.1-10.0.0.9,10.0.0.20`.
+//!
+//! Long lists continue with `+DISTANCE` from the previous address, in hexadecimal, so that 16,384 random addresses of
+//! one IPv6 /64 fit in an annotation.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// Bytes of a list that are written as plain addresses.
+const READABLE_LENGTH: usize = 1024;
+
+pub(super) fn encode(addresses: &BTreeSet<IpAddr>) -> String {
+    let (mut text, mut previous) = (String::new(), None);
+    let mut push = |separator, address| {
+        text.extend(previous.map(|_| separator));
+        let distance = previous.replace(address).and_then(|previous| distance(previous, address));
+        let _ = match distance.filter(|_| text.len() > READABLE_LENGTH) {
+            Some(distance) => write!(text, "+{distance:x}"),
+            None => write!(text, "{address}"),
+        };
+    };
+    let mut addresses = addresses.iter().copied().peekable();
+    while let Some(first) = addresses.next() {
+        let mut last = first;
+        while let Some(next) = addresses.next_if(|next| distance(last, *next) == Some(1)) {
+            last = next;
+        }
+        push(',', first);
+        if last != first {
+            push('-', last);
+        }
+    }
+    text
+}
+
+/// Subtracts the addresses read from `budget`. `None` for an invalid list, or one that exceeds the budget.
+pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>> {
+    let parse = |word: &str, previous: Option<IpAddr>| match word.strip_prefix('+') {
+        Some(distance) => add(previous?, u128::from_str_radix(distance, 16).ok()?),
+        None => word.parse().ok(),
+    };
+    let mut addresses = Vec::new();
+    for item in text.split(',') {
+        let (first, last) = item.split_once('-').unwrap_or((item, "+0"));
+        let first = parse(first, addresses.last().copied())?;
+        let span = distance(first, parse(last, Some(first))?)?;
+        *budget = budget.checked_sub(usize::try_from(span).ok()?)?.checked_sub(1)?;
+        addresses.extend((0..=span).filter_map(|offset| add(first, offset)));
+    }
+    Some(addresses.into_iter().collect())
+}
+
+fn distance(from: IpAddr, to: IpAddr) -> Option<u128> {
+    match (from, to) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            to.to_bits().checked_sub(from.to_bits()).map(u128::from)
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => to.to_bits().checked_sub(from.to_bits()),
+        _ => None,
+    }
+}
+
+fn add(address: IpAddr, offset: u128) -> Option<IpAddr> {
+    Some(match address {
+        IpAddr::V4(v4) => {
+            Ipv4Addr::from_bits(v4.to_bits().checked_add(offset.try_into().ok()?)?).into()
+        }
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits().checked_add(offset)?).into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_set;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::ownership::registry::MAX_BYTES;
+
+    #[test]
+    fn consecutive_addresses_form_ranges() {
+        let text = "10.0.0.0-10.0.63.255,10.1.0.1,fd00::1-fd00::2";
+        let addresses = decode(text, &mut 16_387).unwrap();
+        assert_eq!((addresses.len(), &*encode(&addresses)), (16_387, text));
+        assert_eq!(decode(text, &mut 16_386), None);
+    }
+
+    #[test]
+    fn invalid_and_huge_lists_are_rejected() {
+        for text in
+            ["", "+1", "10.0.0.2-10.0.0.1", "10.0.0.1-::1", "255.255.255.255,+1", "::-ffff::"]
+        {
+            assert_eq!(decode(text, &mut 1000), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_most_addresses_fit_when_spread_over_an_ipv6_subnet() {
+        let host = |index: u64| u128::from(index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let addresses =
+            (0..16_384).map(|index| Ipv6Addr::from_bits(0xfd77 << 112 | host(index)).into());
+        assert!(encode(&addresses.collect()).len() < MAX_BYTES);
+    }
+
+    proptest! {
+        #[test]
+        fn round_trip(dense in btree_set(0..600u32, 1..400), sparse in btree_set(any::<IpAddr>(), 0..100)) {
+            let addresses = dense.into_iter().map(|bits| Ipv4Addr::from_bits(bits).into()).chain(sparse).collect();
+            prop_assert_eq!(decode(&encode(&addresses), &mut 500), Some(addresses));
+        }
+    }
+}

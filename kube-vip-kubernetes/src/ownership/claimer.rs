@@ -1,0 +1,361 @@
+//! Records this node's claims in the registry: read it, check the claims in the way, and write with compare-and-swap.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::expiry::Expiry;
+use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry};
+use super::state::{Claim, Kernel, Shared};
+use crate::lease::{LeaseName, Snapshot, Timing};
+
+/// The API server. All reads are consistent, never served from a cache.
+pub trait Api {
+    /// The registry's text; empty if it does not exist.
+    fn read_registry(&mut self) -> impl Future<Output = Result<String, ApiError>>;
+
+    /// Replaces the registry if it is unchanged since the last read.
+    fn write_registry(&mut self, text: String) -> impl Future<Output = Result<(), ApiError>>;
+
+    /// Omits the Leases whose request failed, and has `None` for those that do not exist.
+    fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> impl Future<Output = Leases>;
+}
+
+type Leases = BTreeMap<LeaseName, Option<Snapshot>>;
+
+/// Finds agents that record no claims: Go kube-vip and earlier releases.
+pub trait Legacy {
+    /// The Leases under which an agent in another election mode would answer for these addresses.
+    fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)>;
+
+    /// The MAC addresses that answer for these addresses on the link.
+    fn probe(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> impl Future<Output = BTreeMap<IpAddr, String>>;
+}
+
+/// A failed request for the registry.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApiError {
+    /// Another node wrote first.
+    #[error("the registry has changed")]
+    Conflict,
+    /// This agent lacks permission.
+    #[error("{0}")]
+    Forbidden(String),
+    /// A write may have been applied, or may still be.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// When the next round is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// After the next change.
+    Idle,
+    /// Immediately.
+    Progress,
+    /// After a backoff.
+    Blocked,
+}
+
+/// New addresses leave this much room, so that failovers to nodes with longer names still fit.
+const RESERVED_BYTES: usize = 8 * 1024;
+/// The interval at which a missing permission is tried again.
+const FORBIDDEN_RETRY: Duration = Duration::from_secs(10);
+
+/// Keeps the registry in step with an [`Ownership`](super::Ownership).
+pub struct Claimer<K, A, L> {
+    ownership: Shared<K>,
+    api: A,
+    legacy: L,
+    claimant: String,
+    timing: Timing,
+    expiry: Expiry,
+    /// When addresses were found to have no legacy owner.
+    cleared: BTreeMap<IpAddr, Duration>,
+    /// A write may still be in flight, and only a newer one invalidates it.
+    is_uncertain: bool,
+    is_full: bool,
+    forbidden: Option<(String, Duration)>,
+    obstacle: Option<String>,
+}
+
+impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
+    /// `claimant` identifies this agent across restarts.
+    pub fn new(ownership: Shared<K>, api: A, legacy: L, claimant: &str, timing: Timing) -> Self {
+        Self {
+            ownership,
+            api,
+            legacy,
+            claimant: claimant.trim().escape_default().to_string(),
+            timing,
+            expiry: Expiry::default(),
+            cleared: BTreeMap::new(),
+            is_uncertain: false,
+            is_full: false,
+            forbidden: None,
+            obstacle: None,
+        }
+    }
+
+    /// Why an address of a held Lease is not answered, or why claims are not recorded.
+    pub fn notice(&self) -> Option<String> {
+        self.obstacle.clone().or_else(|| {
+            let (error, _) = self.forbidden.as_ref()?;
+            Some(format!(
+                "failed to record addresses in Lease {REGISTRY}: {error}; apply `kube-vip manifest rbac` before \
+                 changing the election mode"
+            ))
+        })
+    }
+
+    /// Makes one attempt. Sends no request while everything is recorded.
+    pub async fn round(&mut self) -> Outcome {
+        self.obstacle = None;
+        if !self.has_work() {
+            return if self.ownership.lock().pending().next().is_some() {
+                Outcome::Blocked
+            } else {
+                Outcome::Idle
+            };
+        }
+        let now = self.now();
+        self.expiry.prune(now);
+        self.cleared.retain(|_, at| now < *at + self.timing.lease);
+        match self.record().await {
+            Ok(unchecked) if self.check_for_legacy_owners(&unchecked).await => Outcome::Progress,
+            Ok(_) if self.obstacle.is_none() => Outcome::Progress,
+            Ok(_) => Outcome::Blocked,
+            Err(error) => {
+                self.ownership.lock().has_surplus = true;
+                if error != ApiError::Conflict && self.ownership.lock().pending().next().is_some() {
+                    self.obstacle =
+                        Some(format!("failed to record addresses in Lease {REGISTRY}: {error}"));
+                }
+                Outcome::Blocked
+            }
+        }
+    }
+
+    fn has_work(&mut self) -> bool {
+        let mut ownership = self.ownership.lock();
+        ownership.refresh();
+        let contested =
+            ownership.pending().find_map(|it| Some((it, ownership.legacy_companion(it)?)));
+        self.obstacle = contested.map(|(address, lease)| {
+            format!("{address} is left to the older agent that holds Lease {lease} of a Service at the same address")
+        });
+        self.is_uncertain
+            || ownership.has_surplus
+            || ownership
+                .pending()
+                .any(|it| ownership.grants().contains_key(it) || ownership.is_claimable(it))
+            || self
+                .forbidden
+                .as_ref()
+                .is_some_and(|(_, at)| *at + FORBIDDEN_RETRY <= ownership.now())
+    }
+
+    /// Claims what is available. Returns the addresses that must be checked for legacy owners first.
+    async fn record(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
+        let text = self.api.read_registry().await;
+        let mut registry = Registry::parse(&self.tolerate_forbidden(text)?);
+        let is_ours = |entry: &&Entry| entry.claimant.as_ref() == Some(&self.claimant);
+        let recorded: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
+        // Taken after the read: a tenure that runs now proves that every other recorded one of its Lease has ended.
+        let (mut claims, grants) = {
+            let mut ownership = self.ownership.lock();
+            ownership.refresh();
+            ownership.has_surplus = false;
+            (ownership.claims(), ownership.grants().clone())
+        };
+        self.release_ended(&mut registry, &claims).await;
+        self.drop_taken(&registry, &mut claims);
+
+        let (mut new, mut unchecked) = (BTreeSet::new(), BTreeSet::new());
+        for claim in &mut claims {
+            let predecessors: Vec<_> =
+                registry.entries.iter().filter(|it| precedes(it, claim)).collect();
+            claim.addresses.retain(|address| {
+                if grants.contains_key(address)
+                    || predecessors.iter().any(|it| it.addresses.contains(address))
+                {
+                    return true;
+                }
+                let is_cleared = self.cleared.contains_key(address);
+                if is_cleared { &mut new } else { &mut unchecked }.insert(*address);
+                is_cleared
+            });
+        }
+        let mut text = self.merged(&registry, &claims).to_string();
+        self.is_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
+        if self.is_full {
+            self.obstacle = Some(format!(
+                "no room for {} more addresses in Lease {REGISTRY}; use svc_leases instead of svc_election, or \
+                 adjacent addresses",
+                new.len()
+            ));
+            claims.iter_mut().for_each(|claim| claim.addresses.retain(|it| !new.contains(it)));
+            text = self.merged(&registry, &claims).to_string();
+        }
+
+        let is_new_tenure = claims.iter().any(|it| !it.is_recorded && !it.addresses.is_empty());
+        if self.is_uncertain || is_new_tenure || !self.entries(&claims).eq(recorded) {
+            let result = self.api.write_registry(text).await;
+            self.is_uncertain = matches!(result, Err(ApiError::Failed(_)));
+            self.forbidden = None;
+            self.tolerate_forbidden(result)?;
+        } else {
+            self.forbidden = None;
+        }
+        self.cleared.clear();
+        let mut ownership = self.ownership.lock();
+        ownership.refresh();
+        claims.iter().for_each(|claim| ownership.commit(claim));
+        Ok(unchecked)
+    }
+
+    /// The RBAC rules of earlier releases do not cover the registry, and changing only the image must keep working.
+    fn tolerate_forbidden<T: Default>(
+        &mut self,
+        result: Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let Err(ApiError::Forbidden(error)) = result else { return result };
+        self.forbidden = Some((error, self.now()));
+        Ok(T::default())
+    }
+
+    /// Releases this agent's entries, which `claims` replace, and those in the way whose tenure has ended.
+    async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
+        let held: BTreeMap<_, _> = claims.iter().map(|it| (&it.lease, &it.tenure.uid)).collect();
+        let (wanted, mut in_the_way) = (addresses(claims), Vec::new());
+        for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_some()) {
+            if entry.claimant.as_ref() == Some(&self.claimant)
+                || held.get(&entry.lease) == Some(&&entry.uid)
+            {
+                entry.claimant = None;
+            } else if self.is_full || !entry.addresses.is_disjoint(&wanted) {
+                in_the_way.push(entry);
+            }
+        }
+        let (leases, read) =
+            self.read_leases(in_the_way.iter().map(|it| it.lease.clone()).collect()).await;
+        for entry in in_the_way {
+            if leases
+                .get(&entry.lease)
+                .is_some_and(|it| self.expiry.has_ended(entry, it.as_ref(), &read))
+            {
+                entry.claimant = None;
+            }
+        }
+    }
+
+    fn drop_taken(&mut self, registry: &Registry, claims: &mut [Claim]) {
+        let (wanted, mut taken) = (addresses(claims), BTreeSet::new());
+        for Entry { lease, addresses, claimant, .. } in &registry.entries {
+            let Some(claimant) = claimant else { continue };
+            for address in addresses.intersection(&wanted) {
+                taken.insert(*address);
+                self.obstacle.get_or_insert_with(|| {
+                    format!("waiting for {claimant} to release {address}, which it claims under Lease {lease}")
+                });
+            }
+        }
+        claims.iter_mut().for_each(|claim| claim.addresses.retain(|it| !taken.contains(it)));
+    }
+
+    /// The next revision. Released entries keep only the addresses that a successor may inherit.
+    fn merged(&self, registry: &Registry, claims: &[Claim]) -> Registry {
+        let (claimed, assignments) =
+            (addresses(claims), self.ownership.lock().assignments().clone());
+        let mut entries = registry.entries.clone();
+        for Entry { lease, addresses, .. } in entries.iter_mut().filter(|it| it.claimant.is_none())
+        {
+            // An agent that has just started has not listed the Services yet.
+            let is_starting = assignments.is_empty() && claims.is_empty();
+            addresses.retain(|it| {
+                is_starting
+                    || !claimed.contains(it) && assignments.get(it).is_some_and(|it| **it == *lease)
+            });
+        }
+        entries.retain(|entry| !entry.addresses.is_empty());
+        entries.extend(self.entries(claims));
+        Registry { revision: registry.revision.wrapping_add(1), entries }
+    }
+
+    fn entries(&self, claims: &[Claim]) -> impl Iterator<Item = Entry> {
+        claims.iter().filter(|claim| !claim.addresses.is_empty()).map(|claim| Entry {
+            lease: claim.lease.clone(),
+            uid: claim.tenure.uid.clone(),
+            epoch: claim.tenure.term.epoch,
+            seconds: self.timing.lease.as_secs(),
+            addresses: claim.addresses.clone(),
+            claimant: Some(self.claimant.clone()),
+        })
+    }
+
+    /// Returns whether any address was cleared.
+    async fn check_for_legacy_owners(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
+        if addresses.is_empty() {
+            return false;
+        }
+        let (suspects, mut free) = (self.legacy.leases(addresses), addresses.clone());
+        let (leases, read) =
+            self.read_leases(suspects.iter().map(|(_, it)| it.clone()).collect()).await;
+        for (address, name) in &suspects {
+            let obstacle = match leases.get(name) {
+                None => format!("failed to read Lease {name}, which may cover {address}"),
+                Some(Some(lease))
+                    if self.expiry.is_in_legacy_use(name, lease, &self.timing, &read) =>
+                {
+                    format!(
+                        "waiting for older agents to release {address}, which their Lease {name} may cover; finish the \
+                     update, or set another svc_leasename if they are a separate installation"
+                    )
+                }
+                Some(_) => continue,
+            };
+            free.remove(address);
+            self.obstacle.get_or_insert(obstacle);
+        }
+        if free.is_empty() {
+            return false;
+        }
+        for (address, mac) in self.legacy.probe(&free).await {
+            free.remove(&address);
+            self.obstacle.get_or_insert_with(|| {
+                format!(
+                    "{address} is in use: {mac} answers for it; remove the address from that host"
+                )
+            });
+        }
+        let now = self.now();
+        self.cleared.extend(free.iter().map(|address| (*address, now)));
+        !free.is_empty() && !self.is_full
+    }
+
+    async fn read_leases(&mut self, names: BTreeSet<LeaseName>) -> (Leases, Range<Duration>) {
+        let sent = self.now();
+        let leases =
+            if names.is_empty() { Leases::new() } else { self.api.read_leases(&names).await };
+        (leases, sent..self.now())
+    }
+
+    fn now(&self) -> Duration {
+        self.ownership.lock().now()
+    }
+}
+
+fn addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
+    claims.iter().flat_map(|claim| &claim.addresses).copied().collect()
+}
+
+/// Whether a claim follows an entry with no other holder in between: an ordinary failover or restart.
+fn precedes(entry: &Entry, claim: &Claim) -> bool {
+    entry.uid == claim.tenure.uid
+        && entry.lease == claim.lease
+        && claim.tenure.term.epoch.wrapping_sub(entry.epoch) <= 1
+}

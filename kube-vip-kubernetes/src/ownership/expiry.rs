@@ -1,0 +1,73 @@
+//! Decides whether another node may still answer under a Lease, from consistent reads and the local clock.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::registry::Entry;
+use crate::lease::{LeaseName, Record, Snapshot, Timing};
+
+/// Since when each Lease object has been unchanged or absent, by name and UID.
+#[derive(Default)]
+pub(super) struct Expiry(BTreeMap<(LeaseName, String), Observation>);
+
+struct Observation {
+    record: Option<Record>,
+    since: Duration,
+    last_read: Duration,
+}
+
+impl Expiry {
+    /// Whether the tenure of a claim is over. `read` spans the request that returned `lease`, which must have been sent
+    /// after the claim was read.
+    pub(super) fn has_ended(
+        &mut self,
+        entry: &Entry,
+        lease: Option<&Snapshot>,
+        read: &Range<Duration>,
+    ) -> bool {
+        // A recreated Lease says nothing about the holder of the deleted one.
+        let record = lease.filter(|lease| lease.uid == entry.uid).map(|lease| &lease.record);
+        let idle = self.idle_time(&entry.lease, &entry.uid, record, read);
+        record.is_some_and(|it| {
+            u64::from(it.transitions) != entry.epoch || it.is_released_by_holder()
+        }) || idle >= Duration::from_secs(entry.seconds).min(Timing::LONGEST)
+    }
+
+    /// Whether a legacy agent holds a Lease, or has released it so recently that another one may be about to take it.
+    pub(super) fn is_in_legacy_use(
+        &mut self,
+        name: &LeaseName,
+        lease: &Snapshot,
+        timing: &Timing,
+        read: &Range<Duration>,
+    ) -> bool {
+        // Go never deletes its Leases, and those of an earlier mode must not delay every start.
+        if !lease.is_legacy || lease.age > Timing::LONGEST {
+            return false;
+        }
+        let term =
+            if lease.record.holder.is_empty() { Duration::ZERO } else { lease.record.duration() };
+        // client-go polls at up to 2.2 retry periods.
+        self.idle_time(name, &lease.uid, Some(&lease.record), read) < term + 3 * timing.retry
+    }
+
+    pub(super) fn prune(&mut self, now: Duration) {
+        self.0.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
+    }
+
+    /// From the first response that showed `record` until the latest request.
+    fn idle_time(
+        &mut self,
+        name: &LeaseName,
+        uid: &str,
+        record: Option<&Record>,
+        read: &Range<Duration>,
+    ) -> Duration {
+        let key = (name.clone(), uid.to_owned());
+        let unchanged = self.0.get(&key).filter(|known| known.record.as_ref() == record);
+        let since = unchanged.map_or(read.end, |known| known.since);
+        self.0.insert(key, Observation { record: record.cloned(), since, last_read: read.end });
+        read.start.saturating_sub(since)
+    }
+}

@@ -1,0 +1,111 @@
+//! The address registry's content, format 1: a revision, then one line per claim.
+//!
+//! ```text
+//! revision 17
+//! default/kubevip-web 5f3a9c01 2 15 10.0.0.7,fd00::7 node-1/default
+//! ```
+//!
+//! The fields are the Lease, the start of its UID, its `leaseTransitions` and duration, the addresses, and the claimant.
+//! A released claim has no claimant.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use super::address_list;
+use crate::lease::LeaseName;
+
+/// The Lease object that stores the registry. It has no holder and is never renewed.
+pub const REGISTRY: &str = "kube-vip-addresses";
+
+/// Kubernetes allows 256 KiB of annotations (`TotalAnnotationSizeLimitB`).
+pub(super) const MAX_BYTES: usize = 255 * 1024;
+/// Bounds the work for a corrupt registry; eight installations at their limit have this many.
+const MAX_ADDRESSES: usize = 8 * 16_384;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Registry {
+    /// Makes every write a change: the API server keeps the `resourceVersion` of an unchanged object.
+    pub(super) revision: u64,
+    pub(super) entries: Vec<Entry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) lease: LeaseName,
+    pub(super) uid: String,
+    pub(super) epoch: u64,
+    pub(super) seconds: u64,
+    pub(super) addresses: BTreeSet<IpAddr>,
+    /// `None` once released. The entry then only shows that the addresses have been checked for legacy owners.
+    pub(super) claimant: Option<String>,
+}
+
+impl Registry {
+    /// Skips invalid lines: an edit must not stop all failovers.
+    pub(super) fn parse(text: &str) -> Self {
+        let revision =
+            text.lines().find_map(|line| line.trim().strip_prefix("revision ")?.parse().ok());
+        let mut budget = MAX_ADDRESSES;
+        let entries = text.lines().filter_map(|line| Entry::parse(line.trim(), &mut budget));
+        Self { revision: revision.unwrap_or(0), entries: entries.collect() }
+    }
+}
+
+impl Entry {
+    fn parse(line: &str, budget: &mut usize) -> Option<Self> {
+        let mut fields = line.splitn(6, ' ');
+        Some(Self {
+            lease: LeaseName::new(fields.next()?, None, "").ok()?,
+            uid: fields.next()?.to_owned(),
+            epoch: fields.next()?.parse().ok()?,
+            seconds: fields.next()?.parse().ok()?,
+            addresses: address_list::decode(fields.next()?, budget)?,
+            claimant: fields.next().map(str::to_owned),
+        })
+    }
+}
+
+impl fmt::Display for Registry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "revision {}", self.revision)?;
+        for Entry { lease, uid, epoch, seconds, addresses, claimant } in &self.entries {
+            write!(f, "\n{lease} {uid} {epoch} {seconds} {}", address_list::encode(addresses))?;
+            claimant.iter().try_for_each(|claimant| write!(f, " {claimant}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Fuzzing entry: whatever was parsed survives a write.
+pub fn registry(bytes: &[u8]) {
+    let parsed = Registry::parse(&String::from_utf8_lossy(bytes));
+    assert_eq!(Registry::parse(&parsed.to_string()), parsed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FORMAT_1: &str = "revision 17\n\
+        default/kubevip-web 5f3a9c01 2 15 10.0.0.7,fd00::7 node-1/default\n\
+        kube-system/plndr-svcs-lock 00aa11bb 0 5 10.0.0.8-10.0.0.10";
+
+    #[test]
+    fn format_1_is_stable() {
+        let registry = Registry::parse(FORMAT_1);
+        let claims: Vec<_> = registry
+            .entries
+            .iter()
+            .map(|it| (it.claimant.as_deref(), it.addresses.len()))
+            .collect();
+        assert_eq!(claims, [(Some("node-1/default"), 2), (None, 3)]);
+        assert_eq!(registry.to_string(), FORMAT_1);
+    }
+
+    #[test]
+    fn an_edit_keeps_the_valid_lines() {
+        let edited = FORMAT_1.replace('\n', " \r\n\r\n# a note\r\n  ");
+        assert_eq!(Registry::parse(&edited), Registry::parse(FORMAT_1));
+    }
+}

@@ -1,0 +1,402 @@
+//! Tracks which Lease each address is assigned to, and passes a Lease's terms to the kernel only for granted addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube_vip_base::{CowMap, CowSet};
+use tracing::error;
+
+use crate::Part;
+use crate::lease::{LeaseName, Snapshot, Term, Timing};
+
+/// The fence, per address.
+pub trait Kernel {
+    /// Time since boot, the clock of [`Term::until`].
+    fn now(&self) -> Duration;
+
+    /// Lets this node answer for an address until the term ends.
+    ///
+    /// # Errors
+    /// The previous term still applies.
+    fn offer(&mut self, address: &IpAddr, term: Term) -> io::Result<()>;
+
+    /// Stops this node from answering for an address.
+    ///
+    /// # Errors
+    /// The previous term still applies.
+    fn withdraw(&mut self, address: &IpAddr) -> io::Result<()>;
+}
+
+/// Which other agent holds a Lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Holder {
+    /// None is known to.
+    #[default]
+    None,
+    /// One that uses the registry.
+    Peer,
+    /// Go kube-vip, or a release without the registry.
+    Legacy,
+}
+
+impl Holder {
+    /// The holder as seen from `node`.
+    pub fn of(lease: &Snapshot, node: &str) -> Self {
+        match lease.record.holder.as_str() {
+            holder if holder.is_empty() || holder == node => Self::None,
+            _ if lease.is_legacy => Self::Legacy,
+            _ => Self::Peer,
+        }
+    }
+}
+
+/// An uninterrupted period in which this node holds one Lease object.
+#[derive(Clone, Debug)]
+pub(super) struct Tenure {
+    id: u64,
+    since: Duration,
+    pub(super) uid: String,
+    pub(super) term: Term,
+}
+
+/// What this node wants recorded for one Lease.
+pub(super) struct Claim {
+    pub(super) lease: LeaseName,
+    pub(super) tenure: Tenure,
+    /// The registry already names this tenure.
+    pub(super) is_recorded: bool,
+    pub(super) addresses: BTreeSet<IpAddr>,
+}
+
+#[derive(Default)]
+struct LeaseState {
+    assigned: CowSet<IpAddr>,
+    granted: CowSet<IpAddr>,
+    tenure: Option<Tenure>,
+    /// The tenure under which `granted` is recorded. After a Lease is recreated, it runs out unless replaced.
+    recorded: Option<Tenure>,
+    holder: Holder,
+}
+
+impl LeaseState {
+    fn is_recorded(&self) -> bool {
+        self.tenure.as_ref().map(|it| it.id) == self.recorded.as_ref().map(|it| it.id)
+    }
+
+    fn is_used(&self) -> bool {
+        !self.assigned.is_empty() || !self.granted.is_empty()
+    }
+}
+
+/// This node's view of Service addresses and their Leases.
+pub struct Ownership<K> {
+    kernel: K,
+    timing: Timing,
+    leases: BTreeMap<Arc<LeaseName>, LeaseState>,
+    assignments: CowMap<IpAddr, Arc<LeaseName>>,
+    /// Leases of the other Services at a shared address. Go answers under any of them, so the owner holds them too.
+    companions: BTreeMap<IpAddr, BTreeSet<LeaseName>>,
+    /// Addresses that are still granted under a Lease that they are no longer assigned to.
+    moving: BTreeMap<IpAddr, Arc<LeaseName>>,
+    grants: CowMap<IpAddr, u64>,
+    tenures: u64,
+    /// The registry may list addresses that this node no longer answers for.
+    pub(super) has_surplus: bool,
+}
+
+/// An [`Ownership`] that the electors, the claimer and the main loop share.
+pub struct Shared<K>(Arc<Mutex<Ownership<K>>>);
+
+impl<K> Clone for Shared<K> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<K> Shared<K> {
+    /// The caller must have ended the terms that an earlier process left in the kernel.
+    pub fn new(kernel: K, timing: Timing) -> Self {
+        Self(Arc::new(Mutex::new(Ownership {
+            kernel,
+            timing,
+            leases: BTreeMap::new(),
+            assignments: CowMap::new(),
+            companions: BTreeMap::new(),
+            moving: BTreeMap::new(),
+            grants: CowMap::new(),
+            tenures: 0,
+            has_surplus: true,
+        })))
+    }
+
+    /// Exclusive access.
+    pub fn lock(&self) -> MutexGuard<'_, Ownership<K>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<K: Kernel> Ownership<K> {
+    /// Assigns an address to a Lease and its companions, or to none. [`Self::refresh`] applies the consequences.
+    pub fn assign(&mut self, address: IpAddr, to: Option<(&LeaseName, &BTreeSet<LeaseName>)>) {
+        if let Some(old) = self.assignments.get(&address).cloned() {
+            let state = self.state(&old);
+            state.assigned.remove(&address);
+            if state.granted.contains(&address) {
+                self.moving.insert(address, old);
+            }
+        }
+        self.assignments.remove(&address);
+        self.companions.remove(&address);
+        let Some((lease, companions)) = to else { return };
+        let state = self.state(lease);
+        state.assigned.insert(address);
+        if state.granted.contains(&address) {
+            self.moving.remove(&address);
+        }
+        self.assignments.insert(address, self.key(lease));
+        if !companions.is_empty() {
+            self.companions.insert(address, companions.clone());
+        }
+    }
+
+    /// Notes who else holds a Lease. Returns whether that has changed.
+    pub fn observe(&mut self, lease: &LeaseName, holder: Holder) -> bool {
+        std::mem::replace(&mut self.state(lease).holder, holder) != holder
+    }
+
+    /// Accepts a term of the Lease object `uid`. Returns whether it starts a tenure, which has to be recorded.
+    pub fn offer(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
+        self.expire(lease);
+        self.tenures += 1;
+        let (id, since) = (self.tenures, self.now());
+        let state = self.state(lease);
+        let Some(tenure) =
+            state.tenure.as_mut().filter(|it| it.uid == uid && it.term.epoch == term.epoch)
+        else {
+            state.tenure = Some(Tenure { id, since, uid: uid.to_owned(), term });
+            return true;
+        };
+        tenure.term = term;
+        if state.is_recorded() {
+            state.recorded.clone_from(&state.tenure);
+            state.granted.clone().iter().for_each(|address| self.extend(address, term));
+        }
+        false
+    }
+
+    /// Ends the tenure of a Lease.
+    ///
+    /// # Errors
+    /// The kernel still answers for some address, so the Lease must not be released.
+    pub fn withdraw(&mut self, lease: &LeaseName) -> io::Result<()> {
+        self.revoke_all(lease)?;
+        self.state(lease).tenure = None;
+        Ok(())
+    }
+
+    /// Drops the state of a Lease that [`Self::leases`] no longer returns.
+    pub fn forget(&mut self, lease: &LeaseName) {
+        if self.leases.get(lease).is_some_and(|state| !state.is_used()) {
+            self.leases.remove(lease);
+        }
+    }
+
+    /// Revokes the grants that have expired, or that another node should have.
+    pub fn refresh(&mut self) {
+        let held = self.leases.iter().filter(|(_, state)| state.tenure.is_some());
+        for lease in held.map(|(lease, _)| Arc::clone(lease)).collect::<Vec<_>>() {
+            self.expire(&lease);
+        }
+        let moved = self.moving.keys().filter(|address| {
+            self.assignments.get(address).is_none_or(|lease| self.holder(lease) != Holder::None)
+        });
+        let contested = self
+            .companions
+            .keys()
+            .filter(|it| self.grants.contains_key(it) && self.legacy_companion(it).is_some());
+        for address in moved.chain(contested).copied().collect::<Vec<_>>() {
+            log_failure(self.revoke(&address));
+        }
+    }
+
+    /// The Leases that this node must be a candidate for, with duplicates.
+    pub fn leases(&self) -> impl Iterator<Item = &LeaseName> {
+        let used = self.leases.iter().filter(|(_, state)| state.is_used());
+        used.map(|(lease, _)| &**lease).chain(self.companions.values().flatten())
+    }
+
+    /// How to compete for Leases that are only companions: they follow the owner of their address.
+    pub fn companion_parts(&self) -> BTreeMap<LeaseName, Part> {
+        let mut parts = BTreeMap::new();
+        for (address, companions) in &self.companions {
+            let part = match self.assignments.get(address) {
+                Some(lease) if self.tenure(lease).is_some() => Part::Takes,
+                Some(lease) if self.holder(lease) == Holder::Peer => Part::Leaves,
+                _ => Part::Waits,
+            };
+            for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
+                if part == Part::Takes || !parts.contains_key(lease) {
+                    parts.insert(lease.clone(), part);
+                }
+            }
+        }
+        parts
+    }
+
+    /// The addresses that this node may answer for, with the epoch of their terms.
+    pub fn grants(&self) -> &CowMap<IpAddr, u64> {
+        &self.grants
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.kernel.now()
+    }
+
+    pub(super) fn assignments(&self) -> &CowMap<IpAddr, Arc<LeaseName>> {
+        &self.assignments
+    }
+
+    /// The addresses of held Leases that are not granted under the current tenure.
+    pub(super) fn pending(&self) -> impl Iterator<Item = &IpAddr> {
+        self.leases.values().filter(|state| state.tenure.is_some()).flat_map(|state| {
+            let unrecorded = state.granted.iter().take_while(|_| !state.is_recorded());
+            state.assigned.difference(&state.granted).chain(unrecorded)
+        })
+    }
+
+    /// One claim for each held Lease. A moving address is in both: if the response to the write is lost, it stays
+    /// granted under the old one.
+    pub(super) fn claims(&self) -> Vec<Claim> {
+        let claims = self.leases.iter().filter_map(|(lease, state)| {
+            let tenure = state.tenure.clone()?;
+            let new = state.assigned.difference(&state.granted).filter(|it| self.is_claimable(it));
+            let addresses = state.granted.iter().chain(new).copied().collect();
+            Some(Claim {
+                lease: (**lease).clone(),
+                tenure,
+                is_recorded: state.is_recorded(),
+                addresses,
+            })
+        });
+        claims.collect()
+    }
+
+    /// Grants what the registry has accepted, as far as it is still wanted.
+    pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
+        let Some(current) = self.tenure(lease).filter(|it| it.id == tenure.id).cloned() else {
+            self.has_surplus |= !addresses.is_empty();
+            return;
+        };
+        let (term, state) = (current.term, self.state(lease));
+        let (was_recorded, granted, assigned) =
+            (state.is_recorded(), state.granted.clone(), state.assigned.clone());
+        state.recorded = Some(current);
+        for address in granted.iter() {
+            if !addresses.contains(address) {
+                log_failure(self.revoke(address));
+            } else if !was_recorded {
+                self.extend(address, term);
+            }
+        }
+        for address in addresses.iter().filter(|address| !granted.contains(address)) {
+            if !assigned.contains(address) || self.legacy_companion(address).is_some() {
+                self.has_surplus = true;
+                continue;
+            }
+            if let Some(old) = self.moving.remove(address) {
+                self.state(&old).granted.remove(address);
+                self.has_surplus = true;
+            } else {
+                self.grants.insert(*address, term.epoch);
+            }
+            self.state(lease).granted.insert(*address);
+            self.extend(address, term);
+        }
+    }
+
+    /// A companion Lease under which a legacy agent answers for the address.
+    pub(super) fn legacy_companion(&self, address: &IpAddr) -> Option<&LeaseName> {
+        self.companions.get(address)?.iter().find(|lease| self.holder(lease) == Holder::Legacy)
+    }
+
+    /// Companions are acquired first, but one that cannot be written must not keep the address down.
+    pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
+        let Some(companions) = self.companions.get(address) else { return true };
+        let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
+        let is_overdue = tenure.is_some_and(|it| it.since + self.timing.request() <= self.now());
+        let is_secured = |lease| {
+            self.tenure(lease).is_some()
+                || self.is_used(lease) && self.holder(lease) == Holder::Peer
+        };
+        self.legacy_companion(address).is_none()
+            && (is_overdue || companions.iter().all(is_secured))
+    }
+
+    /// An address keeps its epoch when it moves, so that the new Lease's deadline replaces the old one at once.
+    fn extend(&mut self, address: &IpAddr, term: Term) {
+        if let Some(&epoch) = self.grants.get(address) {
+            log_failure(self.kernel.offer(address, Term { epoch, ..term }));
+        }
+    }
+
+    fn expire(&mut self, lease: &LeaseName) {
+        let now = self.now();
+        let state = self.state(lease);
+        state.tenure.take_if(|tenure| tenure.term.until <= now);
+        if state.recorded.as_ref().is_some_and(|tenure| tenure.term.until <= now) {
+            log_failure(self.revoke_all(lease));
+        }
+    }
+
+    fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
+        let granted = self.state(lease).granted.clone();
+        granted.iter().map(|address| self.revoke(address)).fold(Ok(()), Result::and)?;
+        self.state(lease).recorded = None;
+        Ok(())
+    }
+
+    /// After an error the address stays granted, and so in the registry.
+    fn revoke(&mut self, address: &IpAddr) -> io::Result<()> {
+        self.kernel.withdraw(address)?;
+        if let Some(lease) =
+            self.moving.remove(address).or_else(|| self.assignments.get(address).cloned())
+        {
+            self.state(&lease).granted.remove(address);
+        }
+        self.grants.remove(address);
+        self.has_surplus = true;
+        Ok(())
+    }
+
+    fn tenure(&self, lease: &LeaseName) -> Option<&Tenure> {
+        self.leases.get(lease)?.tenure.as_ref()
+    }
+
+    /// A late watch event does not count against a running tenure.
+    fn holder(&self, lease: &LeaseName) -> Holder {
+        self.leases.get(lease).filter(|it| it.tenure.is_none()).map_or(Holder::None, |it| it.holder)
+    }
+
+    fn is_used(&self, lease: &LeaseName) -> bool {
+        self.leases.get(lease).is_some_and(LeaseState::is_used)
+    }
+
+    fn key(&self, lease: &LeaseName) -> Arc<LeaseName> {
+        self.leases
+            .get_key_value(lease)
+            .map_or_else(|| Arc::new(lease.clone()), |(key, _)| Arc::clone(key))
+    }
+
+    fn state(&mut self, lease: &LeaseName) -> &mut LeaseState {
+        self.leases.entry(self.key(lease)).or_default()
+    }
+}
+
+fn log_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        error!("failed to update the fence: {error}");
+    }
+}

@@ -1,0 +1,67 @@
+//! Finds the nodes that should hold a Service's own Lease under `externalTrafficPolicy: Local`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::lease::LeaseName;
+
+use crate::config::{Config, Forwarding, Protocol, Vip};
+use crate::election::Placement;
+
+/// The Leases of single Services.
+pub(super) type OwnLeases = BTreeMap<LeaseName, Locality>;
+
+/// A Lease's addresses with policy Local.
+#[derive(Default)]
+pub(super) struct Locality {
+    addresses: Vec<IpAddr>,
+    is_routed: bool,
+}
+
+/// The nodes that have a ready Pod.
+pub(super) struct PodNodes {
+    pub(super) nodes: BTreeSet<String>,
+    /// Without a Pod, this node would announce no route, or its service proxy would drop the traffic.
+    is_required: bool,
+}
+
+pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
+    let own = config.vips.records().filter_map(Vip::lease).filter(|it| !shared.contains(it));
+    let mut own: OwnLeases = own.map(|lease| (lease.clone(), Locality::default())).collect();
+    if own.is_empty() {
+        return own;
+    }
+    let local = config.services.values().filter(|service| service.policy == "Local");
+    for address in local.flat_map(|service| &service.vips) {
+        if let Some(vip) = config.vips.get(address)
+            && let Some(locality) = vip.lease().and_then(|lease| own.get_mut(lease))
+        {
+            locality.addresses.push(*address);
+            locality.is_routed |= vip.is_routed();
+        }
+    }
+    own
+}
+
+impl Locality {
+    /// `None` if any node will do.
+    pub(super) fn pod_nodes(&self, placement: &Placement) -> Option<PodNodes> {
+        let (mut nodes, mut is_required) = (BTreeSet::new(), self.is_routed || !placement.forwards);
+        for address in &self.addresses {
+            let ports = placement.ports.starting_at(&(*address, 0, Protocol::Tcp));
+            for (_, balancer) in ports.take_while(|((it, ..), _)| it == address) {
+                is_required |= balancer.forwarding == Forwarding::Bypass;
+                let ready = balancer.backends.iter().filter(|backend| backend.weight > 0);
+                nodes
+                    .extend(ready.filter_map(|backend| backend.node.as_deref().map(str::to_owned)));
+            }
+        }
+        (!nodes.is_empty()).then_some(PodNodes { nodes, is_required })
+    }
+}
+
+impl PodNodes {
+    pub(super) fn excludes(&self, node: &str) -> bool {
+        self.is_required && !self.nodes.contains(node)
+    }
+}

@@ -1,0 +1,231 @@
+//! Connects [`kube_vip_kubernetes::ownership`] to the configuration, the electors and the fence, and runs its claimer.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
+use kube_vip_kubernetes::ownership::{
+    Claimer, Holder, Kernel, Outcome, REGISTRY, RegistryApi, Shared,
+};
+use kube_vip_kubernetes::services::Services;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+
+use super::legacy::LegacyOwners;
+use crate::config::{Config, Owner, Vips};
+use crate::dataplane::{Fence, Term};
+use crate::host::boot_time;
+use crate::settings;
+use crate::source::kubernetes::lease_name;
+use crate::source::links::Links;
+
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Shorter waits are part of an ordinary handover, and are not reported.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+
+/// What the address registry needs from the settings and the cluster.
+#[derive(Clone)]
+pub struct RegistrySettings {
+    name: LeaseName,
+    pub(super) shared_lease: LeaseName,
+    pub(super) rules: settings::Services,
+    pub(super) services: watch::Receiver<Option<Services>>,
+}
+
+impl RegistrySettings {
+    /// The registry is in the agent's namespace, whatever the Leases are called, so tenants cannot write it.
+    ///
+    /// # Errors
+    /// `svc_leasename` is invalid.
+    pub fn new(
+        rules: &settings::Services,
+        services: watch::Receiver<Option<Services>>,
+    ) -> anyhow::Result<Self> {
+        let registry =
+            settings::Lease { namespace: None, name: REGISTRY.to_owned(), ..rules.lease.clone() };
+        Ok(Self {
+            name: lease_name(&registry)?,
+            shared_lease: lease_name(&rules.lease)?,
+            rules: rules.clone(),
+            services,
+        })
+    }
+}
+
+pub(super) struct Registry {
+    pub(super) ownership: Shared<Fence>,
+    node: Arc<str>,
+    main_lease: LeaseName,
+    vips: Vips,
+    config: watch::Sender<Config>,
+    wake: Arc<Notify>,
+    /// Also changes when the grants do.
+    notice: watch::Receiver<Option<String>>,
+    _task: JoinSet<()>,
+}
+
+impl Registry {
+    pub(super) fn start(
+        settings: RegistrySettings,
+        main: &Settings,
+        config: &Config,
+        fence: Fence,
+        links: watch::Receiver<Links>,
+    ) -> Self {
+        let ownership = Shared::new(fence, main.timing);
+        let api =
+            RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
+        let claimant = format!("{}/{}", main.name, config.instance);
+        let config = watch::Sender::new(config.clone());
+        let legacy = LegacyOwners { settings, config: config.subscribe(), links };
+        let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
+        let (wake, (notices, notice)) = (Arc::new(Notify::new()), watch::channel(None));
+        let mut task = JoinSet::new();
+        task.spawn(run(claimer, ownership.clone(), Arc::clone(&wake), notices));
+        let (node, main_lease) = (main.name.as_str().into(), main.lease.clone());
+        Self {
+            ownership,
+            node,
+            main_lease,
+            vips: Vips::default(),
+            config,
+            wake,
+            notice,
+            _task: task,
+        }
+    }
+
+    pub(super) fn configure(&mut self, config: &Config) {
+        self.config.send_replace(config.clone());
+        let (old, mut ownership) =
+            (std::mem::replace(&mut self.vips, config.vips.clone()), self.ownership.lock());
+        for address in old.differences(&config.vips) {
+            let leases =
+                match config.vips.get(address).filter(|vip| vip.of_service).map(|vip| &vip.owner) {
+                    Some(Owner::Lease { name, tied }) => {
+                        Some((name.as_ref().unwrap_or(&self.main_lease), tied))
+                    }
+                    _ => None,
+                };
+            ownership.assign(*address, leases);
+            self.wake.notify_one();
+        }
+        ownership.refresh();
+    }
+
+    pub(super) fn handle(&self, lease: Option<&LeaseName>) -> LeaseHandle {
+        LeaseHandle {
+            lease: lease.unwrap_or(&self.main_lease).clone(),
+            node: Arc::clone(&self.node),
+            ownership: self.ownership.clone(),
+            wake: Arc::clone(&self.wake),
+        }
+    }
+
+    pub(super) fn notice(&self) -> Option<String> {
+        self.notice.borrow().clone()
+    }
+
+    /// Waits until the grants or the notice have changed. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        if self.notice.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+async fn run(
+    mut claimer: Claimer<Fence, RegistryApi, LegacyOwners>,
+    ownership: Shared<Fence>,
+    wake: Arc<Notify>,
+    notices: watch::Sender<Option<String>>,
+) {
+    let (mut backoff, mut clear_at) = (MIN_BACKOFF, Instant::now());
+    let mut grants = ownership.lock().grants().clone();
+    loop {
+        let outcome = claimer.round().await;
+        let notice = claimer.notice();
+        if notice.is_none() {
+            clear_at = Instant::now();
+        }
+        let notice = notice.filter(|_| clear_at.elapsed() > REPORT_AFTER);
+        let is_new = *notices.borrow() != notice;
+        match &notice {
+            Some(notice) if is_new => warn!("{notice}"),
+            None if is_new => info!("all addresses of this node's Leases are recorded"),
+            _ => {}
+        }
+        let before = std::mem::replace(&mut grants, ownership.lock().grants().clone());
+        if is_new || !before.ptr_eq(&grants) {
+            notices.send_replace(notice);
+        }
+        backoff =
+            if outcome == Outcome::Blocked { MAX_BACKOFF.min(2 * backoff) } else { MIN_BACKOFF };
+        let pause = match outcome {
+            Outcome::Progress => continue,
+            // Jitter separates nodes whose writes have conflicted.
+            Outcome::Blocked => {
+                backoff * u32::from(RandomState::new().hash_one(()) as u8 | 0x40) / 256
+            }
+            // Terms also end without an event.
+            Outcome::Idle => MAX_BACKOFF,
+        };
+        let _ = timeout(pause, wake.notified()).await;
+    }
+}
+
+/// An elector's access to the state of its Lease.
+pub(super) struct LeaseHandle {
+    lease: LeaseName,
+    node: Arc<str>,
+    ownership: Shared<Fence>,
+    wake: Arc<Notify>,
+}
+
+impl LeaseHandle {
+    pub(super) fn offer(&self, uid: &str, term: lease::Term) {
+        if self.ownership.lock().offer(&self.lease, uid, term) {
+            self.wake.notify_one();
+        }
+    }
+
+    pub(super) fn withdraw(&self) -> io::Result<()> {
+        let result = self.ownership.lock().withdraw(&self.lease);
+        self.wake.notify_one();
+        result
+    }
+
+    pub(super) fn observe(&self, lease: &Snapshot) {
+        if self.ownership.lock().observe(&self.lease, Holder::of(lease, &self.node)) {
+            self.wake.notify_one();
+        }
+    }
+
+    pub(super) fn forget(self) {
+        self.ownership.lock().forget(&self.lease);
+    }
+}
+
+impl Kernel for Fence {
+    fn now(&self) -> Duration {
+        Duration::from_nanos(boot_time())
+    }
+
+    fn offer(&mut self, address: &IpAddr, term: lease::Term) -> io::Result<()> {
+        Fence::offer(self, address, kernel_term(term)).map_err(io::Error::other)
+    }
+
+    fn withdraw(&mut self, address: &IpAddr) -> io::Result<()> {
+        Fence::withdraw(self, address).map_err(io::Error::other)
+    }
+}
+
+pub(super) fn kernel_term(lease::Term { epoch, until }: lease::Term) -> Term {
+    Term { epoch, until: u64::try_from(until.as_nanos()).unwrap_or(u64::MAX) }
+}

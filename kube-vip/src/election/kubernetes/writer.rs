@@ -1,0 +1,158 @@
+//! Passes one Lease's terms on: to the fence for the control plane's VIPs, and to the registry for those of Services.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kube_vip_base::CowSet;
+use kube_vip_kubernetes::lease::{Observer, Snapshot, Term};
+use tokio::sync::watch;
+use tracing::error;
+
+use super::registry::{LeaseHandle, kernel_term};
+use super::verified::Verified;
+use crate::dataplane::Fence;
+use crate::host::boot_time;
+
+pub(super) struct Writer {
+    fence: Fence,
+    held: Mutex<Held>,
+    /// Each tenure starts closed, until no node with another `svc_leases` is an owner.
+    guarded: bool,
+    verified: Option<Verified>,
+    pub(super) tenure: watch::Sender<Tenure>,
+}
+
+struct Held {
+    vips: CowSet<IpAddr>,
+    registry: Option<LeaseHandle>,
+    /// With the UID of the Lease object that it comes from.
+    term: Option<(Term, String)>,
+    last_uid: String,
+}
+
+/// An uninterrupted period in which this host holds the Lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tenure {
+    pub(super) number: u64,
+    pub(super) begun: bool,
+    /// The kernel may answer.
+    pub(super) open: bool,
+}
+
+impl Writer {
+    pub(super) fn new(
+        fence: Fence,
+        guarded: bool,
+        registry: Option<LeaseHandle>,
+        verified: Option<Verified>,
+    ) -> Self {
+        let tenure = watch::Sender::new(Tenure { number: 0, begun: false, open: !guarded });
+        let held =
+            Mutex::new(Held { vips: CowSet::new(), registry, term: None, last_uid: String::new() });
+        Self { fence, held, guarded, verified, tenure }
+    }
+
+    pub(super) fn vips(&self) -> CowSet<IpAddr> {
+        self.lock().vips.clone()
+    }
+
+    pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
+        let mut held = self.lock();
+        let old = std::mem::replace(&mut held.vips, vips);
+        all(old.difference(&held.vips).map(|vip| self.fence.withdraw(vip)))?;
+        let Some((term, _)) = self.open_term(&held) else { return Ok(()) };
+        all(held.vips.difference(&old).map(|vip| self.fence.offer(vip, kernel_term(*term))))
+    }
+
+    /// An elector that is still stopping must not affect the next one for the same Lease.
+    pub(super) fn disconnect(&self) {
+        if let Some(registry) = self.lock().registry.take() {
+            registry.forget();
+        }
+    }
+
+    pub(super) fn open(&self, number: u64) {
+        let held = self.lock();
+        let is_it = |tenure: &Tenure| tenure.begun && tenure.number == number;
+        let opened = self.tenure.send_if_modified(|tenure| {
+            tenure.open |= is_it(tenure);
+            is_it(tenure)
+        });
+        if opened && let Err(error) = self.pass_on(&held) {
+            error!("{error}");
+        }
+    }
+
+    fn open_term<'a>(&self, held: &'a Held) -> Option<&'a (Term, String)> {
+        held.term.as_ref().filter(|_| self.tenure.borrow().open)
+    }
+
+    fn pass_on(&self, held: &Held) -> io::Result<()> {
+        let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
+        let result = all(held.vips.iter().map(|vip| self.fence.offer(vip, kernel_term(*term))));
+        if let Some(registry) = &held.registry {
+            registry.offer(uid, *term);
+        }
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl kube_vip_kubernetes::Fence for Writer {
+    fn now(&self) -> Duration {
+        Duration::from_nanos(boot_time())
+    }
+
+    fn offer(&self, term: Term) -> io::Result<()> {
+        let mut held = self.lock();
+        let continues = held.term.as_ref().is_some_and(|(last, _)| last.until > self.now());
+        held.term = Some((term, held.last_uid.clone()));
+        if self.guarded && !continues {
+            self.tenure.send_modify(|tenure| {
+                *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
+            });
+        }
+        self.pass_on(&held)
+    }
+
+    fn withdraw(&self) -> io::Result<()> {
+        let mut held = self.lock();
+        held.term = None;
+        if self.guarded {
+            self.tenure.send_modify(|tenure| (tenure.begun, tenure.open) = (false, false));
+        }
+        let services = held.registry.as_ref().map_or(Ok(()), LeaseHandle::withdraw);
+        all(held.vips.iter().map(|vip| self.fence.withdraw(vip))).and(services)
+    }
+}
+
+impl Observer for Writer {
+    fn observe(&self, lease: &Snapshot) {
+        let mut held = self.lock();
+        held.last_uid.clone_from(&lease.uid);
+        if let Some(registry) = &held.registry {
+            registry.observe(lease);
+        }
+        if let Some(verified) = &self.verified {
+            verified.observe(lease);
+        }
+    }
+
+    fn verified(&self) -> Option<BTreeSet<IpAddr>> {
+        self.verified.as_ref()?.addresses()
+    }
+}
+
+/// Does all of them; the first error.
+fn all<E>(results: impl Iterator<Item = Result<(), E>>) -> io::Result<()>
+where
+    E: std::error::Error + Send + Sync + 'static,
+{
+    results.fold(Ok(()), Result::and).map_err(io::Error::other)
+}
