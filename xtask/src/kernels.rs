@@ -135,7 +135,7 @@ pub(crate) fn routers() -> Result<(&'static str, PathBuf)> {
 
 /// Whether the tests that these arguments of `cargo test` choose may need [`routers`].
 pub(crate) fn need_routers(arguments: &[String]) -> bool {
-    are_needed(arguments, "suites", &["bgp::", "routing_table::"])
+    are_needed(arguments, "suites", &["bgp::", "handover::locality::", "routing_table::"])
 }
 
 /// What has been fetched, for one process at a time.

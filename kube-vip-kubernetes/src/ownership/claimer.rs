@@ -274,7 +274,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let mut entries = registry.entries.clone();
         for Entry { lease, addresses, .. } in entries.iter_mut().filter(|it| it.claimant.is_none())
         {
-            // An agent that has just started has not listed the Services yet.
+            // An agent that has just started may not have listed the Services yet.
             let is_starting = assignments.is_empty() && claims.is_empty();
             addresses.retain(|it| {
                 is_starting
@@ -353,9 +353,10 @@ fn addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
     claims.iter().flat_map(|claim| &claim.addresses).copied().collect()
 }
 
-/// Whether a claim follows an entry with no other holder in between: an ordinary failover or restart.
+/// Whether a claim follows an entry with no other holder in between: an ordinary failover.
 fn precedes(entry: &Entry, claim: &Claim) -> bool {
-    entry.uid == claim.tenure.uid
+    claim.may_inherit
+        && entry.uid == claim.tenure.uid
         && entry.lease == claim.lease
         && claim.tenure.term.epoch.wrapping_sub(entry.epoch) <= 1
 }

@@ -15,4 +15,4 @@ mod state;
 pub use api::RegistryApi;
 pub use claimer::{Api, ApiError, Claimer, Legacy, Outcome};
 pub use registry::REGISTRY;
-pub use state::{Holder, Kernel, Ownership, Shared};
+pub use state::{Kernel, Ownership, Shared};

@@ -10,7 +10,7 @@ use kube_vip_base::{CowMap, CowSet};
 use tracing::error;
 
 use crate::Part;
-use crate::lease::{LeaseName, Snapshot, Term, Timing};
+use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
 
 /// The fence, per address.
 pub trait Kernel {
@@ -32,7 +32,7 @@ pub trait Kernel {
 
 /// Which other agent holds a Lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Holder {
+enum Holder {
     /// None is known to.
     #[default]
     None,
@@ -40,17 +40,6 @@ pub enum Holder {
     Peer,
     /// Go kube-vip, or a release without the registry.
     Legacy,
-}
-
-impl Holder {
-    /// The holder as seen from `node`.
-    pub fn of(lease: &Snapshot, node: &str) -> Self {
-        match lease.record.holder.as_str() {
-            holder if holder.is_empty() || holder == node => Self::None,
-            _ if lease.is_legacy => Self::Legacy,
-            _ => Self::Peer,
-        }
-    }
 }
 
 /// An uninterrupted period in which this node holds one Lease object.
@@ -68,6 +57,7 @@ pub(super) struct Claim {
     pub(super) tenure: Tenure,
     /// The registry already names this tenure.
     pub(super) is_recorded: bool,
+    pub(super) may_inherit: bool,
     pub(super) addresses: BTreeSet<IpAddr>,
 }
 
@@ -79,6 +69,9 @@ struct LeaseState {
     /// The tenure under which `granted` is recorded. After a Lease is recreated, it runs out unless replaced.
     recorded: Option<Tenure>,
     holder: Holder,
+    renewed: Option<i64>,
+    /// This process has used the Lease, or seen a peer write it. Otherwise its entries may predate a rollback.
+    is_active: bool,
 }
 
 impl LeaseState {
@@ -162,9 +155,17 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Notes who else holds a Lease. Returns whether that has changed.
-    pub fn observe(&mut self, lease: &LeaseName, holder: Holder) -> bool {
-        std::mem::replace(&mut self.state(lease).holder, holder) != holder
+    /// Notes a version of a Lease; `node` is this node's name. Returns whether the kind of holder has changed.
+    pub fn observe(&mut self, name: &LeaseName, lease: &Snapshot, node: &str) -> bool {
+        let (state, Record { holder, renewed, .. }) = (self.state(name), &lease.record);
+        let is_update = state.renewed.replace(*renewed).is_some_and(|last| last != *renewed);
+        state.is_active |= is_update && state.holder == Holder::Peer && holder != node;
+        let holder = match lease.is_legacy {
+            _ if holder.is_empty() || holder == node => Holder::None,
+            true => Holder::Legacy,
+            false => Holder::Peer,
+        };
+        std::mem::replace(&mut state.holder, holder) != holder
     }
 
     /// Accepts a term of the Lease object `uid`. Returns whether it starts a tenure, which has to be recorded.
@@ -278,6 +279,7 @@ impl<K: Kernel> Ownership<K> {
                 lease: (**lease).clone(),
                 tenure,
                 is_recorded: state.is_recorded(),
+                may_inherit: state.is_active,
                 addresses,
             })
         });
@@ -354,7 +356,9 @@ impl<K: Kernel> Ownership<K> {
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
         let granted = self.state(lease).granted.clone();
         granted.iter().map(|address| self.revoke(address)).fold(Ok(()), Result::and)?;
-        self.state(lease).recorded = None;
+        let state = self.state(lease);
+        state.recorded = None;
+        state.is_active |= !granted.is_empty();
         Ok(())
     }
 

@@ -9,13 +9,13 @@ use kube_vip_kubernetes::Part;
 use kube_vip_kubernetes::lease::{
     Action, Answer, Candidate, Event, LeaseName, Now, Snapshot, Standing, Term, Timing,
 };
-use kube_vip_kubernetes::ownership::{Claimer, Holder, Outcome, Shared};
+use kube_vip_kubernetes::ownership::{Claimer, Outcome, Shared};
 
 use crate::config::{Mode, Vips, vips};
 use crate::port::{Fence, Port};
 use crate::rng::Rng;
 use crate::server::{Call, Object, Reply, Service, lease_of, sight};
-use crate::succession::{self, Successions};
+use crate::succession::{Holder, Successions};
 
 pub(crate) const TIMING: Timing = Timing {
     lease: Duration::from_secs(15),
@@ -248,7 +248,7 @@ impl Agent {
         let Some(elector) = self.electors.get_mut(lease) else { return };
         let mut ownership = self.ownership.lock();
         if let Some(snapshot) = snapshot {
-            self.has_news |= ownership.observe(lease, Holder::of(&snapshot, &self.name));
+            self.has_news |= ownership.observe(lease, &snapshot, &self.name);
             elector.uid = snapshot.uid;
         }
         self.has_news |= elector.term.take_if(|term| term.until <= now.boot).is_some();
@@ -274,13 +274,10 @@ impl Agent {
     }
 }
 
-fn holder(
-    electors: &BTreeMap<LeaseName, Elector>,
-    now: Now,
-) -> impl Fn(&LeaseName) -> succession::Holder {
+fn holder(electors: &BTreeMap<LeaseName, Elector>, now: Now) -> impl Fn(&LeaseName) -> Holder {
     move |lease| match electors.get(lease).map(|it| it.candidate.standing(now.boot)) {
-        Some(Standing::Owner { .. }) => succession::Holder::This,
-        Some(Standing::Follower { holder: Some(_) }) => succession::Holder::Other,
-        _ => succession::Holder::None,
+        Some(Standing::Owner { .. }) => Holder::This,
+        Some(Standing::Follower { holder: Some(_) }) => Holder::Other,
+        _ => Holder::None,
     }
 }

@@ -156,6 +156,29 @@ fn upgrade_from_legacy_agents_may_change_the_mode() {
 }
 
 #[test]
+fn claims_from_before_a_rollback_are_not_inherited() {
+    assert_safe(|world| {
+        boot(world, [Current; NODES], PerService)?;
+        [2, 1, 0].into_iter().try_for_each(|node| world.stop(node))?;
+        boot(world, [Go; NODES], Shared(1))?;
+        roll(world, Current, PerService)
+    });
+}
+
+#[test]
+fn failover_takes_one_read_and_one_write() {
+    assert_safe(|world| {
+        boot(world, [Current; NODES], Shared(1))?;
+        world.run(5 * SECOND)?;
+        world.kill(0);
+        world.claim_requests = 0;
+        world.run(16 * SECOND)?;
+        assert_eq!(world.claim_requests, 2);
+        expect_owners(world)
+    });
+}
+
+#[test]
 fn link_probe_finds_a_legacy_owner_of_a_deleted_service() {
     assert_safe(|world| {
         world.answers_probes = true;

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
-use kube_vip_kubernetes::ownership::{
-    Claimer, Holder, Kernel, Outcome, REGISTRY, RegistryApi, Shared,
-};
+use kube_vip_kubernetes::ownership::{Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared};
 use kube_vip_kubernetes::services::Services;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -202,7 +200,7 @@ impl LeaseHandle {
     }
 
     pub(super) fn observe(&self, lease: &Snapshot) {
-        if self.ownership.lock().observe(&self.lease, Holder::of(lease, &self.node)) {
+        if self.ownership.lock().observe(&self.lease, lease, &self.node) {
             self.wake.notify_one();
         }
     }
