@@ -20,3 +20,7 @@ pub const SILENCE: u32 = 5;
 /// Where the clock is so many seconds old the kernel has taken away the VIPs that the agent had put on interfaces, if
 /// [they expire](crate::settings::ADDRESSES_EXPIRE).
 pub const EXPIRY: u32 = 20;
+
+/// Seconds after which routers have dropped a dead agent's routes: the longest graceful restart, or the default hold
+/// time, plus a margin.
+pub const ROUTE_EXPIRY: u32 = 35;

@@ -8,7 +8,8 @@ use crate::nat::PortRange;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Any of [`LOG`], [`ALL_CLIENTS`], [`TRANSLATES`], [`REPLICATES`], [`TAKES_OVER`], [`LEADS_ALONE`],
-    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`CUT_OFF`], [`LEAVES_UDP`].
+    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`CUT_OFF`], [`LEAVES_UDP`], [`VACATED`],
+    /// [`ROUTED_VIPS`], [`ROUTES_EXPIRE`], [`UNATTENDED`].
     pub flags: u32,
     /// A TCP port of this host that is taken and never answers but with RST, host order; 0 while
     /// there is none.
@@ -64,5 +65,17 @@ pub const CUT_OFF: u32 = 512;
 
 /// UDP sockets of this host are not led to backends: kube-proxy serves them.
 pub const LEAVES_UDP: u32 = 1024;
+
+/// The agent has exited, and left no lease, address or route that attracts traffic for a VIP.
+pub const VACATED: u32 = 2048;
+
+/// VIPs are announced by BGP or a routing table.
+pub const ROUTED_VIPS: u32 = 4096;
+
+/// Routed traffic is left to the kernel [some time](crate::clock::ROUTE_EXPIRY) after the agent was killed.
+pub const ROUTES_EXPIRE: u32 = 8192;
+
+/// Set by the programs once they have found `CLOCK` stale.
+pub const UNATTENDED: u32 = 16384;
 
 assert_size!(Settings: 40);

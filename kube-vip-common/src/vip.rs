@@ -6,7 +6,7 @@ use crate::assert_size;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`], [`ROUTED`].
+    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`], [`ROUTED`], [`CEDED`].
     pub flags: u32,
     /// Index into `LEASES`.
     pub lease: u32,
@@ -30,6 +30,9 @@ pub const GUARDED: u32 = 16;
 
 /// Routers send its packets to any host: it has no lease here, and no ARP or neighbour discovery is answered for it.
 pub const ROUTED: u32 = 32;
+
+/// Set by the programs when another program on this host claims the VIP. Ignored while an agent runs.
+pub const CEDED: u32 = 64;
 
 /// Any host may own it: whoever speaks for it is believed.
 pub const ANYONE: u32 = u32::MAX;

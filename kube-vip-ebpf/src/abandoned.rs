@@ -1,41 +1,54 @@
-//! What the programs do without an agent: they outlive it, so that a restart costs no connection, and must never
-//! leave a host worse off than it would be without them.
+//! Behaviour without an agent. The programs outlive it so that a restart keeps connections, but must yield to a
+//! successor that cannot detach them, such as Go kube-vip.
 //!
-//! The agent moves `CLOCK` once a second. How old that is decides what is left of each job:
+//! The agent sets `CLOCK` once a second, and [`VACATED`] on a clean exit.
 //!
 //! | job | ends |
 //! |---|---|
-//! | to answer for a VIP, to deliver what an owner gets | with the lease, by its own deadline |
-//! | to judge what others say of a VIP: whose it is may have changed since | [`ALONE`] |
-//! | to keep the kernel silent about a VIP, whose address the agent may have left on this host | [`GONE`], or when a process here announces it |
-//! | to lead sockets of this host to backends: the owner knows better which are alive | [`ALONE`] |
-//! | to deliver and forward by the last tables | when somebody else here speaks for a VIP, or after `abandoned_after` |
+//! | answering for a VIP | at the lease deadline |
+//! | dropping conflicting claims | at [`ALONE`] |
+//! | fencing a VIP, whose address the agent may have left | at [`GONE`], or when a local process announces that VIP |
+//! | redirecting local sockets | after [`SILENCE`]; on an owner, when its addresses expire |
+//! | balancing by the last tables | when a successor claims a VIP or attracts its route, or after `abandoned_after` |
 //!
-//! Packets are not asked what time it is. ARP and neighbour discovery are, on every network every few
-//! seconds; the first of them that finds the clock too old does what all others go by. An agent that comes
-//! back writes it anew.
+//! Established flows never read the time. The packet that ends balancing empties `FILTER`, which a returning agent
+//! rewrites.
 
-use kube_vip_common::clock::{EXPIRY, SILENCE};
-use kube_vip_common::settings::{ADDRESSES_EXPIRE, ALL_CLIENTS, LEADS_ALONE, Settings};
-use kube_vip_common::vip::Vip;
+use kube_vip_common::address::Address;
+use kube_vip_common::clock::{EXPIRY, ROUTE_EXPIRY, SILENCE};
+use kube_vip_common::settings::{
+    ADDRESSES_EXPIRE, LEADS_ALONE, ROUTED_VIPS, ROUTES_EXPIRE, UNATTENDED, VACATED,
+};
+use kube_vip_common::vip::{CEDED, Vip};
 
 use crate::helpers::boot_time;
-use crate::maps::{self, SETTINGS};
+use crate::maps::{self, SETTINGS, VIPS};
 use crate::ownership;
 
 const NANOSECONDS: u64 = 1_000_000_000;
 
-/// There is an agent.
+/// An agent is running.
 const MINDED: u8 = 0;
-/// There is none, and may be one again in a moment.
+/// The agent is killed or frozen, and its addresses may still be configured.
 const ALONE: u8 = 1;
-/// The same, and no address of its is on this host any more: a VIP that is here is another program's.
+/// The agent's addresses are gone too, so a local VIP belongs to another program.
 const GONE: u8 = 2;
-/// There is none, and nothing is ours any more.
+/// `abandoned_after` has passed.
 const OVER: u8 = 3;
 
-/// No network namespace has this number.
-const NOWHERE: u64 = u64::MAX;
+/// Seconds since the agent last set the clock; 0 before the first agent.
+#[inline(always)]
+fn silence() -> u32 {
+    match maps::clock() {
+        0 => 0,
+        touched => ((boot_time() / NANOSECONDS) as u32).saturating_sub(touched),
+    }
+}
+
+#[inline(always)]
+fn flags() -> u32 {
+    SETTINGS.get(0).map_or(0, |settings| settings.flags)
+}
 
 /// The state of the agent, as a global function that the verifier checks once.
 #[unsafe(no_mangle)]
@@ -46,96 +59,118 @@ extern "C" fn abandoned() -> u32 {
 
 #[inline(always)]
 fn check() -> u8 {
-    let touched = maps::clock();
+    let silent = silence();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
         return MINDED;
     };
-    // SAFETY: the element stays allocated, and only an agent that is back writes it meanwhile: as a whole, and again.
+    // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
     let settings = unsafe { &mut *settings };
-    // Without an agent yet there is nothing that could be abandoned.
-    if touched == 0 {
-        return MINDED;
-    }
-    let now = (boot_time() / NANOSECONDS) as u32;
-    let silent = now.saturating_sub(touched);
+    let is_vacated = settings.flags & VACATED != 0;
     if silent < SILENCE {
-        return MINDED;
+        return if is_vacated { GONE } else { MINDED };
     }
     if settings.abandoned_after != 0 && silent >= settings.abandoned_after {
-        maps::empty_filters();
+        stop_balancing();
         return OVER;
     }
-    if settings.flags & LEADS_ALONE == 0 {
-        lead_nobody(settings);
+    if settings.flags & UNATTENDED == 0 {
+        settings.flags |= UNATTENDED;
     }
-    if settings.flags & ADDRESSES_EXPIRE != 0 && silent >= EXPIRY {
+    if is_vacated || settings.flags & ADDRESSES_EXPIRE != 0 && silent >= EXPIRY {
         return GONE;
     }
     ALONE
 }
 
-/// Sockets go where they ask to from now on.
-#[inline(always)]
-fn lead_nobody(settings: &mut Settings) {
-    if settings.namespace != NOWHERE {
-        settings.flags &= !ALL_CLIENTS;
-        settings.namespace = NOWHERE;
-    }
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn stop_balancing() -> u32 {
+    maps::empty_filters();
+    0
 }
 
-/// Whether others may say whose a VIP is.
+/// Whether local sockets are still redirected to a frontend's backends.
+#[inline(always)]
+pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
+    let (silent, flags) = (silence(), flags());
+    let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && silent >= EXPIRY;
+    silent < SILENCE || flags & LEADS_ALONE != 0 && !has_expired
+}
+
+/// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
+#[inline(always)]
+pub(crate) fn watches_routes(is_syn: bool) -> bool {
+    let flags = flags();
+    flags & ROUTED_VIPS != 0 && (is_syn || flags & (VACATED | UNATTENDED) != 0)
+}
+
+/// Stops balancing and returns 1 if the agent's routes are gone: new flows then follow a successor's route.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn yield_routes() -> u32 {
+    let (silent, flags) = (silence(), flags());
+    let are_withdrawn = flags & VACATED != 0 && silent >= SILENCE;
+    if are_withdrawn || flags & ROUTES_EXPIRE != 0 && silent >= ROUTE_EXPIRY {
+        stop_balancing();
+        return 1;
+    }
+    0
+}
+
+/// Whether other hosts' claims to VIPs pass unchecked.
 #[inline(always)]
 pub(crate) fn believes_all() -> bool {
     abandoned() != MINDED.into()
 }
 
-/// Whether the kernel is to answer who asks for a VIP.
+/// Whether requests for a VIP are left to the kernel.
 #[inline(always)]
 pub(crate) fn leaves_answers(vip: &Vip) -> bool {
     match abandoned() as u8 {
-        MINDED | ALONE => false,
-        GONE => !ownership::owned(vip),
+        MINDED => false,
+        ALONE => vip.flags & CEDED != 0,
+        GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
         _ => true,
     }
 }
 
-/// Who speaks for a VIP, on the way out.
+/// The sender of an outgoing claim to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Speaker {
-    /// Our agent: the one that minds these programs, or did before it stood still.
+    /// An agent with eBPF programs, or those programs.
     Agent,
-    /// Some process, of its own accord.
+    /// Any other process.
     Process,
-    /// The kernel, about whatever addresses it has.
+    /// The kernel, for a local address.
     Kernel,
 }
 
-/// Whether that one may speak for a VIP.
+/// Whether a claim to a VIP may leave. A successor's claim ends balancing.
 #[inline(always)]
-pub(crate) fn lets_speak(vip: &Vip, speaker: Speaker) -> bool {
+pub(crate) fn lets_speak(address: &Address, vip: &Vip, speaker: Speaker) -> bool {
     let owned = ownership::owned(vip);
-    if speaker == Speaker::Agent {
+    // A frozen agent may resume at any time. After an exit, the sender is another instance.
+    if speaker == Speaker::Agent && flags() & VACATED == 0 {
         return owned;
     }
     match abandoned() as u8 {
         MINDED => owned,
-        ALONE | GONE if speaker == Speaker::Kernel && owned => true,
+        ALONE | GONE if vip.flags & CEDED != 0 || speaker == Speaker::Kernel && owned => true,
         ALONE if speaker == Speaker::Kernel => false,
         ALONE | GONE => {
-            step_aside();
+            cede(address);
             true
         }
         _ => true,
     }
 }
 
-/// Another program on this host has taken the agent's place: nothing is ours any more, until an agent is back.
+/// Lifts the fence for one VIP only: a killed agent may have left others that have a new owner elsewhere.
 #[inline(always)]
-fn step_aside() {
-    if let Some(settings) = SETTINGS.get_ptr_mut(0) {
-        // SAFETY: as in `check`.
-        unsafe { (*settings).abandoned_after = SILENCE };
+fn cede(address: &Address) {
+    if let Some(vip) = VIPS.get_ptr_mut(address) {
+        // SAFETY: the entry stays allocated while the program runs, and the agent replaces it instead of writing to it.
+        unsafe { (*vip).flags |= CEDED };
     }
-    // That is how long it has been by now.
-    abandoned();
+    stop_balancing();
 }

@@ -265,6 +265,8 @@ pub struct Answer {
     pub digest: u64,
     /// Seconds since its agent last moved the clock.
     pub age: u32,
+    /// It has no agent, and has missed the removal of a local backend.
+    pub stale: bool,
     /// Packets of full size do not get there, and nobody says so.
     pub narrow: bool,
     /// Which packets the network carries to and from it.
@@ -279,7 +281,7 @@ const AGENT_GONE: u32 = 30;
 impl Answer {
     /// Whether there is an agent that keeps the data plane up to date.
     pub fn has_agent(&self) -> bool {
-        self.age <= AGENT_GONE
+        self.age <= AGENT_GONE && !self.stale
     }
 }
 

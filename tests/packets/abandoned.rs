@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use kube_vip::host::boot_time;
-use kube_vip_common::clock::{EXPIRY, SILENCE};
+use kube_vip::plan::Vip;
+use kube_vip_common::clock::{EXPIRY, ROUTE_EXPIRY, SILENCE};
+use kube_vip_common::settings::VACATED;
 use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
@@ -172,5 +174,66 @@ fn an_agent_that_stood_still_is_not_taken_for_its_successor() {
         kernel.own_for(Duration::from_secs(60));
         kernel.announce(&announcement).untouched(&announcement);
         assert_ne!(kernel.xdp(&syn).frame, syn);
+    }
+}
+
+fn vacate(kernel: &mut Kernel) {
+    let map = &mut kernel.object.maps.settings;
+    let mut settings = map.get(&0, 0).unwrap();
+    settings.flags |= VACATED;
+    map.set(0, settings, 0).unwrap();
+}
+
+#[test]
+fn a_successors_claim_lifts_the_fence_of_that_vip_only() {
+    let announcement = Arp::request((HOST, VIP4), VIP4).frame();
+    let request = Arp::request((CLIENT, CLIENT4), VIP4).frame();
+    let desired = held(everywhere(&[At::Pod(1)]));
+    let mut kernel = alone(&desired);
+    kernel.egress(&announcement).untouched(&announcement);
+    kernel.xdp(&super::nd::solicitation(&[]).frame()).dropped(&[Reason::NdSwallowed]);
+
+    // The fence is complete again when an agent returns and is killed.
+    kernel.set_clock(now());
+    kernel.apply(&desired);
+    kernel.set_clock(now() - SILENCE - 1);
+    kernel.xdp(&request).dropped(&[Reason::ArpSwallowed]);
+}
+
+#[test]
+fn after_a_clean_exit_balancing_continues_until_a_successor_answers() {
+    let syn = Packet::tcp(false, (41_000, PORT), SYN, b"").frame();
+    let request = Arp::request((CLIENT, CLIENT4), VIP4).frame();
+    let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::Pod(1)])));
+    kernel.set_clock(now());
+    vacate(&mut kernel);
+    kernel.xdp(&request).passed(&request, &[]);
+    kernel.set_clock(now() - ROUTE_EXPIRY);
+    assert_ne!(kernel.xdp(&syn).frame, syn);
+    kernel.egress(&answer()).untouched(&answer());
+    kernel.xdp(&syn).passed(&syn, &[]);
+}
+
+#[test]
+fn a_new_flow_from_a_router_ends_balancing_once_the_agents_routes_are_gone() {
+    let syn = || Packet::tcp(false, (41_000, PORT), SYN, b"");
+    let (from_router, from_peer) = (syn().frame(), syn().link(PEER, HOST).ttl(240).frame());
+    for (backend, is_vacated, limit) in
+        [(At::Pod(1), true, SILENCE), (At::Peer, false, ROUTE_EXPIRY)]
+    {
+        let mut desired = elsewhere(everywhere(&[backend]));
+        let routed = |vip: &Vip| Vip { routed: true, ..vip.clone() };
+        desired.vips = desired.vips.iter().map(|(address, vip)| (*address, routed(vip))).collect();
+        desired.routes_expire = true;
+        let mut kernel = Kernel::new(&desired);
+        if is_vacated {
+            vacate(&mut kernel);
+        }
+        kernel.set_clock(now() - limit + 3);
+        assert_ne!(kernel.xdp(&from_router).frame, from_router);
+        kernel.set_clock(now() - limit);
+        assert_ne!(kernel.xdp(&from_peer).frame, from_peer, "a slow restart keeps serving peers");
+        kernel.xdp(&from_router).passed(&from_router, &[]);
+        kernel.xdp(&from_peer).passed(&from_peer, &[]);
     }
 }

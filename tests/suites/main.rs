@@ -42,6 +42,7 @@ mod leftovers;
 mod manager;
 mod manifests;
 mod members;
+mod migration;
 mod names;
 mod nat;
 mod neighbourhood;

@@ -17,7 +17,7 @@ use super::socket::{Call, Name, Named};
 use crate::family::{Ports, protocol};
 use crate::ingress::pick;
 use crate::maps::{self, BACKENDS, CLIENTS, FILTER};
-use crate::{count, helpers};
+use crate::{abandoned, count, helpers};
 
 /// A backend in the words of a socket.
 #[derive(Clone, Copy)]
@@ -62,6 +62,9 @@ fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
     };
     if frontend.flags & HOST_ADDRESS != 0 && call.priority() == PROBE_PRIORITY {
         // The agent's own look at a backend is for that one and no other.
+        return Verdict::Proceed;
+    }
+    if !abandoned::redirects_sockets(frontend.flags & HOST_ADDRESS != 0) {
         return Verdict::Proceed;
     }
     let Some(client) = Client::of(call) else {

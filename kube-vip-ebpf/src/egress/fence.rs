@@ -82,8 +82,9 @@ fn speaker(ctx: &TcContext) -> Speaker {
 
 #[inline(always)]
 fn judge<F: Family>(sender: F::Bytes, speaker: Speaker, reason: Reason) -> Action {
-    match maps::vip(&F::address(sender)).filter(|vip| vip.flags & VIRTUAL != 0) {
-        Some(vip) if !abandoned::lets_speak(vip, speaker) => {
+    let address = F::address(sender);
+    match maps::vip(&address).filter(|vip| vip.flags & VIRTUAL != 0) {
+        Some(vip) if !abandoned::lets_speak(&address, vip, speaker) => {
             count::reason(reason);
             Action::Drop
         }

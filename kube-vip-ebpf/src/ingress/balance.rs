@@ -6,15 +6,15 @@ use kube_vip_common::mark::{self, PROBE_TTL};
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
-use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, pick};
-use crate::count;
+use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, is_anothers, pick};
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
-use crate::maps;
 use crate::packet::length;
+use crate::{abandoned, count, maps};
 
+/// `PLAIN` packets have no IP options or extension headers.
 #[inline(always)]
-pub(super) fn handle<F: Family>(
+pub(super) fn handle<F: Family, const PLAIN: bool>(
     arrival: Arrival,
     ctx: impl Hook,
     ethernet: &mut EthHdr,
@@ -29,6 +29,18 @@ pub(super) fn handle<F: Family>(
     // An agent's own look at a backend: for that backend and no other.
     if host_address && F::ttl(ip) == PROBE_TTL {
         return Verdict::Done(Action::Pass);
+    }
+    // The stages for other packets have no stack left for this call.
+    if PLAIN
+        && arrival == Arrival::Link
+        && transport.begins()
+        && abandoned::watches_routes(transport.opens)
+        && !host_address
+        && mark::position(F::ttl(ip)).is_none()
+        && !is_anothers(ctx, ethernet)
+        && abandoned::yield_routes() != 0
+    {
+        return Verdict::Done(Action::Next);
     }
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);

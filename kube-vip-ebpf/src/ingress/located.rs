@@ -27,7 +27,7 @@ fn handle<F: Family>(
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = offset.headers::<F>(packet)?;
-    Some(balance::handle::<F>(Arrival::Link, ctx, ethernet, ip, transport))
+    Some(balance::handle::<F, false>(Arrival::Link, ctx, ethernet, ip, transport))
 }
 
 /// SCTP is not translated: its checksum covers ports, which might have to change (RFC 9260 §6.8). Told

@@ -167,7 +167,7 @@ fn judge<F: Family>(
         if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
             return NOT_OURS;
         }
-        return balance::handle::<F>(arrival, ctx, ethernet, ip, transport);
+        return balance::handle::<F, true>(arrival, ctx, ethernet, ip, transport);
     }
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;

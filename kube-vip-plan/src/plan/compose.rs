@@ -42,6 +42,9 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     // Routers that wait for a restart go on sending.
     let awaited = config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
     let addresses_expire = config.election.fails_over() && addresses.len() <= FEW && !awaited;
+    // Routes in a table outlive a killed agent, so something else must serve them.
+    let routes_expire =
+        config.routing.as_ref().is_some_and(|it| it.table.is_none() || view.has_service_proxy);
     Desired {
         addresses,
         announcements,
@@ -68,6 +71,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             udp_idle: config.udp_idle,
             abandoned_after: config.abandoned_after,
             addresses_expire,
+            routes_expire,
             cut_off: view.cut_off,
             mss: mss::of(view, &nodes, &detours),
             stopped: frontends::stopped(view, &detours),

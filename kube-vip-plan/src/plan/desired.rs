@@ -118,6 +118,8 @@ pub struct DataPlane {
     pub abandoned_after: Duration,
     /// The addresses that this host holds go by themselves once no agent is here.
     pub addresses_expire: bool,
+    /// Routed traffic no longer depends on this data plane soon after the agent was killed.
+    pub routes_expire: bool,
     /// See [`View::cut_off`](crate::view::View::cut_off).
     pub cut_off: bool,
     /// The most that clients may be told to send in a TCP segment.

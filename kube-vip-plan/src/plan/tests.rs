@@ -181,6 +181,7 @@ fn answer(view: &View) -> Answer {
         hash: HASH_VERSION,
         digest: plan(view).dataplane.digest,
         age: 0,
+        stale: false,
         narrow: false,
         paths: Default::default(),
         served: None,

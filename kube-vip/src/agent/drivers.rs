@@ -100,6 +100,9 @@ impl Drivers {
 
     /// Makes what packets will need, before any are led there.
     pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        if !transition.to.addresses.is_empty() {
+            self.dataplane.refresh_rules();
+        }
         for driver in self.kernel() {
             driver.build(transition, outcome).await;
         }
@@ -178,6 +181,9 @@ impl Drivers {
 
     /// Extends the lifetimes of addresses that would expire.
     pub(super) async fn renew(&mut self, desired: &Desired) {
+        if !desired.addresses.is_empty() {
+            self.dataplane.refresh_rules();
+        }
         if self.addresses.are_limited() {
             let errors = self.addresses.build(&desired.addresses).await.errors;
             errors.into_iter().for_each(|error| warn!("{}", kernel::describe(error)));

@@ -8,8 +8,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
 use super::kubernetes::Cluster;
-use super::state::{Agent, Phase};
+use super::state::{Agent, Phase, State};
+use super::takeover::Takeover;
+use crate::config::Routing;
 use crate::peers::Peers;
+use crate::source::links;
 
 /// What this host owns is taken over within this time, or ends by itself.
 const HAND_OVER: Duration = Duration::from_secs(1);
@@ -60,7 +63,14 @@ impl Agent {
         for announcer in &mut self.state.lock().await.drivers.announcers {
             announcer.leave(matches!(ending, Ending::Keep));
         }
+        let takeover = match ending {
+            Ending::Clear => Takeover::watch(&*self.state.lock().await),
+            Ending::Keep => None,
+        };
         self.hand_over().await;
+        if let Some(takeover) = takeover {
+            self.await_takeover(takeover).await;
+        }
         match ending {
             Ending::Clear => info!("ending: the host is left as it was found"),
             Ending::Keep => info!(
@@ -82,6 +92,7 @@ impl Agent {
                 self.parameters.close();
             }
             Ending::Keep => {
+                vacate(&mut state).await;
                 // Objects without a pin, and filters at clsact, would go with their driver.
                 std::mem::forget(Arc::clone(&self.state));
             }
@@ -91,5 +102,17 @@ impl Agent {
         let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
         tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)));
+    }
+}
+
+/// Prepares the remaining data plane for a successor that cannot remove it.
+async fn vacate(state: &mut State) {
+    let keeps_routes = state.config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
+    if keeps_routes || !state.config.election.fails_over() {
+        return;
+    }
+    match links::snapshot().await {
+        Ok(links) => state.drivers.dataplane.vacate(&state.desired.dataplane, &links),
+        Err(error) => warn!("failed to list addresses; the fence stays until it expires: {error}"),
     }
 }

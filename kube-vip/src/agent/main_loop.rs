@@ -84,7 +84,11 @@ impl Agent {
                 }
                 _ = tick.tick() => {
                     self.tick().await;
-                    continue;
+                    let view = &self.state.lock().await.view;
+                    let probes = self.sources.probes.borrow();
+                    if !self.stale_peers.update(view, &probes, Instant::now().into_std()) {
+                        continue;
+                    }
                 }
                 Some(change) = events.changes.recv() => {
                     if self.take_up(change).await {

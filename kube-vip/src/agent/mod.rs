@@ -26,9 +26,11 @@ mod rollback;
 mod sessions;
 mod signals;
 mod sources;
+mod stale_peers;
 mod start;
 mod state;
 mod status;
+mod takeover;
 mod vacancy;
 
 pub use launch::{run_file, run_manager};

@@ -128,7 +128,9 @@ impl Agent {
         let probes = match self.phase {
             // So near the end no tables are made for peers that come or go.
             Phase::Leaving => state.view.probes.clone(),
-            Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
+            Phase::Preparing | Phase::Serving => {
+                self.stale_peers.mark(self.sources.probes.borrow().clone())
+            }
         };
         View {
             config,

@@ -20,6 +20,7 @@ use super::pruning::prune;
 use super::rollback::{Rollback, RunDir};
 use super::signals::Signals;
 use super::sources::Sources;
+use super::stale_peers::StalePeers;
 use super::state::{Agent, Phase, State};
 use super::vacancy::Vacancy;
 use super::{clock, requests, returns, sessions};
@@ -110,6 +111,9 @@ pub(super) async fn run(
     let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
     let has_lease = matches!(candidacy, Some(Candidacy { by: By::Lease { .. }, .. }));
     let vacancy = (has_lease || !is_inherited).then(|| Vacancy::start(&config, &links));
+    if config.election.fails_over() {
+        dataplane.expire_rules();
+    }
     dataplane.silence(uplinks, config.vips.elected())?;
     let parameters = parameters(&dir, &config, &dataplane);
     let heartbeat = watch::Sender::new(Instant::now());
@@ -157,6 +161,7 @@ pub(super) async fn run(
         election,
         vacancy,
         convergence: Convergence::default(),
+        stale_peers: StalePeers::default(),
         parameters,
         locks,
         pages: Pages::new(ask, heartbeat.subscribe(), PATIENCE),

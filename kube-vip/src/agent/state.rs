@@ -11,6 +11,7 @@ use super::convergence::Convergence;
 use super::drivers::Drivers;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
+use super::stale_peers::StalePeers;
 use super::vacancy::Vacancy;
 use crate::config::{Config, ServicePorts};
 use crate::dataplane::{Ipv6Upgrade, Parameters, Sessions};
@@ -29,6 +30,7 @@ pub(super) struct Agent {
     pub(super) election: Box<dyn Election>,
     pub(super) vacancy: Option<Vacancy>,
     pub(super) convergence: Convergence,
+    pub(super) stale_peers: StalePeers,
     pub(super) parameters: Parameters,
     pub(super) locks: VipLocks,
     pub(super) pages: Pages,

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use aya::maps::{MapData, RingBuf};
+use kube_vip_common::clock::EXPIRY;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{info, warn};
 
@@ -25,11 +27,16 @@ use super::records::{Records, Travels};
 use super::ruled::Ruled;
 use super::strength::Strength;
 use super::sync::{Changes, MANY, SyncError};
+use super::vacated::is_vacated;
 use super::world::World;
 use super::{counters, hidden, remedy};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::host::capabilities;
 use crate::plan::DataPlane;
+use crate::view::Link;
+
+/// Together with an address's lifetime, this must stay below [`EXPIRY`].
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The data plane of one instance on this host.
 pub struct Driver {
@@ -44,6 +51,7 @@ pub struct Driver {
     interfaces: Interfaces,
     sockets: Sockets,
     own_clients: OwnClients,
+    rules_refreshed: Option<Instant>,
 }
 
 /// Who spreads connections over backends.
@@ -80,6 +88,7 @@ impl Driver {
             interfaces: Interfaces::default(),
             sockets: Sockets::default(),
             own_clients: OwnClients::of(""),
+            rules_refreshed: None,
         }
     }
 
@@ -143,6 +152,43 @@ impl Driver {
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<(), DriverError> {
         self.ruled.as_mut().map_or(Ok(false), |ruled| ruled.judge(interfaces, vips)).map(drop)
+    }
+
+    /// Makes nftables rules expire after the agent's death, once its addresses have.
+    pub(crate) fn expire_rules(&mut self) {
+        self.own_clients.lifetime = Some(Duration::from_secs(EXPIRY.into()));
+        if let Some(ruled) = &mut self.ruled {
+            ruled.lifetime = self.own_clients.lifetime;
+        }
+    }
+
+    /// Extends the rules' lifetime. Call this before adding or extending an address, so that its fence outlasts it.
+    pub(crate) fn refresh_rules(&mut self) {
+        if self.rules_refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
+            self.rules_refreshed = Some(Instant::now());
+            self.own_clients.refresh();
+            self.ruled.iter().for_each(Ruled::refresh);
+        }
+    }
+
+    /// Lets a successor on this host take the VIPs at once, unless the fence is still needed. The agent must have
+    /// withdrawn its routes, and apply nothing afterwards.
+    pub(crate) fn vacate(&mut self, desired: &DataPlane, links: &BTreeMap<String, Link>) {
+        if !is_vacated(desired, links) {
+            return;
+        }
+        if let Some(kernel) = &mut self.kernel {
+            kernel.set_vacated(true);
+        }
+        // Ports on the host's own address are still in use.
+        if let Some(ruled) = &mut self.ruled
+            && !desired.vips.values().any(|vip| vip.host_address)
+        {
+            ruled.lifetime = Some(Duration::ZERO);
+            if let Err(error) = ruled.apply(desired, &self.fence) {
+                warn!("failed to disable the nftables rules; they expire in {EXPIRY} s: {error}");
+            }
+        }
     }
 
     /// Whether the kernel programs know no IPv6 yet.

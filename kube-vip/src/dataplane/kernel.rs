@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
+use kube_vip_common::settings::VACATED;
 use tracing::{info, warn};
 
 use super::attach::chain;
@@ -111,7 +112,21 @@ impl Kernel {
         let closed =
             ClosedPort::take().inspect_err(|error| warn!("no port to refuse with: {error}")).ok();
         let (begins_anew, tag) = (!adopt, tag(instance));
-        Ok(Self { object, limits, mirror, pins, closed, begins_anew, tag })
+        let mut kernel = Self { object, limits, mirror, pins, closed, begins_anew, tag };
+        // Addresses are added before the first plan rewrites the settings.
+        kernel.set_vacated(false);
+        Ok(kernel)
+    }
+
+    pub(super) fn set_vacated(&mut self, is_vacated: bool) {
+        let map = &mut self.object.maps.settings;
+        let written = map.get(&0, 0).and_then(|mut settings| {
+            settings.flags = settings.flags & !VACATED | if is_vacated { VACATED } else { 0 };
+            map.set(0, settings, 0)
+        });
+        if let Err(error) = written {
+            warn!("failed to update SETTINGS: {}", chain(&error));
+        }
     }
 }
 

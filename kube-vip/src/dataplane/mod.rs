@@ -44,6 +44,7 @@ mod tables;
 mod takeover;
 mod undisturbed;
 mod untranslated;
+mod vacated;
 mod world;
 
 pub(crate) use claims::remove_left as remove_rules;

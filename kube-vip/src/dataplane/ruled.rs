@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use kube_vip_common::lease::LEASES;
 use tracing::warn;
@@ -25,6 +26,8 @@ pub(super) struct Ruled {
     trouble: Option<String>,
     /// Why nothing is balanced.
     unbalanced: Option<String>,
+    /// See [`Judged::lifetime`].
+    pub(super) lifetime: Option<Duration>,
     leavers: Leavers,
     untranslated: Untranslated,
 }
@@ -42,6 +45,7 @@ impl Ruled {
             numbers: Ids::new(0, LEASES as u32),
             trouble,
             unbalanced,
+            lifetime: None,
             leavers: Leavers::default(),
             untranslated: Untranslated::default(),
         }
@@ -79,7 +83,7 @@ impl Ruled {
         };
         let vips = vips.map(number).collect::<Result<_, _>>()?;
         let Some(claims) = &self.claims else { return Ok(false) };
-        let result = claims.judge(Judged { interfaces, vips });
+        let result = claims.judge(Judged { interfaces, vips, lifetime: self.lifetime });
         let trouble = result.err().map(|error| error.to_string());
         if let Some(trouble) = trouble.as_ref().filter(|_| self.trouble != trouble) {
             warn!("the packet filter does not end what this host owns: {trouble}");
@@ -133,6 +137,13 @@ impl Ruled {
             }
         }
         Ok(())
+    }
+
+    /// Restarts the rules' lifetime. The writer logs a failure.
+    pub(super) fn refresh(&self) {
+        if let Some(claims) = self.claims.as_ref().filter(|_| self.lifetime.is_some()) {
+            claims.settle();
+        }
     }
 
     /// Takes the rules away.

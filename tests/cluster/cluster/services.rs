@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Burst, Client, eventually};
 
 use super::shared::{NODES, on_cluster};
-use crate::rig::POD_SERVER;
+use crate::rig::{POD_SERVER, Site};
 
 /// Where the Service is to be; not the control plane's address.
 pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
@@ -42,6 +42,24 @@ spec:
     )
 }
 
+/// Both agents have chosen the TC hook by themselves, and the link has the offloads of a new veth.
+fn expect_default_link(site: &Site, node: &str) -> Result<()> {
+    let settings = site.manifest(node)?
+        + &site.kubectl(node, "-n kube-system get daemonset kube-vip-ds -o yaml")?;
+    ensure!(!settings.to_lowercase().contains("xdp"), "{settings}");
+    let node = site.node(node);
+    let fresh = node.shell("unshare --net sh -ec 'ip link add eth0 type veth; ethtool -k eth0'")?;
+    let offloads = node.shell("ethtool -k eth0")?;
+    ensure!(offloads == fresh, "{offloads}\ninstead of\n{fresh}");
+    ensure!(!node.shell("ip link show eth0")?.contains("xdp"), "{} uses XDP", node.name());
+    let uplinks = node.shell(
+        "for it in $(ls /sys/fs/bpf/kube-vip); do kube-vip status --instance $it | grep eth0; done",
+    )?;
+    print!("{uplinks}");
+    ensure!(uplinks.lines().filter(|line| line.contains("TC ingress")).count() == 2, "{uplinks}");
+    Ok(())
+}
+
 #[test]
 fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
     on_cluster(|shared| {
@@ -59,6 +77,7 @@ fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
         };
         eventually(PATIENCE, "the Service is answered", visits)
             .with_context(|| site.state("service/web", "kube-vip-ds"))?;
+        NODES.iter().try_for_each(|node| expect_default_link(site, node))?;
         // Nothing of it is left to the next test.
         site.kubectl("n1", "delete daemonset,service web --wait=false")?;
         site.kubectl("n1", "-n kube-system delete daemonset kube-vip-ds")?;

@@ -74,6 +74,7 @@ impl Seen {
     pub(crate) fn expect_outage_below(&self, most: Duration) -> Result<()> {
         let (silence, unserved) = (self.silence()?, self.unserved()?);
         let (failed, all) = self.failures();
+        println!("ARP gap {silence:.1?}, API gap {unserved:.1?}, {} of {all} failed", failed.len());
         ensure!(
             silence < most && unserved < most,
             "nobody answered for {silence:.1?}, nobody served for {unserved:.1?}, which is to be below \

@@ -23,6 +23,7 @@ use kube_vip_common::frontend::{Affinity, Protocol};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
+use super::expiry::WHILE_ATTENDED;
 use super::rules::{Judged, Moment, Part, Terms, begin, octets, renew, sets};
 use crate::config::TransportAddr;
 use crate::dataplane::sync::server;
@@ -385,11 +386,11 @@ impl<'n> Version<'n> {
         for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
             batch.add_chain(self.table, chain, Some(hook));
             let rule = [Packet { offset, length, to: one }, Map(one, held)];
-            batch.add_rule(self.table, chain, &rule);
+            batch.add_rule(self.table, chain, &[WHILE_ATTENDED, rule].concat());
         }
         let target = if self.v4 { Tracked::Target4 } else { Tracked::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
-        let ours = [Track(target, one), In(one, vips)];
+        let ours = [WHILE_ATTENDED, [Track(target, one), In(one, vips)]].concat();
         let away = [In(one, ELSEWHERE), Masquerade];
         batch.add_rule(self.table, "leaving", &[&ours, &self.destination()[..], &away].concat());
         let (new, nothing) = (NEW.to_ne_bytes(), [0; 4]);
@@ -398,7 +399,7 @@ impl<'n> Version<'n> {
             Mask(one, &new),
             Compare(one, Comparison::Different, &nothing),
         ];
-        let missed = [In(one, PORTS), Do(Verdict::Drop)];
+        let missed = [&[In(one, PORTS)][..], &WHILE_ATTENDED, &[Do(Verdict::Drop)]].concat();
         batch.add_chain(self.table, "missed", Some(Hook::Input));
         batch.add_rule(self.table, "missed", &[&begins, &self.destination()[..], &missed].concat());
     }

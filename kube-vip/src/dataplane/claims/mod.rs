@@ -16,6 +16,7 @@
 //! which the new agent's lease begins.
 
 mod balance;
+mod expiry;
 mod own_clients;
 mod rules;
 

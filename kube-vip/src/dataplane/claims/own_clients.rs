@@ -2,9 +2,12 @@
 //! not see the host's cgroups: the VIP is a local address there, and rules lead to a backend who connects to a
 //! port where nobody listens.
 
+use std::time::Duration;
+
 use tracing::{info, warn};
 
 use super::balance::{self, Balanced};
+use super::expiry;
 use super::rules::{Judged, Moment, Terms};
 use crate::netfilter::{Batch, Filter};
 use crate::plan::DataPlane;
@@ -16,12 +19,19 @@ pub(crate) struct OwnClients {
     written: Balanced,
     /// Why they could not be written.
     trouble: Option<String>,
+    /// See [`Judged::lifetime`].
+    pub(crate) lifetime: Option<Duration>,
 }
 
 impl OwnClients {
     /// Those of an instance; there are none yet.
     pub(crate) fn of(instance: &str) -> Self {
-        Self { name: balance::name(instance), written: Balanced::default(), trouble: None }
+        Self {
+            name: balance::name(instance),
+            written: Balanced::default(),
+            trouble: None,
+            lifetime: None,
+        }
     }
 
     /// Has the rules as desired, where these clients are `unled`.
@@ -35,7 +45,7 @@ impl OwnClients {
             balance::remove(&mut batch, &self.name);
         } else {
             // No lease ends them: the plan does.
-            let what = (&wanted, &Judged::default());
+            let what = (&wanted, &Judged { lifetime: self.lifetime, ..Judged::default() });
             balance::whole(&mut batch, &self.name, what, &Terms::new(), false, Moment::now());
         }
         match Filter::open().and_then(|filter| filter.change(batch)) {
@@ -53,6 +63,23 @@ impl OwnClients {
                 }
                 self.trouble = trouble;
             }
+        }
+    }
+
+    /// Restarts the rules' lifetime.
+    pub(crate) fn refresh(&mut self) {
+        if self.written.is_empty() || self.lifetime.is_none() {
+            return;
+        }
+        let mut batch = Batch::new();
+        for table in balance::tables(&self.name) {
+            expiry::refresh(&mut batch, table, self.lifetime);
+        }
+        if let Err(error) = Filter::open().and_then(|filter| filter.change(batch)) {
+            warn!(
+                "failed to refresh the nftables rules for local clients; rewriting them: {error}"
+            );
+            self.written = Balanced::default();
         }
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use kube_vip_common::lease::Lease;
 
+use super::expiry::{self, WHILE_ATTENDED};
 use crate::host::boot_time;
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Verdict,
@@ -26,6 +27,8 @@ pub(crate) struct Judged {
     pub(crate) interfaces: BTreeMap<String, u32>,
     /// The VIPs, and the numbers of their leases.
     pub(crate) vips: BTreeMap<IpAddr, u32>,
+    /// How long the rules apply after the last transaction; `None` is for ever.
+    pub(crate) lifetime: Option<Duration>,
 }
 
 /// Leases by number.
@@ -162,6 +165,7 @@ pub(super) fn begin(batch: &mut Batch, part: Part<'_>, judged: &Judged, owned: b
     batch.add_table(table, false);
     batch.delete_table(table);
     batch.add_table(table, owned);
+    expiry::add_set(batch, table);
     for v4 in part.versions() {
         let [vips, held] = sets(v4);
         // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
@@ -206,6 +210,7 @@ pub(super) fn renew(
 ) {
     use Expression::{Compare, Do, Load, NetworkOrder};
     let table = part.table;
+    expiry::refresh(batch, table, judged.lifetime);
     for v4 in part.versions() {
         batch.empty_set(table, sets(v4)[1]);
     }
@@ -254,7 +259,8 @@ fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
     };
     let judge = |(v4, speaker): (bool, Vec<_>)| {
         let [vips, held] = sets(v4);
-        let silent = [In(Register::One, vips), Do(Verdict::Drop)];
+        let silent =
+            [&[In(Register::One, vips)][..], &WHILE_ATTENDED, &[Do(Verdict::Drop)]].concat();
         [[&speaker[..], &[Map(Register::One, held)]].concat(), [&speaker[..], &silent].concat()]
     };
     speakers.into_iter().flat_map(judge).collect()

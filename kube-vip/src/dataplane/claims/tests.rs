@@ -33,7 +33,7 @@ impl Bench {
         }
         let interfaces = [("up0".to_owned(), nix::net::if_::if_nametoindex("up0").unwrap())];
         let vips = VIPS.iter().zip(0..).map(|(vip, lease)| (vip.parse().unwrap(), lease));
-        let judged = Judged { interfaces: interfaces.into(), vips: vips.collect() };
+        let judged = Judged { interfaces: interfaces.into(), vips: vips.collect(), lifetime: None };
         Self { peer, judged }
     }
 

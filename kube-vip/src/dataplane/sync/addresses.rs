@@ -52,8 +52,9 @@ impl Mirror {
         let served: Vec<TransportAddr> = served.filter(|it| self.served.insert(*it)).collect();
         let origin = self.origin(desired);
         let has_same_rest = |it: &Origin| *it == Origin { vips: it.vips.clone(), ..origin.clone() };
-        let is_whole =
-            !self.vips_from.as_ref().is_some_and(has_same_rest) || self.has_lost_filters(maps);
+        // Programs that yielded to a successor have also marked entries of `VIPS`.
+        let has_yielded = self.has_lost_filters(maps);
+        let is_whole = has_yielded || !self.vips_from.as_ref().is_some_and(has_same_rest);
         let mut addresses: Vec<IpAddr> = match is_whole {
             true => {
                 let known = self.vips.keys().chain(desired.vips.keys()).chain(&origin.own);
@@ -67,7 +68,9 @@ impl Mirror {
         for address in addresses {
             match (self.vips.get(&address), self.vip_of(address, desired, &origin)) {
                 (Some(_), None) => unwanted.push(address),
-                (known, Some(vip)) if known != Some(&vip) => drop(new.insert(address, vip)),
+                (known, Some(vip)) if has_yielded || known != Some(&vip) => {
+                    new.insert(address, vip);
+                }
                 _ => {}
             }
         }

@@ -30,7 +30,7 @@ use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
 use kube_vip_common::settings::{
     ADDRESSES_EXPIRE, ALL_CLIENTS, CUT_OFF, LEADS_ALONE, LEAVES_UDP, LIMITS_ERRORS, LOG,
-    REPLICATES, Settings, TRANSLATES,
+    REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, Settings, TRANSLATES,
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
@@ -421,6 +421,9 @@ impl Mirror {
         flags |= self.affinities.flag();
         flags |= if desired.vips.values().any(|vip| vip.held) { LEADS_ALONE } else { 0 };
         flags |= if desired.addresses_expire { ADDRESSES_EXPIRE } else { 0 };
+        let first_vip = desired.vips.values().find(|vip| !vip.host_address);
+        flags |= if first_vip.is_some_and(|vip| vip.routed) { ROUTED_VIPS } else { 0 };
+        flags |= if desired.routes_expire { ROUTES_EXPIRE } else { 0 };
         flags |= if desired.cut_off { CUT_OFF } else { 0 };
         Settings {
             flags,

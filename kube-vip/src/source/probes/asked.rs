@@ -157,6 +157,7 @@ impl Asked {
             hash,
             digest,
             age,
+            stale: false,
             narrow: false,
             paths: Paths::default(),
             served: None,
