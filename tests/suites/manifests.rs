@@ -329,9 +329,8 @@ fn an_agent_that_may_not_watch_leases_holds_the_address_and_says_once_what_it_la
     lab.nodes().try_for_each(|node| server.register(node, true))?;
     let start = |node| Agent::start_as(node, "", &container(DAEMON_SET, node, &server, &admin)?);
     let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-    eventually(PATIENCE, "the API server, by way of the address", || {
-        server.answers(lab.host("c1"), VIPS[0])
-    })?;
+    // Either node may win, and only n1 has an API server.
+    eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]))?;
     // It is asked for again and again meanwhile.
     std::thread::sleep(Duration::from_secs(12));
     for agent in &agents {

@@ -53,6 +53,12 @@ rules:
   - list
   - watch
 - apiGroups:
+  - coordination.k8s.io
+  resources:
+  - leases
+  verbs:
+  - list
+- apiGroups:
   - events.k8s.io
   resources:
   - events
@@ -92,6 +98,7 @@ rules:
   - coordination.k8s.io
   resourceNames:
   - plndr-svcs-lock
+  - kube-vip-addresses
   resources:
   - leases
   verbs:

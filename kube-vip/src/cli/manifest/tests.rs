@@ -230,9 +230,13 @@ fn an_agent_may_do_what_its_settings_need_and_no_more() {
         ]
     };
     let texts = |all: &[&str]| all.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
-    let of_services = texts(&[&services[..], &[nodes], &cluster].concat());
-    assert_eq!(rights("--services"), [&of_services[..], &own("plndr-svcs-lock")].concat());
-    let spread = own("plndr-svcs-lock,plndr-svcs-lock-2-of-3,plndr-svcs-lock-3-of-3");
+    let of_services = texts(&[&services[..], &[nodes], &cluster, &["leases list"]].concat());
+    assert_eq!(
+        rights("--services"),
+        [&of_services[..], &own("plndr-svcs-lock,kube-vip-addresses")].concat()
+    );
+    let spread =
+        own("plndr-svcs-lock,kube-vip-addresses,plndr-svcs-lock-2-of-3,plndr-svcs-lock-3-of-3");
     assert_eq!(rights("--services --servicesLeases 3"), [&of_services[..], &spread].concat());
     assert_eq!(rights("--controlplane --address 10.0.0.1"), own("plndr-cp-lock"));
     let balanced = [&texts(&[nodes])[..], &own("plndr-cp-lock")].concat();
