@@ -276,6 +276,15 @@ impl Agent {
     }
 }
 
+impl Drop for Agent {
+    fn drop(&mut self) {
+        // A panic bypasses the code that attaches logs to a test's error.
+        if std::thread::panicking() {
+            eprintln!("== {} ==\n{}", self.host.name(), self.log());
+        }
+    }
+}
+
 fn start(host: &Host, program: &Path, config: &Path, launch: &Launch) -> Result<Process> {
     let mut command = launch.command(host, program);
     match (&launch.arguments, &launch.flags) {

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 pub(crate) struct Background<T> {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<T>>>,
+    joins_on_drop: bool,
 }
 
 impl<T: Send + 'static> Background<T> {
@@ -22,7 +23,17 @@ impl<T: Send + 'static> Background<T> {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::Builder::new().name(name).spawn(move || work(&stopped));
-        Ok(Self { stop, thread: Some(thread.context("starting a thread")?) })
+        Ok(Self { stop, thread: Some(thread.context("starting a thread")?), joins_on_drop: false })
+    }
+
+    /// Like [`start`](Self::start), but a panic of the work reaches the test even without `finish`.
+    pub(crate) fn observe(
+        name: String,
+        work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
+    ) -> Result<Self> {
+        let mut background = Self::start(name, work)?;
+        background.joins_on_drop = true;
+        Ok(background)
     }
 
     /// Ends it; what came of it.
@@ -36,5 +47,11 @@ impl<T: Send + 'static> Background<T> {
 impl<T> Drop for Background<T> {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        if self.joins_on_drop
+            && let Some(Err(panic)) = self.thread.take().map(JoinHandle::join)
+            && !std::thread::panicking()
+        {
+            std::panic::resume_unwind(panic);
+        }
     }
 }

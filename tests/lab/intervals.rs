@@ -17,6 +17,7 @@ use kube_vip_common::vip::{VIRTUAL, Vip};
 
 use crate::background::Background;
 use crate::build::Lab;
+use crate::overlap::two_owners;
 
 /// Between two looks at all maps. A host that has given a VIP back gets it again later than that: a
 /// command has to be agreed on before.
@@ -39,7 +40,7 @@ pub struct Interval {
     pub until: u64,
 }
 
-/// Looks at the maps of all hosts until it is finished.
+/// Looks at the maps of all hosts until it is finished or dropped. An overlap then fails the test.
 #[derive(Debug)]
 pub struct Intervals(Background<Vec<Interval>>);
 
@@ -64,9 +65,17 @@ impl Intervals {
                 }
                 std::thread::sleep(LOOK);
             }
-            Ok(seen.0.into_values().collect())
+            // The last pass may have read an owner just before its release, and then its successor.
+            let mut last = Seen::default();
+            hosts.iter().try_for_each(|host| host.look(&mut last))?;
+            let latest = |(key, interval)| last.0.remove(&key).unwrap_or(interval);
+            let intervals: Vec<_> = seen.0.into_iter().map(latest).collect();
+            if let Err(error) = expect_one_owner(&intervals) {
+                two_owners("a VIP", error);
+            }
+            Ok(intervals)
         };
-        Background::start("intervals".to_owned(), work).map(Self)
+        Background::observe("intervals".to_owned(), work).map(Self)
     }
 
     /// Ends it and returns every ownership that was seen.

@@ -8,28 +8,40 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use nix::net::if_::if_nametoindex;
 use socket2::Socket;
 
 use crate::background::Background;
 use crate::frame::{Mac, Seen, What, arp_request, solicitation};
 use crate::host::Host;
-use crate::sys;
+use crate::{overlap, sys};
 
 /// How long answers are collected after one request.
 pub const WINDOW: Duration = Duration::from_millis(150);
 
-/// Broadcasts one request for `target` from `host` and returns every MAC address that answers
-/// within [`WINDOW`].
+/// Limits the frames read after a deadline, in case the link is flooded.
+const MAX_BACKLOG: usize = 1024;
+
+/// Broadcasts one request for `target` from `host` and returns the MAC address that answers within
+/// [`WINDOW`], if any. Panics if several do.
+#[track_caller]
 pub fn who_has(host: &Host, target: IpAddr) -> Result<BTreeSet<Mac>> {
+    let answers = responders(host, target)?;
+    overlap::check(target, &answers);
+    Ok(answers)
+}
+
+/// Like [`who_has`], for tests that deliberately put an address on several hosts.
+pub fn responders(host: &Host, target: IpAddr) -> Result<BTreeSet<Mac>> {
     host.in_net(|| Ok(Asker::new(host, target)?.ask(WINDOW)?.answered))
 }
 
 /// How long an answer may take while the machine does something else.
 const BUSY: Duration = Duration::from_secs(1);
 
-/// The one host that answers for `target`; an error when it is none or several.
+/// The one host that answers for `target`; an error if none does. Panics if several do.
+#[track_caller]
 pub fn owner(host: &Host, target: IpAddr) -> Result<Mac> {
     let answers = host.in_net(|| {
         let asker = Asker::new(host, target)?;
@@ -37,8 +49,8 @@ pub fn owner(host: &Host, target: IpAddr) -> Result<Mac> {
         let heard = if heard.answered.is_empty() { asker.ask(BUSY)? } else { heard };
         Ok(heard.answered)
     })?;
-    ensure!(answers.len() == 1, "one host should answer for {target}, these did: {answers:?}");
-    answers.first().copied().context("nobody answers")
+    overlap::check(target, &answers);
+    answers.first().copied().with_context(|| format!("no host answers for {target}"))
 }
 
 /// One request and what was heard for a while after it.
@@ -78,11 +90,23 @@ impl Asker {
         let mut heard =
             Heard { at: Instant::now(), answered: BTreeSet::new(), announced: BTreeSet::new() };
         (&self.socket).write_all(&self.request).context("sending a request")?;
-        listen_until(&self.socket, heard.at + window, |seen| self.note(seen, &mut heard))?;
+        // The kernel or another observer may send the same request within the window. After a handover,
+        // a different host rightly answers that one, so replies are grouped by the request they follow.
+        let mut replies = BTreeSet::new();
+        listen_until(&self.socket, heard.at + window, |seen| {
+            if seen.from != self.me {
+                self.note(seen, &mut replies, &mut heard.announced);
+            } else if is_request(seen, self.own, self.target) {
+                replies.clear();
+            }
+            if replies.len() >= heard.answered.len() {
+                heard.answered.clone_from(&replies);
+            }
+        })?;
         Ok(heard)
     }
 
-    fn note(&self, seen: &Seen, heard: &mut Heard) {
+    fn note(&self, seen: &Seen, replies: &mut BTreeSet<Mac>, announced: &mut BTreeSet<Mac>) {
         let (told, at, to) = match seen.what {
             // Whoever only asks with another address as sender tells nothing about the target.
             What::Arp { sender, at, target: to, .. } => (IpAddr::V4(sender), at, IpAddr::V4(to)),
@@ -95,14 +119,23 @@ impl Asker {
             return;
         }
         if seen.to != self.me {
-            heard.announced.insert(at);
-        } else if to == self.own {
-            heard.answered.insert(at);
+            announced.insert(at);
+        } else if to == self.own && !matches!(seen.what, What::Arp { operation: 1, .. }) {
+            replies.insert(at);
         }
     }
 }
 
-/// Asks for an address again and again until it is finished.
+/// Whether a frame requests `target` and may be answered to `own`.
+fn is_request(seen: &Seen, own: IpAddr, target: IpAddr) -> bool {
+    match seen.what {
+        What::Arp { operation: 1, sender, target: wanted, .. } => sender == own && wanted == target,
+        What::Neighbour { kind: 135, target: wanted, .. } => wanted == target,
+        _ => false,
+    }
+}
+
+/// Asks for an address again and again until it is finished. Two replies to one request fail the test.
 #[derive(Debug)]
 pub struct Watch(Background<Vec<Heard>>);
 
@@ -115,11 +148,13 @@ impl Watch {
             let asker = Asker::new(&host, target)?;
             let mut all = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
-                all.push(asker.ask(Duration::from_millis(50))?);
+                let heard = asker.ask(Duration::from_millis(50))?;
+                overlap::check(target, &heard.answered);
+                all.push(heard);
             }
             Ok(all)
         };
-        Background::start(format!("watch of {target}"), work).map(Self)
+        Background::observe(format!("watch of {target}"), work).map(Self)
     }
 
     /// Ends it and returns what was heard, in order.
@@ -128,7 +163,7 @@ impl Watch {
     }
 }
 
-/// Reads what arrives at a socket until then.
+/// Reads the frames of both directions until `end`.
 pub(crate) fn listen_until(
     socket: &Socket,
     end: Instant,
@@ -138,8 +173,7 @@ pub(crate) fn listen_until(
     while let Some(left) = end.checked_duration_since(Instant::now()) {
         socket.set_read_timeout(Some(left.max(Duration::from_micros(100))))?;
         match sys::receive_frame(socket, &mut buffer) {
-            Ok((_, true)) => {}
-            Ok((length, false)) => note(&Seen::of(&buffer[..length])),
+            Ok((length, _)) => note(&Seen::of(&buffer[..length])),
             Err(error)
                 if matches!(
                     error.kind(),
@@ -148,5 +182,12 @@ pub(crate) fn listen_until(
             Err(error) => bail!("listening for answers: {error}"),
         }
     }
+    // If this thread was descheduled, unread replies would be attributed to the next request.
+    socket.set_nonblocking(true)?;
+    for _ in 0..MAX_BACKLOG {
+        let Ok((length, _)) = sys::receive_frame(socket, &mut buffer) else { break };
+        note(&Seen::of(&buffer[..length]));
+    }
+    socket.set_nonblocking(false)?;
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::background::Background;
 use crate::frame::{Mac, Seen, What, arp_request, solicitation};
 use crate::host::Host;
 use crate::observer::listen_until;
-use crate::sys;
+use crate::{overlap, sys};
 
 /// From one question to the next.
 const PERIOD: Duration = Duration::from_millis(10);
@@ -32,7 +32,7 @@ pub struct Question {
     pub answered: BTreeSet<Mac>,
 }
 
-/// Asks until it is finished.
+/// Asks until it is finished. Two replies to one request fail the test.
 #[derive(Debug)]
 pub struct Questions(Background<Vec<Question>>);
 
@@ -52,7 +52,7 @@ impl Questions {
             asker.listen_until(Instant::now() + 5 * PERIOD)?;
             Ok(asker.asked)
         };
-        Background::start(format!("questions for {target}"), work).map(Self)
+        Background::observe(format!("questions for {target}"), work).map(Self)
     }
 
     /// Ends it and returns all questions, in order.
@@ -61,10 +61,8 @@ impl Questions {
     }
 }
 
-/// An error naming the first question that two hosts answered.
+/// An error if no request was answered; [`Questions`] itself rules out two answers.
 pub fn expect_one_answer(questions: &[Question]) -> Result<()> {
-    let two = questions.iter().find(|question| question.answered.len() > 1);
-    ensure!(two.is_none(), "two hosts answered one question: {two:?}");
     ensure!(questions.iter().any(|it| !it.answered.is_empty()), "nobody ever answered");
     Ok(())
 }
@@ -139,5 +137,6 @@ fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [Question]) {
     });
     if let Some(number) = newest.next() {
         asked[number].answered.insert(at);
+        overlap::check(target, &asked[number].answered);
     }
 }

@@ -12,7 +12,7 @@ use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use crate::frame::{Mac, What, arp_request};
 use crate::host::Host;
 use crate::observer::listen_until;
-use crate::sys;
+use crate::{overlap, sys};
 
 /// So many requests go out together: a link's queue and a socket's hold their answers.
 const TOGETHER: usize = 100;
@@ -34,7 +34,7 @@ pub struct Sweep {
     pub heard: Instant,
 }
 
-/// Asks as `host` who has each of the targets.
+/// Asks as `host` who has each of the targets. Panics if several hosts answer one request.
 pub fn sweep(host: &Host, targets: &[Ipv4Addr]) -> Result<Sweep> {
     ask(host, targets, false)
 }
@@ -53,15 +53,23 @@ fn ask(host: &Host, targets: &[Ipv4Addr], first_is_enough: bool) -> Result<Sweep
         let mut owners: BTreeMap<_, BTreeSet<_>> =
             targets.iter().map(|target| (*target, BTreeSet::new())).collect();
         let (mut heard, mut asked, mut answered) = (None, 0, 0);
+        // Requested by the kernel too, so two replies may be a handover.
+        let mut repeated = BTreeSet::new();
         let mut listen = |time: Duration, asked: usize| -> Result<()> {
             let end = Instant::now() + time;
             while Instant::now() < end && !(first_is_enough && answered == asked) {
                 listen_until(&socket, end.min(Instant::now() + MOMENT), |seen| {
                     let What::Arp { sender, at, target, .. } = seen.what else { return };
+                    if seen.from == host.mac() {
+                        repeated.insert(target);
+                    }
                     let is_answer = seen.to == host.mac() && target == host.v4();
                     if let Some(owners) = owners.get_mut(&sender).filter(|_| is_answer)
                         && owners.insert(at)
                     {
+                        if !repeated.contains(&sender) {
+                            overlap::check(sender.into(), owners);
+                        }
                         answered += usize::from(owners.len() == 1);
                         heard = Some(Instant::now());
                     }

@@ -104,7 +104,10 @@ fn the_address_comes_back_with_etcd() -> Result<()> {
         let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
         nodes.etcd.process().kill()?;
         std::thread::sleep(2 * LEASE);
-        ensure!(nodes.lab.owner_of(VIPS[0]).is_err(), "somebody owns without etcd");
+        ensure!(
+            lab::who_has(nodes.lab.host("c1"), VIPS[0])?.is_empty(),
+            "somebody owns without etcd"
+        );
         nodes.etcd.restart()?;
         nodes.owner()?;
         expect_one_answer(&questions.finish()?)

@@ -8,35 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Attempt, Capture, Connection, Entry, Foreign, Lab, Server, VIPS, Watch, What, eventually,
-    experiment, owner, who_has,
+    Attempt, Capture, Connection, Entry, Foreign, Lab, Server, VIPS, What, eventually, experiment,
 };
 
 const BRIEFLY: Duration = Duration::from_millis(300);
 
 fn both(lab: &Lab, host: &str) -> [IpAddr; 2] {
     [lab.host(host).v4().into(), lab.host(host).v6().into()]
-}
-
-#[test]
-fn the_observer_sees_one_owner_or_two_or_none() -> Result<()> {
-    let lab = Lab::bridge(2, 1)?;
-    let client = lab.host("c1");
-    for vip in VIPS {
-        ensure!(who_has(client, vip)?.is_empty(), "somebody answers for {vip}");
-        let length = if vip.is_ipv4() { 32 } else { 128 };
-        let add = format!("ip addr add {vip}/{length} dev eth0 nodad");
-        lab.host("n1").shell(&add)?;
-        ensure!(owner(client, vip)? == lab.host("n1").mac());
-        let watch = Watch::start(client, vip)?;
-        std::thread::sleep(BRIEFLY);
-        lab.host("n2").shell(&add)?;
-        ensure!(who_has(client, vip)?.len() == 2, "the second owner of {vip} is not seen");
-        let heard = watch.finish()?;
-        ensure!(heard.first().is_some_and(|first| first.answered.len() == 1), "{heard:?}");
-        ensure!(heard.iter().any(|heard| heard.answered.len() == 2), "{heard:?}");
-    }
-    Ok(())
 }
 
 #[test]

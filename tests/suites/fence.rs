@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lab::{
     Agent, Capture, Captured, Config, Host, Lab, Launch, PATIENCE, Questions, VIPS, What,
-    by_quorum, eventually, expect_one_answer, outage, owner, web, who_has,
+    by_quorum, eventually, expect_one_answer, outage, owner, responders, web,
 };
 
 /// What is added where a machine may be busy.
@@ -214,14 +214,18 @@ fn without_the_rules_a_killed_owner_would_go_on_answering() -> Result<()> {
         hosts.lab.host("n1").shell("nft flush ruleset")?;
         for vip in VIPS {
             eventually(Duration::from_secs(5), "what the rules are for", || {
-                let answers = who_has(hosts.client(), vip)?;
+                let answers = responders(hosts.client(), vip)?;
                 ensure!(answers.len() == 2, "{answers:?} answer for {vip}");
                 Ok(())
             })?;
         }
         // What is left then is the lifetime of the address.
         for vip in VIPS {
-            eventually(Duration::from_secs(20), "one owner", || owner(hosts.client(), vip))?;
+            eventually(Duration::from_secs(20), "one owner", || {
+                let answers = responders(hosts.client(), vip)?;
+                ensure!(answers.len() == 1, "{answers:?} answer for {vip}");
+                Ok(())
+            })?;
         }
         Ok(())
     })

@@ -49,6 +49,7 @@ mod neighbourhood;
 mod nftables;
 mod node;
 mod node_addresses;
+mod observers;
 mod ownership;
 mod paths;
 mod persistence;

@@ -49,15 +49,18 @@ fn address(text: &str) -> IpAddr {
 
 /// Who answers for an address, as the nodes say, and on which interface.
 fn owner(cluster: &Services, vip: &str) -> Result<(String, String)> {
-    let mut owners = Vec::new();
-    for node in NODES {
-        let Ok(status) = cluster.status_of(node) else { continue };
-        let vips = status["vips"].as_array().cloned().unwrap_or_default();
-        let owned = vips.iter().find(|it| it["address"] == vip && it["owned"] == true);
-        owners.extend(owned.map(|it| (node.to_owned(), it["interface"].to_string())));
+    let claim = |node: &str| {
+        let status = cluster.status_of(node).ok()?;
+        let mut vips = status["vips"].as_array()?.iter();
+        let owned = vips.find(|it| it["address"] == vip && it["owned"] == true)?;
+        Some((node.to_owned(), owned["interface"].to_string()))
+    };
+    let mut owners: Vec<_> = NODES.into_iter().filter_map(claim).collect();
+    // Nodes are read in turn, so it is a handover unless the first still owns afterwards.
+    if owners.len() > 1 && claim(&owners[0].0).is_some() {
+        lab::two_owners(vip, format_args!("{owners:?}"));
     }
-    ensure!(owners.len() == 1, "{vip} is owned by {owners:?}");
-    owners.pop().context("nobody")
+    owners.pop().with_context(|| format!("no node owns {vip}"))
 }
 
 /// Waits until all nodes know of an address: they learn of it one after the other, and whoever connects before

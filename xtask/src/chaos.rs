@@ -82,9 +82,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let output = cargo.output().context("cannot start cargo test")?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
-    let found = text.lines().find(|line| {
-        line.contains("two owners for") || line.contains("two hosts answered one question")
-    });
+    let found = text.lines().find(|line| line.contains("two owners for"));
     ensure!(found.is_some() || output.status.success(), "it ended for another reason:\n{text}");
     match found {
         Some(line) => println!("found: {line}"),

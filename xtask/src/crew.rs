@@ -309,7 +309,7 @@ impl Running {
         if hangs {
             said.push_str(&format!("it had not ended after {longest:?}, and was ended\n"));
         }
-        let passed = status.success() && said.contains("test result: ok. 1 passed");
+        let passed = status.success() && has_passed(&said);
         Ok(Some(Outcome { test: self.test.clone(), passed, said, took, busy }))
     }
 }
@@ -337,6 +337,11 @@ impl std::fmt::Display for Outcome {
     }
 }
 
+/// The lab's panic over two owners counts even if it ended only a detached thread.
+fn has_passed(output: &str) -> bool {
+    output.contains("test result: ok. 1 passed") && !output.contains("FATAL: two owners")
+}
+
 /// Whether a process runs, and what it and those that it has waited for needed of the processors.
 fn state(stat: &str) -> Option<(char, Duration)> {
     /// Of the clock that the kernel counts with for /proc, on every machine.
@@ -353,7 +358,13 @@ mod tests {
     use std::ffi::OsString;
     use std::time::Duration;
 
-    use super::{Wanted, state};
+    use super::{Wanted, has_passed, state};
+
+    #[test]
+    fn two_owners_fail_a_test_that_reports_success() {
+        assert!(has_passed("test result: ok. 1 passed"));
+        assert!(!has_passed("FATAL: two owners for 10.0.0.1\ntest result: ok. 1 passed"));
+    }
 
     #[test]
     fn what_needed_the_processors_is_read_behind_any_name() {

@@ -16,6 +16,8 @@ use crate::programs;
 pub(crate) struct Summary {
     pub(crate) passed: u32,
     pub(crate) failed: u32,
+    /// For lack of root.
+    pub(crate) skipped: u32,
 }
 
 impl Summary {
@@ -27,6 +29,7 @@ impl Summary {
 
     /// Adds what a `test result:` line says.
     pub(crate) fn line(&mut self, line: &str) {
+        self.skipped += u32::from(line.trim_end().ends_with(", needs root"));
         let Some(result) = line.trim().strip_prefix("test result:") else { return };
         for part in result.split(['.', ';']) {
             let mut words = part.split_whitespace();
@@ -131,6 +134,7 @@ mod tests {
 running 2 tests
 test a ... ok
 test b ... FAILED
+test c ... ignored, needs root
 test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 3 filtered out; finished in 0.00s
 
 test result: ok. 40 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; finished in 1.20s
@@ -147,7 +151,7 @@ test result: ok. 40 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; fin
                 relay.piece(piece, &mut seen, &mut summary).unwrap();
             }
             assert_eq!(String::from_utf8(seen).unwrap(), expected);
-            assert_eq!((summary.passed, summary.failed), (41, 1));
+            assert_eq!((summary.passed, summary.failed, summary.skipped), (41, 1, 1));
         }
     }
 }

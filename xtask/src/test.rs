@@ -112,6 +112,9 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     // After the tests, beside which the agent is compiled on all processors.
     variables.extend(tools.map(|tools| agents(args, &tools)).transpose()?.unwrap_or_default());
     programs.iter_mut().for_each(|program| program.add_variables(&variables));
+    if privilege::require_lab("testing", "").is_ok() {
+        programs.iter_mut().for_each(include_root_tests);
+    }
     let is_everything = !args.unit && args.arguments.is_empty();
     let linter = is_everything.then(|| lint::start(args.toolchain)).transpose()?;
     let mut schedule =
@@ -125,15 +128,26 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         Some(false) => summary.failed += 1,
         None => {}
     }
-    if summary.passed + summary.failed == 0 {
+    if summary.passed + summary.failed + summary.skipped == 0 {
         bail!("no test ran; does `{}` match the name of any?", args.arguments.join(" "));
     }
     schedule.note_the_rest();
     if let Some(seed) = seed {
         println!("drawn by the seed {seed}; --random={seed} repeats it");
     }
+    if summary.skipped > 0 {
+        println!("{} skipped: they need root", summary.skipped);
+    }
     println!("{} passed, {} failed", summary.passed, summary.failed);
     Ok(summary.failed == 0)
+}
+
+/// libtest cannot skip at run time, so the agent's unit tests that need root are marked `#[ignore]`.
+fn include_root_tests(program: &mut Program) {
+    let is_set = program.arguments.iter().any(|it| it == "--ignored" || it == "--include-ignored");
+    if program.name() == "kube_vip" && !is_set {
+        *program = program.with(&["--include-ignored"]);
+    }
 }
 
 /// Installs the lab's tools and compiles the kernel programs.

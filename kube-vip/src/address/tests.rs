@@ -39,6 +39,7 @@ fn details(address: &str) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vips_are_held_with_these_attributes_and_nothing_besides() {
     in_namespace(|| async {
         let _peer = host();
@@ -69,6 +70,7 @@ fn vips_are_held_with_these_attributes_and_nothing_besides() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_is_told_to_end_adds_nothing_more() {
     in_namespace(|| async {
         let _peer = host();
@@ -85,6 +87,7 @@ fn who_is_told_to_end_adds_nothing_more() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vips_answer_but_are_never_a_source() {
     in_namespace(|| async {
         let peer = host();
@@ -120,6 +123,7 @@ fn vips_answer_but_are_never_a_source() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn building_again_changes_nothing_and_repairs_what_others_changed() {
     in_namespace(|| async {
         let _peer = host();
@@ -144,6 +148,7 @@ fn building_again_changes_nothing_and_repairs_what_others_changed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn limited_addresses_are_extended_and_become_lasting_ones() {
     in_namespace(|| async {
         let _peer = host();
@@ -168,6 +173,7 @@ fn limited_addresses_are_extended_and_become_lasting_ones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_not_wanted_is_removed_wherever_it_is() {
     in_namespace(|| async {
         let _peer = host();
@@ -185,6 +191,7 @@ fn what_is_not_wanted_is_removed_wherever_it_is() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_next_start_knows_what_is_left_over() {
     in_namespace(|| async {
         let _peer = host();
@@ -204,6 +211,7 @@ fn the_next_start_knows_what_is_left_over() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn another_instance_is_left_alone() {
     in_namespace(|| async {
         let _peer = host();
@@ -219,6 +227,7 @@ fn another_instance_is_left_alone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_was_here_before_stays() {
     in_namespace(|| async {
         let _peer = host();
@@ -243,6 +252,7 @@ fn what_was_here_before_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_error_is_collected() {
     in_namespace(|| async {
         let _peer = host();
@@ -260,6 +270,7 @@ fn every_error_is_collected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_virtual_ip_that_another_program_has_left_goes_or_becomes_ours() {
     in_namespace(|| async {
         let _peer = host();
@@ -289,6 +300,7 @@ fn a_virtual_ip_that_another_program_has_left_goes_or_becomes_ours() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_hosts_own_address_comes_first() {
     in_namespace(|| async {
         let _peer = host();
@@ -311,6 +323,7 @@ fn the_hosts_own_address_comes_first() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn single_changes_need_no_list_and_leave_other_peoples_addresses_alone() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");

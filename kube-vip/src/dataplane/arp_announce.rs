@@ -38,6 +38,7 @@ mod tests {
     use crate::testing::namespace::{Peer, in_namespace};
 
     #[test]
+    #[ignore = "needs root"]
     fn only_a_host_with_several_uplinks_needs_it_and_gets_it_back() {
         in_namespace(|| async {
             let _peers = [Peer::new("up0", "far0"), Peer::new("up1", "far1")];

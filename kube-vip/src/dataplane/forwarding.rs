@@ -82,6 +82,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn what_was_off_is_on_until_the_end_also_after_a_crash() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
@@ -101,6 +102,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn what_was_on_stays_so() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");

@@ -147,6 +147,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_takes_some_by_netlink_too() {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");

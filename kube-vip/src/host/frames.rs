@@ -214,6 +214,7 @@ mod tests {
 
     /// The kernel delivers a datagram only if its lengths and checksums are right.
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_accepts_udp_frames() {
         use crate::host::{PacketSocket, Wire as _};
         use crate::testing::namespace;

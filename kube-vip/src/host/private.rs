@@ -65,6 +65,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_file_that_others_can_read_is_named_with_the_way_out() {
         let dir = TempDir::new();
         let (inner, group) = (dir.path().join("inner"), Some(12345));
@@ -74,7 +75,6 @@ mod tests {
         let set = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
-        let is_root = fs::metadata(&path).unwrap().uid() == 0;
         for (above, mode, owners, open) in [
             (0o755, 0o644, None, true),
             (0o755, 0o604, None, true),
@@ -85,10 +85,6 @@ mod tests {
             (0o755, 0o640, Some(0), false),
         ] {
             if owners.is_some() {
-                // Only root can give files away.
-                if !is_root {
-                    continue;
-                }
                 chown(&path, None, owners).unwrap();
             }
             set(&inner, above);

@@ -127,6 +127,7 @@ mod tests {
     use crate::testing::namespace::in_namespace;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_those_connections_are_forgotten_that_are_meant() {
         in_namespace(|| async {
             let filter = Filter::open().unwrap();

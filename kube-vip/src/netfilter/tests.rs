@@ -208,6 +208,7 @@ fn expressions_are_these_bytes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn batch_is_done_as_a_whole_or_not_at_all() {
     crate::testing::namespace::in_namespace(|| async {
         let filter = Filter::open().unwrap();

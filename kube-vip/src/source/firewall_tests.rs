@@ -36,6 +36,7 @@ fn expect(rules: &[(bool, &str)]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nftables_rules_that_name_a_balanced_port_are_found() {
     const RULES: &[(bool, &str)] = &[
         (true, "ip daddr 10.0.0.64 tcp dport 443 accept"),
@@ -73,6 +74,7 @@ fn nftables_rules_that_name_a_balanced_port_are_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn iptables_rules_that_name_a_balanced_port_are_found() {
     const RULES: &[(bool, &str)] = &[
         (true, "-p tcp --dport 443 -j ACCEPT"),
@@ -91,6 +93,7 @@ fn iptables_rules_that_name_a_balanced_port_are_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn managed_rules_are_skipped_and_an_unchanged_ruleset_is_not_scanned() {
     in_namespace(|| async {
         for (table, chain, count) in [

@@ -7,6 +7,7 @@ use crate::testing::namespace::{Peer, in_namespace, ip, until};
 const SOON: Duration = Duration::from_secs(5);
 
 #[test]
+#[ignore = "needs root"]
 fn a_snapshot_lists_what_there_is() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
@@ -28,6 +29,7 @@ fn a_snapshot_lists_what_there_is() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn addresses_of_agents_are_followed_by_their_events() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
@@ -49,6 +51,7 @@ fn addresses_of_agents_are_followed_by_their_events() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn changes_are_followed() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
@@ -71,6 +74,7 @@ fn changes_are_followed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_first_change_goes_out_at_once() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
@@ -86,6 +90,7 @@ fn the_first_change_goes_out_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lost_events_are_repaired() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
@@ -111,6 +116,7 @@ fn lost_events_are_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_dead_connection_is_opened_again() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
@@ -126,6 +132,7 @@ fn a_dead_connection_is_opened_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn following_ends_with_its_last_reader() {
     in_namespace(|| async {
         let links = follow().await.unwrap();

@@ -9,12 +9,9 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{geteuid, gettid};
 
 /// Runs `body` in a network namespace of its own, on a runtime of its own (a netlink socket
-/// belongs to the namespace of the thread that opens it). Without root it says so and is skipped.
+/// belongs to the namespace of the thread that opens it). Mark the test `#[ignore = "needs root"]`.
 pub(crate) fn in_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Send + 'static) {
-    if !geteuid().is_root() {
-        eprintln!("skipped: network namespaces need root");
-        return;
-    }
+    assert!(geteuid().is_root(), "network namespaces need root");
     let thread = std::thread::spawn(move || {
         enter();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

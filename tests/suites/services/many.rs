@@ -70,11 +70,17 @@ fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
         cluster.expect_told("web", &[second])?;
         expect_held(second, true)?;
         expect_held(first, false)?;
-        ensure!(cluster.lab.owner_of(first.parse()?).is_err(), "{first} is still answered for");
+        ensure!(
+            lab::who_has(cluster.lab.host("c1"), first.parse()?)?.is_empty(),
+            "{first} is still answered for"
+        );
 
         cluster.admin.delete("/api/v1/namespaces/default/services/web")?;
         expect_held(second, false)?;
-        ensure!(cluster.lab.owner_of(second.parse()?).is_err(), "{second} is still answered for");
+        ensure!(
+            lab::who_has(cluster.lab.host("c1"), second.parse()?)?.is_empty(),
+            "{second} is still answered for"
+        );
         expect_held("10.78.0.1", true)
     })
 }

@@ -62,6 +62,7 @@ async fn announcements(addresses: &[&str]) -> kube_vip_base::CowSet<Announcement
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_other_end_hears_a_burst_and_then_silence() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
@@ -101,6 +102,7 @@ fn the_other_end_hears_a_burst_and_then_silence() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_neighbour_takes_the_new_address_at_once() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");
@@ -123,6 +125,7 @@ fn a_neighbour_takes_the_new_address_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_link_that_is_down_or_gone_ends_nothing() {
     in_namespace(|| async {
         let peer = Peer::new("up0", "far0");

@@ -58,6 +58,7 @@ impl Bench {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vip_answers_while_its_lease_holds_and_not_a_moment_longer() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -82,6 +83,7 @@ fn vip_answers_while_its_lease_holds_and_not_a_moment_longer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_of_the_two_deadlines_is_enough() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -104,6 +106,7 @@ fn each_of_the_two_deadlines_is_enough() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn terms_that_come_late_count_from_when_they_were_made() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -117,6 +120,7 @@ fn terms_that_come_late_count_from_when_they_were_made() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn older_kernels_judge_what_they_send_themselves() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -132,6 +136,7 @@ fn older_kernels_judge_what_they_send_themselves() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whoever_flushes_all_rules_does_not_get_these() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -145,6 +150,7 @@ fn whoever_flushes_all_rules_does_not_get_these() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_that_somebody_saves_can_be_read_back() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -187,6 +193,7 @@ fn balanced() -> Balanced {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_balances_is_taken_by_the_kernel_and_read_back_by_people() {
     in_namespace(|| async {
         let bench = Bench::new();
@@ -231,6 +238,7 @@ fn what_balances_is_taken_by_the_kernel_and_read_back_by_people() {
 
 /// Prints what a renewal costs; fails where it could not be had every 40 ms.
 #[test]
+#[ignore = "needs root"]
 fn renewing_takes_a_small_part_of_the_time_between_two() {
     in_namespace(|| async {
         let bench = Bench::new();

@@ -40,6 +40,7 @@ async fn start(addresses: &[&str]) -> (watch::Sender<BTreeSet<IpAddr>>, watch::R
 }
 
 #[test]
+#[ignore = "needs root"]
 fn peers_are_resolved_without_any_traffic() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -55,6 +56,7 @@ fn peers_are_resolved_without_any_traffic() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_wanted_set_can_change() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -71,6 +73,7 @@ fn the_wanted_set_can_change() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_peer_that_fails_is_unresolved_and_noticed_when_it_is_back() {
     in_namespace(|| async {
         let peer = hosts();
@@ -99,6 +102,7 @@ fn a_peer_that_fails_is_unresolved_and_noticed_when_it_is_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn entries_do_not_go_stale() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -118,6 +122,7 @@ fn entries_do_not_go_stale() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_new_hardware_address_is_taken_up() {
     in_namespace(|| async {
         let peer = hosts();
@@ -134,6 +139,7 @@ fn a_new_hardware_address_is_taken_up() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_flushed_entry_is_made_again() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -147,6 +153,7 @@ fn a_flushed_entry_is_made_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn permanent_entries_are_left_alone() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -160,6 +167,7 @@ fn permanent_entries_are_left_alone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn routes_are_followed() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -194,6 +202,7 @@ fn routes_are_followed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_blackhole_is_no_way() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -209,6 +218,7 @@ fn a_blackhole_is_no_way() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn lost_events_are_repaired() {
     in_namespace(|| async {
         let _peer = hosts();
@@ -226,6 +236,7 @@ fn lost_events_are_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn many_absent_peers_are_asked_for_in_turn() {
     in_namespace(|| async {
         let _peer = hosts();
