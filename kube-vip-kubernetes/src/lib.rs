@@ -12,6 +12,7 @@ mod contest;
 mod elector;
 pub mod etcd;
 pub mod events;
+pub mod freshness;
 #[doc(hidden)]
 pub mod fuzzing;
 mod kept;

@@ -35,7 +35,7 @@ impl Requests {
 }
 
 impl Kind {
-    fn of(method: &Method, uri: &Uri) -> Self {
+    pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let path = uri.path().trim_matches('/');
         let parts: Vec<&str> = path.split('/').collect();
         // /api/v1/… and /apis/GROUP/VERSION/…

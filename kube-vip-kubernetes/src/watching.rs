@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
 use crate::client::Access;
+use crate::freshness::Tracker;
 use crate::trouble;
 
 /// Before the first new beginning, and after a watch that went well for long.
@@ -31,6 +32,7 @@ type Events<T> = Pin<Box<dyn Stream<Item = watcher::Result<T>> + Send>>;
 
 struct Watching<B, T> {
     server: Access,
+    tracker: Tracker,
     begin: B,
     events: Option<Events<T>>,
     begun: Instant,
@@ -48,8 +50,12 @@ where
     T: Send,
 {
     let (begun, pause) = (Instant::now(), Duration::ZERO);
-    let watching = Watching { server, begin, events: None, begun, pause };
-    unfold(watching, async |mut watching| Some((watching.next().await, watching)))
+    let tracker = server.freshness().track();
+    let watching = Watching { server, tracker, begin, events: None, begun, pause };
+    unfold(watching, async |mut watching| {
+        let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
+        Some((event, watching))
+    })
 }
 
 impl<B, S, T> Watching<B, T>
@@ -61,13 +67,15 @@ where
         let events = match &mut self.events {
             Some(events) => events,
             None => {
-                sleep(self.pause).await;
+                // The time it took to detect a silent server counts towards the backoff.
+                let left = self.pause.saturating_sub(self.begun.elapsed());
+                sleep(left.max(self.pause.min(FIRST))).await;
                 self.begun = Instant::now();
                 self.pause = (self.pause * 2).clamp(FIRST, LAST);
                 let config = self.server.look().await.map_err(|error| error.to_string())?;
                 let client = self.server.client(config);
                 let client = client.map_err(|error| trouble::of_request(&error))?;
-                let events = (self.begin)(client);
+                let events = (self.begin)(self.tracker.observe(client));
                 self.events.insert(Box::pin(events))
             }
         };

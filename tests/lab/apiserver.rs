@@ -150,6 +150,11 @@ impl ApiServer {
         self.kubeconfig.clone()
     }
 
+    /// Its certificates.
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
     /// Where it is for other hosts.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.host.v4().into(), PORT)

@@ -19,6 +19,7 @@ use crate::etcd::Etcd;
 use crate::gate::{Answers, Gate};
 use crate::host::Host;
 use crate::inspect::Snapshot;
+use crate::profile::{self, GO_RBAC, has_bpf};
 use crate::questions::{Questions, expect_one_answer, outage};
 use crate::topology::Topology;
 use crate::wait::eventually;
@@ -54,7 +55,7 @@ pub fn managing(node: &Host, kubeconfig: &Path, more: &[(&str, &str)]) -> Launch
         ("k8s_config_file", &kubeconfig),
     ];
     let all = usual.iter().chain(more);
-    all.fold(Launch::default().manager(), |launch, (name, it)| launch.environment(name, it))
+    all.fold(profile::manager(), |launch, (name, it)| launch.environment(name, it))
 }
 
 /// n1 to n3 with API servers and agents, etcd on x1, and a client c1.
@@ -236,8 +237,11 @@ impl ControlPlane {
         self.ask(|server| kubectl(self.lab.host("x1"), &server.kubeconfig(), words))
     }
 
-    /// What `kube-vip manifest rbac` prints.
+    /// What `kube-vip manifest rbac` prints; without BPF, Go kube-vip's permissions.
     pub fn rights(&self) -> Result<String> {
+        if !has_bpf() {
+            return Ok(GO_RBAC.to_owned());
+        }
         let program = program()?.display().to_string();
         self.lab.host("x1").run(&[&program, "manifest", "rbac"])
     }

@@ -44,11 +44,10 @@ pub fn kube_proxy(server: &ApiServer, node: &Host) -> Result<Process> {
 /// The same with more flags.
 pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Result<Process> {
     let mut command = kubernetes_command(node, "kube-proxy")?;
-    command.args(flags);
     command.arg("--kubeconfig").arg(server.kubeconfig());
     command.arg(format!("--hostname-override={}", node.name()));
     command.args(["--proxy-mode=nftables", "--cluster-cidr=10.244.0.0/16"]);
-    command.arg("--conntrack-max-per-core=0");
+    command.arg("--conntrack-max-per-core=0").args(flags);
     let proxy = node.spawn("kube-proxy", command)?;
     eventually(PATIENCE, "the rules of kube-proxy", || {
         let tables = node.run(&["nft", "list", "tables"])?;

@@ -55,7 +55,7 @@ pub struct Gate {
 
 impl Gate {
     /// Lets everything through to an API server on the same host, until it is told otherwise.
-    pub(crate) fn start(host: &Host, credentials: &Credentials, port: u16) -> Result<Self> {
+    pub fn start(host: &Host, credentials: &Credentials, port: u16) -> Result<Self> {
         let runtime = NetRuntime::start(Some(host))?;
         let (answers, told) = watch::channel(Answers::True);
         let (tls, https) = (credentials.loopback()?, credentials.https(false)?);
@@ -69,7 +69,7 @@ impl Gate {
     }
 
     /// Where it is, on its host.
-    pub(crate) fn address() -> SocketAddr {
+    pub fn address() -> SocketAddr {
         (Ipv4Addr::LOCALHOST, PORT).into()
     }
 

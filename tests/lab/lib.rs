@@ -59,10 +59,12 @@ mod overlap;
 mod page;
 mod pods;
 mod process;
+mod profile;
 mod questions;
 mod reader;
 mod reaper;
 mod refusal;
+mod relay;
 pub mod release;
 mod report;
 mod routed;
@@ -113,9 +115,11 @@ pub use observer::{Heard, WINDOW, Watch, owner, responders, who_has};
 pub use overlap::two_owners;
 pub use pods::Pod;
 pub use process::Process;
+pub use profile::{go_account, has_bpf, without_bpf};
 pub use questions::{Question, Questions, expect_one_answer, outage};
 pub use reader::{Reader, commands};
 pub use refusal::Refusal;
+pub use relay::Relay;
 pub use report::{Failure, Progress, Report};
 pub use routed::{
     BY_BGP, Disturbance, ROUTED_VIPS, Routed, Survival, bird_for_nodes, frr_for_nodes,

@@ -28,7 +28,7 @@ pub struct Pod {
 }
 
 /// The addresses of all Pods.
-const ALL: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/48"];
+pub(crate) const ALL: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/48"];
 
 fn addresses(node: &Host, number: u8) -> Addresses {
     let node = node.v4().octets()[3];

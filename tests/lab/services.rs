@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -15,10 +16,11 @@ use crate::apiserver::ApiServer;
 use crate::build::Lab;
 use crate::client::{Burst, Client};
 use crate::control_plane::managing;
-use crate::controllers::controllers;
+use crate::controllers::{controllers, kube_proxy_with};
 use crate::host::Host;
 use crate::pods::{Pod, attach_to_bridge};
 use crate::process::Process;
+use crate::profile::{go_account, has_bpf};
 use crate::report::Report;
 use crate::topology::Topology;
 use crate::wait::eventually;
@@ -52,6 +54,9 @@ pub struct Services {
     /// It is on c1.
     pub client: Client,
     _controllers: Process,
+    _proxies: Vec<Process>,
+    /// For the agents.
+    kubeconfig: PathBuf,
     /// The API server.
     pub server: ApiServer,
     /// The hosts.
@@ -70,6 +75,11 @@ impl Services {
         let all = Self::launch(lab, more, |launch| launch)?;
         eventually(PATIENCE, "answers of all data planes", || {
             all.agents.iter().try_for_each(|agent| {
+                if !has_bpf() {
+                    let kind = agent.status()?["data_plane"]["kind"].take();
+                    ensure!(kind == "nftables", "data plane is {kind}");
+                    return Ok(());
+                }
                 let peers = agent.status()?["peers"].take();
                 let peers = peers.as_array().context("no peers")?;
                 let known = peers.iter().filter(|peer| peer["version"].is_string()).count();
@@ -104,11 +114,34 @@ impl Services {
         })?;
         let client = Client::start(lab.host("c1"))?;
         let (pods, numbers, agents) = (Vec::new(), 0, Vec::new());
-        Ok(Self { pods, numbers, agents, admin, client, _controllers, server, lab })
+        let (kubeconfig, _proxies) = if has_bpf() {
+            (server.kubeconfig(), Vec::new())
+        } else {
+            let user = go_account(&server, &admin)?;
+            let pods = format!("--cluster-cidr={}", crate::pods::ALL.join(","));
+            let proxies = lab.nodes().map(|node| kube_proxy_with(&server, node, &[&pods]));
+            (
+                server.credentials().kubeconfig("go.conf", server.address(), &user)?,
+                proxies.collect::<Result<_>>()?,
+            )
+        };
+        Ok(Self {
+            pods,
+            numbers,
+            agents,
+            admin,
+            client,
+            _controllers,
+            _proxies,
+            kubeconfig,
+            server,
+            lab,
+        })
     }
 
     fn manager(&self, node: &Host, more: &[(&str, &str)]) -> Launch {
-        managing(node, &self.server.kubeconfig(), &[&SETTINGS[..], more].concat())
+        let settings = if has_bpf() { &SETTINGS[..] } else { &[("cp_enable", "false")] };
+        managing(node, &self.kubeconfig, &[settings, more].concat())
     }
 
     /// Starts an agent with extra settings, killing the node's previous one. Does not wait for it.
@@ -286,6 +319,10 @@ impl Services {
 
     /// `kubectl describe service` shows one event of this kind, whichever nodes there are.
     pub fn expect_event(&self, name: &str, reason: &str, note: &str) -> Result<()> {
+        if !has_bpf() {
+            println!("not checked: event {reason}, since Go kube-vip's RBAC allows none");
+            return Ok(());
+        }
         let uid = self.service(name)?["metadata"]["uid"].take();
         let uid = uid.as_str().context("no uid")?;
         let path = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DService";
@@ -326,10 +363,13 @@ impl Services {
         let target = SocketAddr::new(address, 80);
         let mut names: Vec<&str> = self.pods.iter().map(Pod::name).collect();
         names.sort_unstable();
+        // kube-proxy masquerades.
+        let sees_client =
+            |report: &Report| if has_bpf() { report.expect_client(seen) } else { Ok(()) };
         let fits = |report: Report| {
             report.expect_all(COUNT)?;
             report.expect_even(&names, 0.5)?;
-            report.expect_client(seen)
+            sees_client(&report)
         };
         eventually(PATIENCE, "all Pods behind the address", || {
             let report = client.connect(Burst::new(target, 60).patience(PATIENCE / 30))?;
@@ -338,7 +378,7 @@ impl Services {
             ensure!(reached.iter().eq(&names), "{reached:?} instead of {names:?}");
             // Until the agents know each other in this IP version the owner translates. Its table may be a moment
             // older than that of the Pods' nodes.
-            report.expect_client(seen)?;
+            sees_client(&report)?;
             fits(client.connect(Burst::new(target, COUNT))?).context("TCP")
         })?;
         fits(client.send(Burst::new(target, COUNT).at_once(16))?).context("UDP")

@@ -64,6 +64,7 @@ mod routing_table;
 mod service_interface;
 mod services;
 mod sharing;
+mod silence;
 mod spread;
 mod surroundings;
 mod systemd;

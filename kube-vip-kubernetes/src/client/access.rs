@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use kube::client::ClientBuilder;
 use kube::{Client, Config};
 use tracing::info;
 
@@ -12,7 +11,8 @@ use super::bounded::Bounded;
 use super::connect::connect_with_all_rights;
 use super::deputy::{Deputy, nobody};
 use super::way::{ADMIN, SUPER_ADMIN};
-use super::{ConnectError, Wishes, connect};
+use super::{ConnectError, Wishes, connect, transport};
+use crate::freshness::Freshness;
 use crate::requests::Requests;
 
 /// What all clients of a process have in common. Who has trouble with the API server looks for the way
@@ -21,6 +21,7 @@ use crate::requests::Requests;
 pub struct Access {
     wishes: Wishes,
     requests: Requests,
+    freshness: Freshness,
     found: Arc<Mutex<Option<String>>>,
     /// Somebody else was asked for this host: the log has it already.
     deputized: Arc<AtomicBool>,
@@ -53,10 +54,9 @@ impl Access {
     /// # Errors
     ///
     /// The configuration's certificates or token cannot be used.
-    pub fn client(&self, mut config: Config) -> kube::Result<Client> {
-        config.default_retry = false;
+    pub fn client(&self, config: Config) -> kube::Result<Client> {
         let deputy = Deputy::new(self.clone(), config.connect_timeout);
-        let client = ClientBuilder::try_from(config).map_err(of_old_certificate)?;
+        let client = transport::builder(config).map_err(of_old_certificate)?;
         let client = client.with_layer(&self.requests);
         Ok(client.with_layer(&deputy).with_layer(&Bounded).build())
     }
@@ -72,8 +72,8 @@ impl Access {
         connect_timeout: Option<Duration>,
     ) -> Option<Client> {
         let mut config = connect_with_all_rights(&self.wishes).await?;
-        (config.connect_timeout, config.default_retry) = (connect_timeout, false);
-        ClientBuilder::try_from(config).ok().map(|client| client.with_layer(&self.requests).build())
+        config.connect_timeout = connect_timeout;
+        transport::builder(config).ok().map(|client| client.with_layer(&self.requests).build())
     }
 
     /// Notes that one was asked, and may do more than this host.
@@ -86,6 +86,11 @@ impl Access {
     /// Where the API server was when it was looked for last.
     pub fn server(&self) -> Option<String> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Which watches are interrupted.
+    pub fn freshness(&self) -> &Freshness {
+        &self.freshness
     }
 
     /// What was asked so far.

@@ -45,8 +45,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let mut parameters = request.uri().query().unwrap_or_default().split('&');
-        let watches = parameters.any(|it| it == "watch=true");
+        let watches = super::is_watch(request.uri());
         let answer = self.0.call(request);
         Box::pin(async move {
             let answer = answer.await?;

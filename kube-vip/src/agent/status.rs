@@ -49,12 +49,13 @@ pub(super) fn of(state: &State) -> Status {
 fn head(state: &State) -> Status {
     let config = &state.config;
     let (reasons, unheard) = (state.drivers.dataplane.reasons(), state.drivers.unheard());
+    let stale = state.cluster.as_ref().and_then(Cluster::staleness);
     Status {
         instance: config.instance.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
-        ready: state.ready && unheard.is_none(),
+        ready: state.ready && unheard.is_none() && stale.is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
             refused: state.refused.clone(),
@@ -86,6 +87,7 @@ fn head(state: &State) -> Status {
             .chain(&state.election_notice)
             .cloned()
             .chain(state.drivers.announcers.iter().filter_map(|announcer| announcer.trouble()))
+            .chain(stale)
             .chain(unfenced(state))
             .chain(unguarded(state))
             .chain(state.desired.dataplane.frontends.iter().filter_map(all_down))
@@ -110,7 +112,8 @@ pub(super) fn verdict(state: &State) -> Verdict {
             .cloned()
             .or(trouble)
             .or_else(beginning)
-            .or_else(|| state.drivers.unheard()),
+            .or_else(|| state.drivers.unheard())
+            .or_else(|| state.cluster.as_ref()?.staleness()),
     }
 }
 

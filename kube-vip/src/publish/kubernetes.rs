@@ -11,6 +11,20 @@ pub struct KubernetesStatus {
     pub lease: Option<String>,
     /// What was asked since the start.
     pub requests: Vec<RequestStatus>,
+    /// The watched resources.
+    #[serde(default)]
+    pub watches: Vec<WatchStatus>,
+}
+
+/// Whether the agent's view of a resource is current.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchStatus {
+    /// `services`, `endpointslices`, `leases` …
+    pub resource: String,
+    /// Time since the watch failed; 0 while the view is current.
+    pub stale_seconds: u64,
+    /// Why it is stale.
+    pub error: Option<String>,
 }
 
 /// Requests of one kind.

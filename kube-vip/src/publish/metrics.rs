@@ -135,6 +135,8 @@ metrics! {
     ProxyFailed = Counter "kube_vip_proxy_failed_total" ["proxy", "address"],
     /// Requests to the Kubernetes API server, by what they were about; code `none` is no answer.
     ApiRequests = Counter "kube_vip_api_requests_total" ["verb", "resource", "code"],
+    /// Time since a watch failed; 0 while the agent's view is current.
+    ApiWatchStale = Gauge "kube_vip_api_watch_stale_seconds" ["resource"],
     /// CPU time that the agent has used, in user space and in the kernel.
     CpuSeconds = Counter "process_cpu_seconds_total" [],
     /// Resident memory of the agent.
@@ -414,7 +416,12 @@ fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
         let code = it.code.map_or_else(|| "none".to_owned(), |code| code.to_string());
         ([it.verb.clone(), it.resource.clone(), code], it.count as f64)
     });
-    page.put(Metric::ApiRequests, series)
+    page.put(Metric::ApiRequests, series)?;
+    let watches = status.kubernetes.iter().flat_map(|it| &it.watches);
+    page.put(
+        Metric::ApiWatchStale,
+        watches.map(|it| ([it.resource.clone()], it.stale_seconds as f64)),
+    )
 }
 
 /// In the names of Prometheus' own collectors, which the Go program has.

@@ -22,7 +22,7 @@ mod table;
 
 pub use columns::Style;
 pub use dump::dump;
-pub use kubernetes::{KubernetesStatus, RequestStatus};
+pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
 pub use left::{left_instances, remove_left};
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};

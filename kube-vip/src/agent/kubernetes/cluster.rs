@@ -14,7 +14,7 @@ use super::pools;
 use crate::agent::start::Setup;
 use crate::election::kubernetes::{By, Candidacy, ForServices, RegistrySettings};
 use crate::peers::Discovery;
-use crate::publish::{KubernetesStatus, RequestStatus};
+use crate::publish::{KubernetesStatus, RequestStatus, WatchStatus};
 use crate::report::Reporter;
 use crate::settings::Manager;
 use crate::source::kubernetes;
@@ -97,11 +97,27 @@ impl Cluster {
             code: kind.status,
             count,
         });
+        let watches = self.server.freshness().resources().into_iter();
+        let watches = watches.map(|(resource, stale)| WatchStatus {
+            resource,
+            stale_seconds: stale.as_ref().map_or(0, |it| it.duration.as_secs()),
+            error: stale.map(|it| it.error),
+        });
         KubernetesStatus {
             server: self.server.server(),
             lease: self.lease.clone(),
             requests: requests.collect(),
+            watches: watches.collect(),
         }
+    }
+
+    /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.
+    pub(crate) fn staleness(&self) -> Option<String> {
+        let resources = self.server.freshness().resources().into_iter();
+        let (names, causes): (Vec<_>, Vec<_>) =
+            resources.filter_map(|(name, stale)| Some((name, stale?))).unzip();
+        let (error, names) = (causes.into_iter().max()?.error, names.join(", "));
+        Some(format!("stale view of {names}: failed to watch the API server: {error}"))
     }
 
     /// Sends the last reports, and leaves the pools to another node.

@@ -1,0 +1,137 @@
+//! An HTTP/2 connection that fails when the server stops answering pings.
+//!
+//! Unlike TCP keepalive, a ping passes through TCP load balancers to the API server. Unlike a short watch, it is
+//! not an API request, and a slow but live server still answers it. kube's own client speaks only HTTP/1.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::poll_fn;
+use h2::client::{Builder, SendRequest};
+use h2::{Ping, PingPong, RecvStream};
+use http::{Request, Uri};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use hyper_util::client::legacy::connect::HttpConnector;
+use kube::Config;
+use kube::client::{Body, ConfigExt as _, DynBody};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tower::{BoxError, ServiceExt as _};
+
+use super::Response;
+use super::timeouts::{self, Timeout, within};
+
+/// Flow-control window: the most data that a ping's reply can queue behind.
+const WINDOW: u32 = 512 << 10;
+
+/// Opens connections to one server.
+pub(super) struct Connector {
+    url: Uri,
+    name: Option<String>,
+    tcp: HttpConnector,
+    tls: TlsConnector,
+}
+
+impl Connector {
+    pub(super) fn new(config: &Config) -> kube::Result<Self> {
+        let mut tls = config.rustls_client_config()?;
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(timeouts::CONNECT));
+        let (url, name) = (config.cluster_url.clone(), config.tls_server_name.clone());
+        Ok(Self { url, name, tcp, tls: Arc::new(tls).into() })
+    }
+
+    /// Returns `None` if the server does not offer HTTP/2.
+    pub(super) async fn connect(&self) -> Result<Option<Connection>, BoxError> {
+        let name = self.name.as_deref().or(self.url.host()).unwrap_or_default();
+        let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
+        let tcp = self.tcp.clone().oneshot(self.url.clone()).await?.into_inner();
+        let tls = within(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
+        if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
+            return Ok(None);
+        }
+        let (sender, mut connection) = Builder::new()
+            .enable_push(false)
+            .initial_max_send_streams(100)
+            .initial_window_size(WINDOW)
+            .initial_connection_window_size(WINDOW)
+            .handshake(tls)
+            .await?;
+        let pings = connection.ping_pong().ok_or("failed to enable HTTP/2 pings")?;
+        let timed_out = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&timed_out);
+        tokio::spawn(async move {
+            tokio::select! {
+                // After a stall of this process, read the reply before checking its deadline.
+                biased;
+                _ = &mut connection => {}
+                () = ping_until_silent(pings) => flag.store(true, Ordering::Release),
+            }
+        });
+        Ok(Some(Connection { sender, timed_out }))
+    }
+}
+
+async fn ping_until_silent(mut pings: PingPong) {
+    loop {
+        sleep(timeouts::PING_INTERVAL).await;
+        if timeout(timeouts::REPLY, pings.ping(Ping::opaque())).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Closes when its last clone and response are dropped.
+#[derive(Clone)]
+pub(super) struct Connection {
+    sender: SendRequest<Bytes>,
+    timed_out: Arc<AtomicBool>,
+}
+
+impl Connection {
+    /// False after an error or a GOAWAY.
+    pub(super) async fn is_open(&self) -> bool {
+        self.sender.clone().ready().await.is_ok()
+    }
+
+    pub(super) async fn send(self, request: Request<Body>) -> Result<Response, BoxError> {
+        let (head, body) = request.into_parts();
+        let body = body.collect_bytes().await?;
+        let exchange = async {
+            let mut sender = self.sender.clone().ready().await?;
+            let (response, mut stream) =
+                sender.send_request(Request::from_parts(head, ()), body.is_empty())?;
+            if !body.is_empty() {
+                // A server that rejects the request early resets the stream; the response has the reason.
+                let _ = stream.send_data(body, true);
+            }
+            response.await
+        };
+        let response = exchange.await.map_err(|error| self.error(error))?;
+        Ok(response.map(|stream| self.body(stream)))
+    }
+
+    fn body(self, mut stream: RecvStream) -> Box<DynBody> {
+        Box::new(StreamBody::new(poll_fn(move |context| {
+            let data = stream.poll_data(context).map_err(|error| self.error(error));
+            data.map_ok(|data| {
+                let _ = stream.flow_control().release_capacity(data.len());
+                Frame::data(data)
+            })
+        })))
+    }
+
+    fn error(&self, error: h2::Error) -> BoxError {
+        match self.timed_out.load(Ordering::Acquire) {
+            true => Timeout("HTTP/2 ping", timeouts::REPLY).into(),
+            false => error.into(),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Sends a client's requests, and replaces connections that have gone silent.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use http::Request;
+use http::uri::Scheme;
+use http_body_util::BodyExt as _;
+use kube::client::middleware::{AuthLayer, ExtraHeadersLayer};
+use kube::client::{Body, ClientBuilder, ConfigExt as _, DynBody};
+use kube::{Client, Config};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tower::util::BoxService;
+use tower::{BoxError, ServiceBuilder, ServiceExt as _, service_fn};
+
+use super::timeouts::{self, limit_idle, shorten_watch, within};
+use super::{Response, http2, is_watch};
+
+/// A request that is cancelled sooner says nothing about its connection.
+const MIN_WAIT: Duration = Duration::from_millis(100);
+
+type Service = BoxService<Request<Body>, Response, BoxError>;
+
+/// A client that sends each request once. It connects on first use.
+pub(super) fn builder(mut config: Config) -> kube::Result<ClientBuilder<Service>> {
+    config.default_retry = false;
+    let namespace = config.default_namespace.clone();
+    let transport = Arc::new(Transport {
+        connector: http2::Connector::new(&config)?,
+        auth: config.auth_layer()?,
+        headers: config.extra_headers_layer()?,
+        config,
+        current: Mutex::default(),
+    });
+    let service = service_fn(move |request| Arc::clone(&transport).send(request));
+    Ok(ClientBuilder::new(BoxService::new(service), namespace))
+}
+
+struct Transport {
+    config: Config,
+    connector: http2::Connector,
+    auth: Option<AuthLayer>,
+    headers: ExtraHeadersLayer,
+    current: Mutex<Option<Arc<Channel>>>,
+}
+
+struct Channel {
+    protocol: Protocol,
+    /// A request got no response. Those in flight continue, but new ones use a new channel.
+    retired: AtomicBool,
+}
+
+enum Protocol {
+    Http2(http2::Connection),
+    /// kube's connection pool, for forward proxies and servers without HTTP/2.
+    Http1(Client),
+}
+
+impl Transport {
+    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
+        let channel = within(timeouts::REQUEST, "connecting", self.channel()).await??;
+        let mut pending = Pending { channel: &channel, since: Some(Instant::now()) };
+        let response = match &channel.protocol {
+            Protocol::Http2(connection) => self.send_http2(connection, request).await?,
+            Protocol::Http1(client) => send_http1(client, request).await?,
+        };
+        pending.since = None;
+        Ok(response)
+    }
+
+    async fn channel(&self) -> Result<Arc<Channel>, BoxError> {
+        let mut current = self.current.lock().await;
+        if let Some(channel) = current.as_ref()
+            && channel.is_usable().await
+        {
+            return Ok(Arc::clone(channel));
+        }
+        *current = None;
+        let is_direct = self.config.proxy_url.is_none()
+            && self.config.cluster_url.scheme() == Some(&Scheme::HTTPS);
+        let connection = if is_direct { self.connector.connect().await? } else { None };
+        let protocol = match connection {
+            Some(connection) => Protocol::Http2(connection),
+            None => Protocol::Http1(Client::try_from(self.config.clone())?),
+        };
+        let channel = Arc::new(Channel { protocol, retired: AtomicBool::new(false) });
+        Ok(Arc::clone(current.insert(channel)))
+    }
+
+    async fn send_http2(
+        &self,
+        connection: &http2::Connection,
+        request: Request<Body>,
+    ) -> Result<Response, BoxError> {
+        let is_watch = is_watch(request.uri());
+        let response = self.authenticated(connection.clone()).oneshot(request);
+        let response = within(timeouts::REQUEST, "request", response).await??;
+        Ok(response.map(|body| if is_watch { body } else { limit_idle(body, timeouts::REQUEST) }))
+    }
+
+    fn authenticated(&self, connection: http2::Connection) -> Service {
+        let service = ServiceBuilder::new()
+            .layer(self.config.base_uri_layer())
+            .option_layer(self.auth.as_ref())
+            .layer(&self.headers)
+            .service_fn(move |request| connection.clone().send(request));
+        BoxService::new(service)
+    }
+}
+
+async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Response, BoxError> {
+    let limit = match is_watch(request.uri()) {
+        true => shorten_watch(&mut request).map(|()| timeouts::HTTP1_WATCH_IDLE)?,
+        false => timeouts::HTTP1_REQUEST,
+    };
+    let response = within(limit, "request", client.send(request)).await??;
+    Ok(response.map(|body| limit_idle(boxed(body), limit)))
+}
+
+fn boxed(body: Body) -> Box<DynBody> {
+    Box::new(body.map_err(BoxError::from))
+}
+
+impl Channel {
+    async fn is_usable(&self) -> bool {
+        match &self.protocol {
+            _ if self.retired.load(Ordering::Relaxed) => false,
+            Protocol::Http2(connection) => connection.is_open().await,
+            Protocol::Http1(_) => true,
+        }
+    }
+}
+
+/// Retires the channel if a request ends without a response. Elections time out sooner than pings do, and
+/// their retry must not use the same connection.
+struct Pending<'a> {
+    channel: &'a Channel,
+    since: Option<Instant>,
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if self.since.is_some_and(|since| since.elapsed() >= MIN_WAIT) {
+            self.channel.retired.store(true, Ordering::Relaxed);
+        }
+    }
+}
