@@ -127,7 +127,7 @@ impl Writer {
 }
 
 /// Labels have no colons: an IPv6 address is written as its 32 digits, as the Go program does.
-fn value(address: IpAddr) -> String {
+pub(crate) fn value(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => v4.to_string(),
         IpAddr::V6(v6) => format!("{:032x}", v6.to_bits()),

@@ -26,6 +26,7 @@ pub mod ownership;
 pub mod pools;
 pub mod requests;
 pub mod secrets;
+pub mod service_labels;
 pub mod services;
 mod trouble;
 mod watching;

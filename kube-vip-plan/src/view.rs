@@ -144,6 +144,14 @@ pub struct Health {
 }
 
 impl Health {
+    /// The first stage of a check. Errors begin with the stage that failed.
+    pub const CONNECT: &str = "connect";
+
+    /// Whether the backend is down because it accepts no connections.
+    pub fn is_unreachable(&self) -> bool {
+        !self.up && self.error.as_ref().is_some_and(|it| it.starts_with(Self::CONNECT))
+    }
+
     /// Before the first look: up, so that the start of an agent drops nothing that works.
     pub fn unknown(now: Instant) -> Self {
         Self { up: true, sure: false, since: now, error: None }

@@ -74,6 +74,7 @@ mod tunnel;
 mod upgrade;
 mod uplinks;
 mod watching;
+mod without_bpf;
 
 /// Not a test: the servers of a host, as a process of their own.
 #[test]

@@ -135,7 +135,11 @@ pub(crate) fn routers() -> Result<(&'static str, PathBuf)> {
 
 /// Whether the tests that these arguments of `cargo test` choose may need [`routers`].
 pub(crate) fn need_routers(arguments: &[String]) -> bool {
-    are_needed(arguments, "suites", &["bgp::", "handover::locality::", "routing_table::"])
+    are_needed(
+        arguments,
+        "suites",
+        &["bgp::", "handover::locality::", "routing_table::", "without_bpf::"],
+    )
 }
 
 /// What has been fetched, for one process at a time.

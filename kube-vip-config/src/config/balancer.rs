@@ -89,6 +89,8 @@ pub enum AllDown {
     Keep,
     /// Clients are treated as if there were no backend.
     Refuse,
+    /// As `Keep`, but if none even accepts connections, the port is left to a listener on the VIP's host.
+    Local,
 }
 
 /// How clients are told that a load balancer has no backend.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use kube_vip_quorum::readiness::Sight;
 
-use crate::config::{Backend, Config, HttpBackend, HttpBalancer, LoadBalancer};
+use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health};
 
 /// All of them; what several load balancers ask alike is there once.
@@ -59,4 +59,12 @@ pub(super) fn of_proxied(balancer: &HttpBalancer, backend: &HttpBackend) -> Opti
 pub(super) fn of(balancer: &LoadBalancer, backend: &Backend) -> Option<Check> {
     let backend = SocketAddr::new(backend.address, backend.port);
     balancer.health_check.as_deref().cloned().map(|how| Check { backend, how })
+}
+
+/// Whether a port is not balanced for now: see [`AllDown::Local`].
+pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>) -> bool {
+    let is_unreachable = |backend| {
+        of(balancer, backend).and_then(|it| health.get(&it)).is_some_and(Health::is_unreachable)
+    };
+    balancer.all_down == AllDown::Local && balancer.backends.iter().all(is_unreachable)
 }

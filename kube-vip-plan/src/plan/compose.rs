@@ -56,6 +56,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
             uplinks: uplinks::plan(view),
             reply_devices: uplinks::reply_devices(view),
             senders: nodes::senders(view),
+            service_proxy_ports: frontends::service_proxy_ports(view, &vips),
             vips,
             unlisted_owners: config.election.is_by_lease(),
             hops,

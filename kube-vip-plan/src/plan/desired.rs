@@ -107,6 +107,8 @@ pub struct DataPlane {
     pub nat_ports: PortRange,
     /// Balanced ports. What has not changed is the same from one plan to the next.
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
+    /// Without eBPF programs: the ports of guarded VIPs that stay open for the service proxy.
+    pub service_proxy_ports: BTreeSet<TransportAddr>,
     /// How processes of this host reach the VIPs.
     pub clients: Clients,
     /// Rare paths write log lines.

@@ -78,6 +78,11 @@ fn replan(
     let mut frontends = known.clone();
     let mut has_same_hops = last.view.ports.is_empty() == places.view.ports.is_empty();
     changed.extend(now.keys());
+    let config = &places.view.config;
+    // Their frontends come and go with the backends' health.
+    for it in config.load_balancers.iter().filter(|it| it.all_down == AllDown::Local) {
+        changed.extend(it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
+    }
     for place in &changed {
         let (old, new) = (known.get(place), now.get(place));
         has_same_hops &= old == new || old.into_iter().chain(new).all(|it| !it.has_hops());
@@ -117,6 +122,9 @@ fn of_config(places: &Places<'_>) -> Part {
     let whole =
         |balancer: &LoadBalancer, address: &IpAddr| Arc::new(frontend(places, balancer, *address));
     for balancer in config.load_balancers.iter().filter(|it| is_balanced(it)) {
+        if checks::is_left_to_host(balancer, &view.health) {
+            continue;
+        }
         let key = |address| (address, balancer.port, balancer.protocol);
         if balancer.bind_to_vip {
             let vips = balancer.on(&config.vips);
@@ -143,6 +151,12 @@ fn of_config(places: &Places<'_>) -> Part {
 /// good.
 pub(super) fn by_rules(view: &View) -> bool {
     view.forwards.is_some()
+}
+
+/// See [`DataPlane::service_proxy_ports`].
+pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<TransportAddr> {
+    let ports = by_rules(view).then(|| view.ports.keys()).into_iter().flatten();
+    ports.filter(|port| vips.get(&port.0).is_some_and(|vip| vip.guarded)).copied().collect()
 }
 
 /// A port of a Service on an address.
@@ -237,7 +251,7 @@ fn exclude(frontend: &mut Frontend, all_down: AllDown, owned: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
     let some = usable.peek().is_some();
     frontend.all_down =
-        some && all_down == AllDown::Keep && usable.all(|backend| backend.is_down(owned));
+        some && all_down != AllDown::Refuse && usable.all(|backend| backend.is_down(owned));
     for backend in frontend.backends.values_mut() {
         backend.excluded = backend.is_down(owned) && !frontend.all_down;
     }

@@ -70,7 +70,7 @@ impl Agent {
         state.drivers.retire(&transition, &mut outcome).await;
         // Nobody is told of half a Service, unless the other half does not come.
         if let Some(cluster) = state.cluster.as_mut().filter(|_| !transition.awaits_ipv6) {
-            cluster.reporter.apply(&desired, self.phase == Phase::Leaving);
+            cluster.reporter.apply(&view, &desired, self.phase == Phase::Leaving);
         }
 
         self.sources.probe(plan::targets(&view, &desired.dataplane));

@@ -90,6 +90,7 @@ fn head(state: &State) -> Status {
             .chain(stale)
             .chain(unfenced(state))
             .chain(unguarded(state))
+            .chain(left_to_host(state))
             .chain(state.desired.dataplane.frontends.iter().filter_map(all_down))
             .chain(state.desired.proxies.iter().filter_map(proxy_down))
             .chain(reverse_path::notices(config.interfaces()))
@@ -140,14 +141,21 @@ fn fence(state: &State) -> FenceStatus {
     FenceStatus { strength, reason: state.drivers.dataplane.unruled().map(str::to_owned) }
 }
 
-/// A note on addresses by which this host can be reached though nobody is to.
+/// A note if neither eBPF programs nor nftables enforce `enable_service_security`.
 fn unguarded(state: &State) -> Option<String> {
-    let open = state.drivers.dataplane.unavailable.is_some()
-        && state.config.vips.records().any(|vip| vip.guarded);
-    open.then(|| {
-        "enable_service_security has no effect on a node without kernel programs: other ports of \
-         Services' addresses are open"
-            .to_owned()
+    let Balancer::Nobody(reason) = state.drivers.dataplane.balancer() else { return None };
+    let is_wanted = state.config.vips.records().any(|vip| vip.guarded);
+    is_wanted.then(|| format!("failed to enforce enable_service_security: {reason}"))
+}
+
+fn left_to_host(state: &State) -> impl Iterator<Item = String> {
+    let balancers = state.config.load_balancers.iter();
+    balancers.filter(|it| plan::is_left_to_host(it, &state.view.health)).map(|it| {
+        format!(
+            "{}: no backend accepts connections, so port {} is not balanced; check that `port` is \
+             the API servers' port",
+            it.name, it.port
+        )
     })
 }
 

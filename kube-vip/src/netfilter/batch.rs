@@ -57,6 +57,8 @@ pub(crate) enum Hook<'n> {
     Ipv6Output,
     /// When something has arrived that is for this host itself (`NF_INET_LOCAL_IN`).
     Input,
+    /// Arriving packets, after conntrack and before destination NAT.
+    Prerouting,
     /// Translates where connections go that arrive (`NF_INET_PRE_ROUTING`) …
     TranslateArriving,
     /// … and those that begin on this host.
@@ -311,6 +313,7 @@ impl Hook<'_> {
             Self::Egress(_) | Self::ArpOutput => (1, 0),
             Self::Ipv6Output => (3, 0),
             Self::Input => (1, 0),
+            Self::Prerouting => (0, -150),
             Self::TranslateArriving => (0, -101),
             Self::TranslateOwn => (3, -101),
             Self::TranslateLeaving => (4, 99),
@@ -331,7 +334,11 @@ impl Hook<'_> {
     fn purpose(self) -> &'static str {
         match self {
             Self::TranslateArriving | Self::TranslateOwn | Self::TranslateLeaving => "nat",
-            Self::Egress(_) | Self::ArpOutput | Self::Ipv6Output | Self::Input => "filter",
+            Self::Egress(_)
+            | Self::ArpOutput
+            | Self::Ipv6Output
+            | Self::Input
+            | Self::Prerouting => "filter",
         }
     }
 }

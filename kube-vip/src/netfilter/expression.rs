@@ -39,6 +39,8 @@ impl Register {
 pub(crate) enum Meta {
     /// Its EtherType, two bytes in network order.
     Protocol = 1,
+    /// The index of the interface that received it: four bytes in the host's order.
+    InputInterface = 4,
     /// The protocol in its IP header, behind extension headers too: one byte.
     Transport = 16,
     /// The wall clock, in nanoseconds since 1970: eight bytes in the host's order (Linux 5.4).

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::events::{Event, Events};
 use kube_vip_kubernetes::label::Label;
+use kube_vip_kubernetes::service_labels::ServiceLabels;
 use kube_vip_kubernetes::services::{Services, Statuses};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -13,13 +14,15 @@ use super::events::Chronicle;
 use super::sessions::SessionEvents;
 use crate::announce::bgp::SessionReport;
 use crate::observe::conflicts::Claim;
-use crate::plan::{Desired, Status};
+use crate::plan::{self, Desired, Status};
 use crate::settings::Manager;
+use crate::view::View;
 
 /// Writes to the API in the background; no call waits for the API server.
 pub struct Reporter {
     events: Events,
     label: Option<Label>,
+    service_labels: Option<ServiceLabels>,
     statuses: Option<Statuses<Status>>,
     chronicle: Chronicle,
     sessions: SessionEvents,
@@ -34,10 +37,15 @@ impl Reporter {
     ) -> Self {
         let node = &manager.node;
         let writes = manager.services.as_ref().is_some_and(|services| services.writes);
+        let service_labels = services.clone().filter(|_| manager.label_node).map(|services| {
+            let namespace = manager.services.as_ref().and_then(|it| it.namespace.clone());
+            ServiceLabels::start(server.clone(), node, namespace, services)
+        });
         let services = services.filter(|_| writes);
         Self {
             events: Events::start(server.clone(), node),
             label: manager.label_node.then(|| Label::start(server.clone(), node)),
+            service_labels,
             statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
             chronicle: Chronicle::new(node),
             sessions: SessionEvents::default(),
@@ -45,7 +53,10 @@ impl Reporter {
     }
 
     /// Tells what has changed. `leaving`: this node gives up what it owns, and means to.
-    pub(crate) fn apply(&mut self, desired: &Desired, leaving: bool) {
+    pub(crate) fn apply(&mut self, view: &View, desired: &Desired, leaving: bool) {
+        if let Some(labels) = &self.service_labels {
+            labels.set(plan::service_labels(view, desired));
+        }
         if let Some(label) = &self.label {
             let mut vips = desired.dataplane.vips.iter();
             label.set(vips.find(|(_, vip)| vip.grant.is_some()).map(|(address, _)| *address));
@@ -88,6 +99,11 @@ impl Reporter {
                 label.stop(patience).await;
             }
         };
-        tokio::join!(label, self.events.stop(patience));
+        let service_labels = async {
+            if let Some(labels) = self.service_labels {
+                labels.stop(patience).await;
+            }
+        };
+        tokio::join!(label, service_labels, self.events.stop(patience));
     }
 }

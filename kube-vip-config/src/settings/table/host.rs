@@ -33,7 +33,7 @@ pub(super) const HOST: Group = Group {
         switch("enable_node_labeling")
             .flag("enableNodeLabeling")
             .key("enableNodeLabeling")
-            .does("Label the Node that owns a virtual IP with kube-vip.io/has-ip"),
+            .does("Label Nodes with the VIP and the Services that they serve"),
         setting("vip_loglevel", Kind::Number(i32::MIN as i64, i32::MAX as i64), "0")
             .flag("log")
             .key("logging")

@@ -24,6 +24,7 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
 use super::expiry::WHILE_ATTENDED;
+use super::guard::Guard;
 use super::rules::{Judged, Moment, Part, Terms, begin, octets, renew, sets};
 use crate::config::TransportAddr;
 use crate::dataplane::sync::server;
@@ -40,6 +41,7 @@ pub(crate) struct Balanced {
     ports: BTreeMap<TransportAddr, Spread>,
     /// Backends on other hosts.
     elsewhere: BTreeSet<TransportAddr>,
+    pub(super) guard: Guard,
 }
 
 /// What becomes of connections to a port.
@@ -88,6 +90,7 @@ impl Balanced {
         Self {
             ports: frontends().map(spread).collect(),
             elsewhere: frontends().flat_map(elsewhere).collect(),
+            guard: Guard::of(desired),
         }
     }
 
@@ -106,7 +109,7 @@ impl Balanced {
             }
             ports.insert(*port, Spread { own: true, ..Spread::of(&frontend) });
         }
-        Self { ports, elsewhere }
+        Self { ports, elsewhere, guard: Guard::default() }
     }
 
     /// Whether there is nothing to balance.
@@ -228,10 +231,7 @@ impl<'n> Version<'n> {
     /// Frontends and their backends, which nothing leads to yet.
     fn targets(&self, batch: &mut Batch, balanced: &Balanced) {
         let table = self.table;
-        // `TYPE_IPADDR` or `TYPE_IP6ADDR`, `TYPE_INET_PROTOCOL` and `TYPE_INET_SERVICE` of nft.
-        let kind = if self.v4 { 7 } else { 8 } << 12 | 12 << 6 | 13;
-        let length = (self.words + 2) * 4;
-        let set = Set { name: PORTS, kind, length, map: false, timeout: false };
+        let set = port_set(PORTS, self.v4);
         batch.add_set(table, set);
         batch.add_set(table, Set { name: ELSEWHERE, ..set });
         batch.add_set(table, Set { name: FRONTENDS, map: true, ..set });
@@ -286,7 +286,7 @@ impl<'n> Version<'n> {
         }
         batch.add_chain(table, BALANCE, None);
         let lookup = [Expression::Map(Register::One, FRONTENDS)];
-        batch.add_rule(table, BALANCE, &[&self.destination()[..], &lookup].concat());
+        batch.add_rule(table, BALANCE, &[&destination(self.v4)[..], &lookup].concat());
     }
 
     /// Lets clients in these networks go on to another chain, and no others.
@@ -392,7 +392,7 @@ impl<'n> Version<'n> {
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
         let ours = [WHILE_ATTENDED, [Track(target, one), In(one, vips)]].concat();
         let away = [In(one, ELSEWHERE), Masquerade];
-        batch.add_rule(self.table, "leaving", &[&ours, &self.destination()[..], &away].concat());
+        batch.add_rule(self.table, "leaving", &[&ours, &destination(self.v4)[..], &away].concat());
         let (new, nothing) = (NEW.to_ne_bytes(), [0; 4]);
         let begins = [
             Track(Tracked::State, one),
@@ -401,18 +401,29 @@ impl<'n> Version<'n> {
         ];
         let missed = [&[In(one, PORTS)][..], &WHILE_ATTENDED, &[Do(Verdict::Drop)]].concat();
         batch.add_chain(self.table, "missed", Some(Hook::Input));
-        batch.add_rule(self.table, "missed", &[&begins, &self.destination()[..], &missed].concat());
+        batch.add_rule(
+            self.table,
+            "missed",
+            &[&begins, &destination(self.v4)[..], &missed].concat(),
+        );
     }
+}
 
-    /// Puts address, protocol and port that a packet goes to into the registers, like [`key`].
-    fn destination(&self) -> [Expression<'static>; 3] {
-        let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
-        [
-            Expression::Packet { offset, length, to: Register::One },
-            Expression::Load(Meta::Transport, Register::Word(self.words)),
-            Expression::Segment { offset: 2, length: 2, to: Register::Word(self.words + 1) },
-        ]
-    }
+/// Puts address, protocol and port that a packet goes to into the registers, like [`key`].
+pub(super) fn destination(v4: bool) -> [Expression<'static>; 3] {
+    let (offset, length) = if v4 { (16, 4) } else { (24, 16) };
+    [
+        Expression::Packet { offset, length, to: Register::One },
+        Expression::Load(Meta::Transport, Register::Word(length / 4)),
+        Expression::Segment { offset: 2, length: 2, to: Register::Word(length / 4 + 1) },
+    ]
+}
+
+/// A set whose elements are made by [`key`].
+pub(super) fn port_set(name: &str, v4: bool) -> Set<'_> {
+    // `TYPE_IPADDR` or `TYPE_IP6ADDR`, `TYPE_INET_PROTOCOL` and `TYPE_INET_SERVICE` of nft.
+    let (address, length) = if v4 { (7, 12) } else { (8, 24) };
+    Set { name, kind: address << 12 | 12 << 6 | 13, length, map: false, timeout: false }
 }
 
 /// Only for that protocol. Each value is there already; who reads the rules, `nft` among them, wants to
@@ -423,7 +434,7 @@ fn of(protocol: &[u8]) -> [Expression<'_>; 2] {
 }
 
 /// Each part takes whole words.
-fn key(address: IpAddr, port: u16, protocol: Protocol) -> Vec<u8> {
+pub(super) fn key(address: IpAddr, port: u16, protocol: Protocol) -> Vec<u8> {
     let [high, low] = port.to_be_bytes();
     [&octets(&address)[..], &[protocol as u8, 0, 0, 0], &[high, low, 0, 0]].concat()
 }

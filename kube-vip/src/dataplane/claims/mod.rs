@@ -17,6 +17,7 @@
 
 mod balance;
 mod expiry;
+mod guard;
 mod own_clients;
 mod rules;
 
@@ -378,6 +379,11 @@ impl Writer {
         let Some(wanted) = balanced else { return };
         let known = self.balanced.as_ref() == Some(wanted);
         let owned = self.built.as_ref().is_some_and(|(_, ruled)| ruled.owned);
+        let guard = guard::name(&self.name);
+        if self.balanced.as_ref().is_none_or(|old| !known && old.guard != wanted.guard) {
+            wanted.guard.write(batch, &guard, owned);
+        }
+        wanted.guard.refresh(batch, &guard, judged.lifetime);
         match (wanted.is_empty(), known) {
             (true, true) => {}
             (true, false) => balance::remove(batch, &self.balance),
@@ -406,8 +412,10 @@ pub(crate) fn remove_left(instance: &str) -> Result<bool, FilterError> {
 
 fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, FilterError> {
     let mut found = false;
+    let guard = guard::name(name);
     // What balances first: until then connections find their way.
-    for table in balance::tables(balance).into_iter().chain(rules::tables(name)) {
+    for table in [balance, &guard].into_iter().flat_map(balance::tables).chain(rules::tables(name))
+    {
         if filter.has(table)? {
             let mut batch = Batch::new();
             batch.delete_table(table);

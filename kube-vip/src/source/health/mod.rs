@@ -171,15 +171,15 @@ async fn watch_over(
             _ => {}
         }
         healths.send_if_modified(|healths| {
-            if let Some(health) = healths.get_mut(&check) {
-                health.sure |= error.is_none() || change.is_some();
-                health.error = error;
-                if change.is_some() {
-                    health.up = change == Some(Change::Up);
-                    health.since = Instant::now();
-                }
+            let Some(health) = healths.get_mut(&check) else { return false };
+            let was_unreachable = health.is_unreachable();
+            health.sure |= error.is_none() || change.is_some();
+            health.error = error;
+            if change.is_some() {
+                health.up = change == Some(Change::Up);
+                health.since = Instant::now();
             }
-            change.is_some()
+            change.is_some() || was_unreachable != health.is_unreachable()
         });
     }
 }

@@ -86,7 +86,7 @@ impl Prober {
                 Err(error) => return Outcome::Unknown(error),
             },
         };
-        let mut stage = "connect";
+        let mut stage = crate::view::Health::CONNECT;
         let started = Instant::now();
         let limit = self.timeout;
         let work = ask(self.address, self.http.as_ref(), settings, &mut stage);

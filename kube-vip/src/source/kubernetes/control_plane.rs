@@ -11,8 +11,8 @@ use kube_vip_quorum::node::even_number;
 
 use super::routing;
 use crate::config::{
-    Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner, Peer,
-    Probe, Protocol, Quorum, Trust, Vip,
+    AllDown, Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner,
+    Peer, Probe, Protocol, Quorum, Trust, Vip,
 };
 use crate::instance;
 use crate::settings::{Balancer, ControlPlane, Manager, Raft};
@@ -245,6 +245,8 @@ fn balance(
     LoadBalancer {
         forwarding: balancer.forwarding,
         health_check: Some(Box::new(check)),
+        // The API server may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
+        all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
         ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
     }
 }

@@ -1,0 +1,183 @@
+//! The `service-provided.kube-vip.io/NAME.NAMESPACE` labels of the Nodes that serve a Service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, ResourceExt as _};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::client::{Access, Occasional};
+use crate::label;
+use crate::objects::Node;
+use crate::services::{Name, Services};
+use crate::trouble::{self, LastError};
+
+const PREFIX: &str = "service-provided.kube-vip.io/";
+/// Kubernetes' limit for the rest of a key.
+const MAX_NAME: usize = 63;
+const RETRY: Duration = Duration::from_secs(2);
+/// Batches changes, since every update of a Node goes to all its watchers.
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How this node serves a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Provided {
+    /// The label's value, which cannot hold a list.
+    pub address: IpAddr,
+    /// This node was elected for the address, so the same label elsewhere is stale.
+    pub exclusive: bool,
+}
+
+/// All Services that this agent manages; `None` for those that this node does not serve.
+pub type Managed = BTreeMap<Name, Option<Provided>>;
+
+/// Labels to set or remove.
+type Changes = BTreeMap<String, Option<String>>;
+
+/// Maintains the labels in the background.
+#[derive(Debug)]
+pub struct ServiceLabels {
+    managed: watch::Sender<Option<Managed>>,
+    task: JoinHandle<()>,
+}
+
+impl ServiceLabels {
+    /// `services` are those of all classes in `namespace`, or in the cluster.
+    pub fn start(
+        server: Access,
+        node: &str,
+        namespace: Option<String>,
+        services: watch::Receiver<Option<Services>>,
+    ) -> Self {
+        let (managed, updates) = watch::channel(None);
+        let (server, node) = (Occasional::new(server), node.to_owned());
+        let writer =
+            Writer { server, node, namespace, services, updates, written: BTreeSet::new() };
+        Self { managed, task: tokio::spawn(writer.run()) }
+    }
+
+    /// Sets the desired state.
+    pub fn set(&self, managed: Managed) {
+        self.managed.send_if_modified(|old| old.replace(managed) != *old);
+    }
+
+    /// Removes this node's labels, waiting at most `limit`.
+    pub async fn stop(self, limit: Duration) {
+        self.set(Managed::new());
+        let Self { managed, mut task } = self;
+        drop(managed);
+        if timeout(limit, &mut task).await.is_err() {
+            task.abort();
+        }
+    }
+}
+
+struct Writer {
+    server: Occasional,
+    node: String,
+    namespace: Option<String>,
+    services: watch::Receiver<Option<Services>>,
+    updates: watch::Receiver<Option<Managed>>,
+    /// Services whose labels this agent has set, or tried to.
+    written: BTreeSet<Name>,
+}
+
+impl Writer {
+    async fn run(mut self) {
+        let mut last_error = LastError::default();
+        // Only a complete list tells which labels belong to deleted Services.
+        let _ = self.services.wait_for(Option::is_some).await;
+        while self.updates.changed().await.is_ok() {
+            let managed = self.updates.borrow_and_update().clone().unwrap_or_default();
+            let error = self.write(&managed).await.err();
+            last_error.note(
+                error.as_ref().map(trouble::of_request),
+                |error| warn!("failed to update the {PREFIX} node labels: {error}"),
+                || info!("updated the {PREFIX} node labels"),
+            );
+            if error.is_some() {
+                self.server.renew();
+                self.updates.mark_changed();
+            }
+            sleep(if error.is_some() { RETRY } else { MIN_INTERVAL }).await;
+        }
+    }
+
+    async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
+        let provided = || managed.iter().filter_map(|(name, it)| Some((name, (*it)?)));
+        for (name, _) in provided() {
+            if self.written.insert(name.clone()) && key(name).is_none() {
+                warn!(
+                    "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
+                );
+            }
+        }
+        let api: Api<Node> = Api::all(self.server.client().await?);
+        let mut selection = ListParams::default();
+        if !provided().any(|(_, it)| it.exclusive) {
+            selection = selection.fields(&format!("metadata.name={}", self.node));
+        }
+        for node in api.list(&selection).await? {
+            let name = node.name_any();
+            let (labels, version) = if name == self.node {
+                (self.own_changes(node.labels(), managed), None)
+            } else if self.updates.has_changed().unwrap_or(true) {
+                // That node may be the owner by now.
+                continue;
+            } else {
+                (superseded(node.labels(), managed), node.resource_version())
+            };
+            if labels.is_empty() {
+                continue;
+            }
+            let patch = json!({ "metadata": { "labels": labels, "resourceVersion": version } });
+            match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
+                Err(kube::Error::Api(status)) if status.code == 409 => self.updates.mark_changed(),
+                result => drop(result?),
+            }
+        }
+        self.written = provided().map(|(name, _)| name.clone()).collect();
+        Ok(())
+    }
+
+    fn own_changes(&self, labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
+        let services = self.services.borrow();
+        // Other Services belong to another instance of kube-vip.
+        let is_ours = |name: Name| {
+            let is_deleted = self.namespace.as_deref().is_none_or(|it| *it == *name.namespace)
+                && services.as_ref().is_some_and(|it| !it.contains_key(&name));
+            is_deleted || managed.contains_key(&name) || self.written.contains(&name)
+        };
+        let ours = labels.keys().filter(|key| service(key).is_some_and(is_ours));
+        let mut changes: Changes = ours.map(|key| (key.clone(), None)).collect();
+        changes.extend(managed.iter().filter_map(|(name, provided)| {
+            Some((key(name)?, Some(label::value(provided.as_ref()?.address))))
+        }));
+        changes.retain(|key, value| labels.get(key) != value.as_ref());
+        changes
+    }
+}
+
+/// The labels that a failed owner could not remove.
+fn superseded(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
+    let stale = labels.iter().filter(|(key, value)| {
+        let provided = service(key).and_then(|name| *managed.get(&name)?);
+        provided.is_some_and(|it| it.exclusive && label::value(it.address) == **value)
+    });
+    stale.map(|(key, _)| (key.clone(), None)).collect()
+}
+
+fn key(Name { namespace, name }: &Name) -> Option<String> {
+    (name.len() + 1 + namespace.len() <= MAX_NAME).then(|| format!("{PREFIX}{name}.{namespace}"))
+}
+
+fn service(key: &str) -> Option<Name> {
+    let (name, namespace) = key.strip_prefix(PREFIX)?.split_once('.')?;
+    Some(Name { namespace: namespace.into(), name: name.into() })
+}
