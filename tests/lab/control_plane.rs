@@ -136,7 +136,7 @@ impl ControlPlane {
             .with_context(|| name.to_owned())?;
         let mut longest = Duration::ZERO;
         for questions in questions {
-            let questions = questions?.finish()?;
+            let questions = questions?.finish_answered()?;
             expect_one_answer(&questions).with_context(|| name.to_owned())?;
             longest = longest.max(outage(&questions, from, to)?);
         }

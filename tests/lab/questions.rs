@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -23,6 +24,9 @@ const PERIOD: Duration = Duration::from_millis(10);
 /// So many senders are used in turn: an answer may come so many periods late.
 const SENDERS: usize = 78;
 
+/// How long [`Questions::finish_answered`] waits.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
 /// One question and who answered it.
 #[derive(Clone, Debug)]
 pub struct Question {
@@ -34,17 +38,25 @@ pub struct Question {
 
 /// Asks until it is finished. Two replies to one request fail the test.
 #[derive(Debug)]
-pub struct Questions(Background<Vec<Question>>);
+pub struct Questions {
+    work: Background<Vec<Question>>,
+    /// If set, it goes on until a later request is answered.
+    awaited: Arc<OnceLock<Instant>>,
+}
 
 impl Questions {
     /// Begins to ask for `target` from `host`.
     pub fn start(host: &Host, target: IpAddr) -> Result<Self> {
         let host = host.clone();
+        let awaited = Arc::new(OnceLock::new());
+        let since = Arc::clone(&awaited);
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
             let mut asker = Asker::new(&host, target)?;
             let mut next = Instant::now();
-            while !stopped.load(Ordering::Relaxed) {
+            while !stopped.load(Ordering::Relaxed)
+                || since.get().is_some_and(|it| asker.awaits(*it))
+            {
                 asker.ask()?;
                 next = (next + PERIOD).max(Instant::now());
                 asker.listen_until(next)?;
@@ -52,12 +64,19 @@ impl Questions {
             asker.listen_until(Instant::now() + 5 * PERIOD)?;
             Ok(asker.asked)
         };
-        Background::observe(format!("questions for {target}"), work).map(Self)
+        Background::observe(format!("questions for {target}"), work)
+            .map(|work| Self { work, awaited })
     }
 
     /// Ends it and returns all questions, in order.
     pub fn finish(self) -> Result<Vec<Question>> {
-        self.0.finish()
+        self.work.finish()
+    }
+
+    /// Like [`finish`](Self::finish), but waits for a current gap to end, so that [`outage`] can measure it.
+    pub fn finish_answered(self) -> Result<Vec<Question>> {
+        self.awaited.get_or_init(Instant::now);
+        self.finish()
     }
 }
 
@@ -97,6 +116,11 @@ impl Asker {
         let low = (number % SENDERS) as u8;
         let v6 = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0xa5c, low.into());
         (Ipv4Addr::new(10, 77, 0, low + 21), v6)
+    }
+
+    fn awaits(&self, since: Instant) -> bool {
+        let mut later = self.asked.iter().rev().take_while(|it| it.at >= since);
+        since.elapsed() < TIMEOUT && later.all(|it| it.answered.is_empty())
     }
 
     fn ask(&mut self) -> Result<()> {

@@ -111,7 +111,7 @@ impl Nodes {
         self.lab.owner_other_than(&old, VIPS[0])?;
         let to = Instant::now();
         std::thread::sleep(Duration::from_millis(500));
-        let questions = questions.finish()?;
+        let questions = questions.finish_answered()?;
         expect_one_answer(&questions)?;
         self.agent(&old).restart()?;
         self.agent(&old).wait_ready()?;
@@ -154,8 +154,7 @@ fn the_address_is_held_and_moves_while_the_api_server_is_away() -> Result<()> {
         let from = Instant::now();
         std::thread::sleep(LONG);
         let to = Instant::now();
-        std::thread::sleep(Duration::from_millis(100));
-        let questions = questions.finish()?;
+        let questions = questions.finish_answered()?;
         expect_one_answer(&questions)?;
         let silence = outage(&questions, from, to)?;
         ensure!(silence < Duration::from_secs(1), "nobody answered for {silence:?}");

@@ -193,13 +193,16 @@ fn datagrams_of_a_flow_come_from_the_same_port_under_the_next_owner() -> Result<
 #[test]
 fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()> {
     const COUNT: usize = 500;
+    // Stalled agents let the grant lapse, so a single request may go unanswered.
+    let current_owner =
+        |cluster: &Cluster| eventually(4 * GENEROUS, "an owner", || cluster.lab.owner_of(VIPS[0]));
     Plain::start()?.cluster.explain(|cluster| {
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), COUNT).hold())?;
         report.expect_all(COUNT)?;
         let mut held = report.held;
         // Each host in turn loses its maps, so none has heard of the connections when they began.
         for round in 0..4 {
-            let owner = cluster.lab.owner_of(VIPS[0])?;
+            let owner = current_owner(cluster)?;
             let status = cluster.agents.on(&owner).stop()?;
             ensure!(status.success(), "{owner} ended with {status}");
             all_go_on(&mut held).with_context(|| format!("round {round}, after {owner} ended"))?;
@@ -208,7 +211,7 @@ fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()
             agent.wait_until("told", |status| {
                 status["replication"]["translations"].as_u64().unwrap_or(0) >= COUNT as u64
             })?;
-            let next = cluster.lab.owner_of(VIPS[0])?;
+            let next = current_owner(cluster)?;
             told(cluster, &next)?;
         }
         Ok(())
