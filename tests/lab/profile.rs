@@ -9,7 +9,9 @@ use crate::{Admin, ApiServer, Launch, User};
 
 /// The permissions of Go kube-vip 1.2.3.
 pub(crate) const GO_RBAC: &str = "\
-{apiVersion: v1, kind: ServiceAccount, metadata: {name: kube-vip, namespace: kube-system}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: kube-vip, namespace: kube-system}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

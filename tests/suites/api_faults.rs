@@ -133,6 +133,11 @@ fn what_is_done_to_the_api_s_objects_leaves_one_owner() -> Result<()> {
     })
 }
 
+#[test]
+fn edited_objects_leave_one_owner_without_bpf() -> Result<()> {
+    lab::without_bpf(what_is_done_to_the_api_s_objects_leaves_one_owner)
+}
+
 fn the_lease_is_deleted(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     plane.administer(&["-n", "kube-system", "delete", "lease", LEASE])?;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::{Burst, Services, eventually, who_has};
+use lab::{Burst, Services, eventually, has_bpf, who_has};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -28,6 +28,11 @@ fn addresses_follow_their_services_as_with_the_go_program() -> Result<()> {
 }
 
 #[test]
+fn addresses_follow_their_services_without_bpf() -> Result<()> {
+    lab::without_bpf(addresses_follow_their_services_as_with_the_go_program)
+}
+
+#[test]
 fn leases_policies_and_statuses_work_as_with_the_go_program() -> Result<()> {
     start()?.cases(&[
         ("only a Service that asks for it has a Lease of its own", lease_on_demand),
@@ -36,6 +41,11 @@ fn leases_policies_and_statuses_work_as_with_the_go_program() -> Result<()> {
         ("a status is written once and says that packets keep the address", status_written_once),
         ("an API that refuses statuses keeps no Service from being served", refused_statuses),
     ])
+}
+
+#[test]
+fn leases_policies_and_statuses_work_without_bpf() -> Result<()> {
+    lab::without_bpf(leases_policies_and_statuses_work_as_with_the_go_program)
 }
 
 fn start() -> Result<Services> {
@@ -124,11 +134,17 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
     nobody(cluster, address)
 }
 
+/// kube-proxy drops Local traffic on a node without a Pod, so the Service needs its own Lease, as with Go.
+fn election_for_local() -> &'static str {
+    if has_bpf() { "" } else { ", kube-vip.io/forcePerServiceElection: 'true'" }
+}
+
 fn vanishing_endpoints(cluster: &mut Services) -> Result<()> {
     for (policy, number) in [("Cluster", 121), ("Local", 122)] {
         let (name, address) = (policy.to_lowercase(), at(number));
         let pod = cluster.run_pod("n3", &name)?;
-        let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}}}");
+        let more = election_for_local();
+        let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: {address}{more}}}");
         let spec = format!("externalTrafficPolicy: {policy}");
         cluster.serve_with(&name, &name, &annotations, &spec)?;
         served(cluster, address)?;
@@ -240,6 +256,10 @@ fn flapping_pods(cluster: &mut Services) -> Result<()> {
 
 fn wavering_policy(cluster: &mut Services) -> Result<()> {
     run_pods(cluster)?;
+    if !has_bpf() {
+        // Any node may hold the shared Lease, and kube-proxy needs a Pod there.
+        cluster.run_pod("n3", APP)?;
+    }
     let address = at(135);
     serve(cluster, "wavering", address, "")?;
     let owner = served(cluster, address)?;
@@ -320,7 +340,12 @@ spec: {policyName: no-statuses, validationActions: [Deny]}
     // It takes the API server a moment to go by it.
     std::thread::sleep(STAYS);
     serve(cluster, "mute", address, "")?;
-    served(cluster, address)?;
+    // kube-proxy learns the address from the status.
+    if has_bpf() {
+        served(cluster, address)?;
+    } else {
+        cluster.expect_owner(&address.to_string())?;
+    }
     let told = |cluster: &Services| -> Result<bool> {
         Ok(cluster.service("mute")?["status"]["loadBalancer"]["ingress"].is_array())
     };

@@ -171,3 +171,8 @@ fn an_address_leaves_a_node_whose_api_server_is_lost() -> Result<()> {
         plane.server(&owner).restart()
     })
 }
+
+#[test]
+fn the_address_leaves_a_lost_api_server_without_bpf() -> Result<()> {
+    lab::without_bpf(an_address_leaves_a_node_whose_api_server_is_lost)
+}

@@ -193,6 +193,13 @@ fn services_have_routes_on_all_nodes_or_on_the_elected_one_while_they_have_endpo
 }
 
 #[test]
+fn routes_follow_endpoints_without_bpf() -> Result<()> {
+    lab::without_bpf(
+        services_have_routes_on_all_nodes_or_on_the_elected_one_while_they_have_endpoints,
+    )
+}
+
+#[test]
 fn frr_on_the_node_announces_a_service_from_the_table() -> Result<()> {
     let more = [&BY_TABLE[..], &[("vip_interface", "eth0")]].concat();
     Routed::start(3, &more)?.explain(|routed| {

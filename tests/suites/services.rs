@@ -188,6 +188,11 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
 }
 
 #[test]
+fn a_lease_is_lost_alone_without_bpf() -> Result<()> {
+    lab::without_bpf(a_service_with_a_lease_of_its_own_is_lost_alone)
+}
+
+#[test]
 fn a_service_says_what_becomes_of_it() -> Result<()> {
     const HELD: &str = "10.77.0.112";
     const OWN: &str = "10.77.0.113";

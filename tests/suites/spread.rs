@@ -111,6 +111,11 @@ fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others(
 }
 
 #[test]
+fn addresses_are_spread_without_bpf() -> Result<()> {
+    lab::without_bpf(addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others)
+}
+
+#[test]
 fn a_cordoned_node_hands_its_addresses_over_without_a_lost_request() -> Result<()> {
     Services::start(&[("svc_leases", "6")])?.explain(|cluster| {
         let intervals = Intervals::start(&cluster.lab)?;

@@ -128,6 +128,11 @@ fn with_an_election_only_the_holder_of_the_lease_announces() -> Result<()> {
 }
 
 #[test]
+fn the_holder_announces_without_bpf() -> Result<()> {
+    lab::without_bpf(with_an_election_only_the_holder_of_the_lease_announces)
+}
+
+#[test]
 fn a_planned_end_says_graceful_shutdown_first_and_a_cut_cable_is_found_by_bfd() -> Result<()> {
     let lab = Routed::lab(2)?;
     let (router, [n1, n2]) = (frr_for_nodes(&lab, "")?, ["n1", "n2"].map(|it| lab.host(it)));

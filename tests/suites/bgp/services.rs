@@ -182,6 +182,11 @@ fn a_service_with_an_election_is_announced_by_its_holder_beside_one_without() ->
 }
 
 #[test]
+fn the_holder_announces_without_bpf() -> Result<()> {
+    lab::without_bpf(a_service_with_an_election_is_announced_by_its_holder_beside_one_without)
+}
+
+#[test]
 fn routers_come_from_annotations_and_a_secret_while_the_agents_run() -> Result<()> {
     let more = [("bgp_peers", ""), ("annotation", "metal.example"), ("bgp_secretname", "routers")];
     Routed::start(3, &more)?.explain(|routed| {

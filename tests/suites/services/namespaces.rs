@@ -18,6 +18,11 @@ fn leases_of_several_namespaces_give_each_address_one_owner() -> Result<()> {
     ])
 }
 
+#[test]
+fn namespaces_share_an_address_without_bpf() -> Result<()> {
+    lab::without_bpf(leases_of_several_namespaces_give_each_address_one_owner)
+}
+
 /// A Service that leads to the newest Pod.
 fn serve(
     cluster: &Services,
