@@ -21,7 +21,7 @@ const SEND_HOLD: Duration = Duration::from_secs(120);
 /// Host routes, by address.
 pub type Routes = BTreeMap<IpAddr, Attributes>;
 
-/// What is fixed for a session.
+/// The parameters of a session; only `attributes` can change while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// This host's autonomous system.
@@ -107,6 +107,7 @@ pub enum End {
 struct Told {
     offer: Offer,
     next_hops: NextHops,
+    attributes: Attributes,
     /// Families that it has asked for again.
     refresh: Vec<Family>,
 }
@@ -189,6 +190,11 @@ impl Session {
     /// Uses these next hops from the next [`Self::tick`] on.
     pub fn set_next_hops(&mut self, next_hops: NextHops) {
         self.next_hops = next_hops;
+    }
+
+    /// Replaces [`Settings::attributes`] from the next [`Self::tick`] on.
+    pub fn set_attributes(&mut self, attributes: &Attributes) {
+        self.settings.attributes.clone_from(attributes);
     }
 
     /// Takes bytes from the router, in pieces of any size.
@@ -365,7 +371,10 @@ impl Session {
     fn update(&mut self) {
         let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
         let is_same = |told: &Told| {
-            told.offer == *offer && told.next_hops == self.next_hops && told.refresh.is_empty()
+            told.offer == *offer
+                && told.next_hops == self.next_hops
+                && told.attributes == self.settings.attributes
+                && told.refresh.is_empty()
         };
         if self.told.as_ref().is_some_and(is_same) {
             return;
@@ -379,6 +388,7 @@ impl Session {
             let is_meant = |address: &&IpAddr| Family::of(address) == family;
             if let Some(next_hop) = new_hop {
                 let all = old_hop != new_hop
+                    || told.attributes != self.settings.attributes
                     || told.offer.shutting_down != offer.shutting_down
                     || told.refresh.contains(&family);
                 let mut groups: BTreeMap<&Attributes, Vec<IpAddr>> = BTreeMap::new();
@@ -404,8 +414,12 @@ impl Session {
                 update::end_of_rib(&mut out, family);
             }
         }
-        self.told =
-            Some(Told { offer: offer.clone(), next_hops: self.next_hops, refresh: Vec::new() });
+        self.told = Some(Told {
+            offer: offer.clone(),
+            next_hops: self.next_hops,
+            attributes: self.settings.attributes.clone(),
+            refresh: Vec::new(),
+        });
         self.output.append(&mut out);
     }
 

@@ -1,8 +1,10 @@
 //! Virtual IPs that FRR, BIRD and GoBGP learn by BGP.
 
 mod control_plane;
+mod documented;
 mod routers;
 mod services;
+mod updates;
 
 use std::net::Ipv6Addr;
 use std::path::Path;

@@ -11,7 +11,7 @@ use super::bfd::Bfd;
 use super::listener::Listeners;
 use super::peering::{Farewell, Handle, LINGER, Order, SessionReport, Shared};
 use crate::announce::Announcer;
-use crate::config::Peering;
+use crate::config::{Peering, Router, Speaker};
 use crate::plan::Announcements;
 
 /// The BGP speaker.
@@ -36,25 +36,37 @@ impl BgpAnnouncer {
         }
     }
 
-    /// Sessions whose peering is unchanged go on.
+    /// Starts, updates and stops sessions to match `peerings`.
     fn peer_with(&mut self, peerings: &[Peering]) {
         if self.sessions.iter().map(|it| &it.peering).eq(peerings) {
             return;
         }
         let mut old = std::mem::take(&mut self.sessions);
         for peering in peerings {
-            self.sessions.push(match old.iter().position(|it| it.peering == *peering) {
-                Some(index) => old.swap_remove(index),
-                None => {
-                    Handle::start(peering.clone(), Arc::clone(&self.shared), self.order.subscribe())
-                }
-            });
+            self.sessions.push(
+                match old.iter().position(|it| is_same_session(&it.peering, peering)) {
+                    Some(index) => old.swap_remove(index).update(peering),
+                    None => Handle::start(
+                        peering.clone(),
+                        Arc::clone(&self.shared),
+                        self.order.subscribe(),
+                    ),
+                },
+            );
         }
         for gone in old {
             tokio::spawn(gone.stop(Farewell::Deconfigured));
         }
         self.listeners.serve(self.sessions.iter().filter_map(Handle::passive).collect());
     }
+}
+
+/// Whether a running session can adopt `new`. The router ID may follow an address, and waits for the next OPEN.
+fn is_same_session(old: &Peering, new: &Peering) -> bool {
+    let speaker = Speaker { router_id: new.speaker.router_id, ..old.speaker.clone() };
+    let Router { next_hop4, next_hop6, attributes, nodes, .. } = new.router.clone();
+    let router = Router { next_hop4, next_hop6, attributes, nodes, ..old.router.clone() };
+    Peering { speaker, router } == *new
 }
 
 impl Announcer for BgpAnnouncer {

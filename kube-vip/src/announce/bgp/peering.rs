@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use kube_vip_bgp::{End, Notification, Offer, Restart, Routes, Session, Settings, State, bfd};
+use kube_vip_bgp::{
+    End, NextHops, Notification, Offer, Restart, Routes, Session, Settings, State, bfd,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
@@ -16,7 +18,8 @@ use tracing::{info, warn};
 
 use super::bfd::{Bfd, Monitor};
 use super::listener::{Arrival, Passive};
-use super::{next_hops, socket, unnumbered};
+use super::next_hops::Tracker;
+use super::{socket, unnumbered};
 use crate::config::{Peering, RouterAddress};
 
 /// Time for routers to move to other paths before a drained host withdraws its own (RFC 8326 §4.2).
@@ -32,7 +35,7 @@ const STABLE: Duration = Duration::from_secs(5);
 /// A host that was cut off has lost its peers too, and needs two of their probes before it forwards as they do.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 
-/// Between two looks at the agent's heartbeat, and at a missing next hop.
+/// Interval between checks of the agent's heartbeat and the host's addresses.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// Time for the router to take the last messages.
@@ -76,7 +79,7 @@ pub(super) enum Farewell {
     Shutdown,
     /// The agent ends, and the router is to keep its routes for the next one.
     Restart,
-    /// The router is not in the configuration any more, or with other options.
+    /// The router is not in the configuration any more, or needs a new connection.
     Deconfigured,
 }
 
@@ -106,6 +109,7 @@ pub struct SessionReport {
 /// A running task.
 pub(super) struct Handle {
     pub(super) peering: Peering,
+    updates: watch::Sender<Peering>,
     report: watch::Receiver<SessionReport>,
     farewell: watch::Sender<Option<Farewell>>,
     arrivals: mpsc::Sender<Arrival>,
@@ -135,8 +139,10 @@ impl Handle {
             obstacles: Vec::new(),
         });
         let ((farewell, told), (arrivals, arrived)) = (watch::channel(None), mpsc::channel(1));
+        let updates = watch::Sender::new(peering.clone());
         let task = Task {
             peering: peering.clone(),
+            updates: updates.subscribe(),
             shared,
             order,
             reports,
@@ -147,7 +153,13 @@ impl Handle {
             last_end: None,
             hold_down: Duration::ZERO,
         };
-        Self { peering, report, farewell, arrivals, task: tokio::spawn(task.run(told)) }
+        Self { peering, updates, report, farewell, arrivals, task: tokio::spawn(task.run(told)) }
+    }
+
+    /// Applies changes that need no new connection.
+    pub(super) fn update(self, peering: &Peering) -> Self {
+        self.updates.send_replace(peering.clone());
+        Self { peering: peering.clone(), ..self }
     }
 
     pub(super) fn report(&self) -> SessionReport {
@@ -170,6 +182,7 @@ impl Handle {
 
 struct Task {
     peering: Peering,
+    updates: watch::Receiver<Peering>,
     shared: Arc<Shared>,
     order: watch::Receiver<Order>,
     reports: watch::Sender<SessionReport>,
@@ -277,8 +290,9 @@ impl Task {
             Ok(ends) => ends,
             Err(error) => return Outcome::broken(&error),
         };
-        let next_hops = next_hops::of(&self.peering.router, local).await;
-        let mut session = Session::new(self.settings(local), next_hops, Instant::now().into_std());
+        self.peering = self.updates.borrow_and_update().clone();
+        let mut session =
+            Session::new(self.settings(local), NextHops::default(), Instant::now().into_std());
         let outcome = tokio::select! {
             outcome = self.exchange(&mut session, &mut stream, (local, remote)) => outcome,
             farewell = farewell(told) => Outcome::Told(farewell),
@@ -312,15 +326,18 @@ impl Task {
         let (mut reader, mut writer) = stream.split();
         let (mut buffer, mut look) = (vec![0; 16 << 10], Instant::now());
         let (mut failures, mut is_news) = (None, true);
+        let mut addresses = Tracker::new(local.ip());
         loop {
             let now = Instant::now();
             if look <= now {
                 (look, is_news) = (now + LOOK, true);
                 self.watch_path(local, remote);
-                if !session.obstacles().is_empty() {
-                    session.set_next_hops(next_hops::of(&self.peering.router, local).await);
+                addresses.refresh().await;
+                if addresses.is_local_removed() {
+                    return Outcome::Broken(format!("local address {} was removed", local.ip()));
                 }
             }
+            session.set_next_hops(addresses.next_hops(&self.peering.router));
             let (offer, changes_at) = self.order.borrow_and_update().at(now).unzip();
             if let Some(offer) = offer {
                 session.offer(if (self.shared.is_stalled)() { Offer::default() } else { offer });
@@ -356,6 +373,10 @@ impl Task {
                     Err(error) => return Outcome::broken(&error),
                 },
                 Ok(()) = self.order.changed() => {}
+                Ok(()) = self.updates.changed() => {
+                    self.peering = self.updates.borrow_and_update().clone();
+                    session.set_attributes(&self.peering.router.attributes);
+                }
                 Some(()) = OptionFuture::from(self.monitor.as_mut().map(Monitor::changed)) => {}
                 // A second connection is refused while this one lives (RFC 4271 §6.8).
                 Some(_) = self.arrived.recv() => {}
