@@ -1,6 +1,10 @@
 //! The Helm chart and the kustomize bases: a real API server knows each field of what they make, and agents
 //! that are started so do their work with the rights that come along.
 
+mod helm;
+mod upgrades;
+mod values;
+
 use std::fs;
 use std::time::Duration;
 

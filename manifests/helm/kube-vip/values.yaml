@@ -1,10 +1,11 @@
-# Settings are kube-vip's variables (docs/settings.md has all of them), under `env`. Values written for
-# the Go program's chart mean the same here.
+# `standard`, or `go` for the object names, defaults and permissions of Go kube-vip's chart. It decides
+# the values marked `by-profile`. If empty: that of the installed release, else `standard`.
+profile: ""
 
 image:
   # None is published: `cargo xtask image` makes one.
   repository: kube-vip
-  # The chart's appVersion unless said.
+  # Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -13,23 +14,32 @@ config:
   # The control plane's virtual IP; needed with cp_enable.
   address: ""
 
+# Any variable of docs/settings.md. Two releases for Services on one node need different
+# `instance_name`, `vip_peerport` and `prometheus_server`.
 env:
-  # Found by the default route unless said.
+  # Default: the interface of the default route.
   vip_interface: ""
   vip_arp: "true"
   svc_enable: "true"
   cp_enable: "false"
-  vip_leaderelection: "true"
-  # What stays on the node is for the next container: an update breaks no connection.
-  vip_keeponexit: "true"
+  vip_leaderelection: by-profile # standard: "true"; go: "false"
+  svc_election: by-profile # go: "false"
+  lb_enable: by-profile # go: "true"
+  lb_port: by-profile # go: "6443"
+  vip_subnet: by-profile # go: "32"
+  # Leave the eBPF programs to the next container, so that an update breaks no connection.
+  vip_keeponexit: by-profile # standard: "true"
   prometheus_server: ":2112"
 # The same with a source: `vip_nodename: {fieldRef: {fieldPath: spec.nodeName}}`.
 envValueFrom: {}
 envFrom: []
-# More flags of `kube-vip manager`.
-extraArgs: []
+# Flags of `kube-vip manager`, as a map whose values may be templates: `{log: 4}`.
+# The standard profile also takes a list: `[--log, "4"]`.
+extraArgs:
 
 nameOverride: ""
+namespaceOverride: ""
+# Like the Go chart, `profile: go` ignores this, `serviceAccount.create` and `serviceAccount.name`.
 fullnameOverride: ""
 
 serviceAccount:
@@ -39,29 +49,28 @@ serviceAccount:
 rbac:
   create: true
 
+# Annotations of the DaemonSet.
+annotations: {}
 podAnnotations: {}
 podLabels: {}
+# The Go chart's name for podLabels.
+extraLabels: {}
 podSecurityContext: {}
 # Added to what kube-vip needs.
 securityContext: {}
 
 resources:
   requests:
-    cpu: 100m
-    memory: 128Mi
+    cpu: by-profile # standard: 100m
+    memory: by-profile # standard: 128Mi
   # An update may need the maps twice for a moment. No limit for the processor: an owner that is held up
   # loses its addresses.
   limits:
-    memory: 1Gi
+    memory: by-profile # standard: 1Gi
 
-priorityClassName: system-node-critical
+priorityClassName: by-profile # standard: system-node-critical
 nodeSelector: {}
-# All nodes that there are, whatever they are tainted with; `affinity` has fewer.
-tolerations:
-  - effect: NoSchedule
-    operator: Exists
-  - effect: NoExecute
-    operator: Exists
+tolerations: by-profile # standard: all taints; go: the control plane's
 affinity: {}
 hostAliases: []
 

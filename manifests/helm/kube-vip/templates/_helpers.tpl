@@ -31,3 +31,42 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- default "default" .Values.serviceAccount.name }}
 {{- end }}
 {{- end }}
+
+{{/* A list's only scalar as a string. `toString` would print a four-byte AS number with an exponent. */}}
+{{- define "kube-vip.string" -}}
+{{- $value := first . }}
+{{- if kindIs "float64" $value }}
+{{- toJson $value }}
+{{- else if not (kindIs "invalid" $value) }}
+{{- $value }}
+{{- end }}
+{{- end }}
+
+{{/* A setting from `env`, else from `extraArgs`. Arguments: values, variable, flag. */}}
+{{- define "kube-vip.setting" -}}
+{{- $values := first . }}
+{{- $flag := print "--" (index . 2) }}
+{{- $found := "" }}
+{{- $previous := "" }}
+{{- range $values.args }}
+  {{- if eq . $flag }}
+    {{- $found = "true" }}
+  {{- else if hasPrefix (print $flag "=") . }}
+    {{- $found = trimPrefix (print $flag "=") . }}
+  {{- else if and (eq $previous $flag) (not (hasPrefix "-" .)) }}
+    {{- $found = . }}
+  {{- end }}
+  {{- $previous = . }}
+{{- end }}
+{{- get $values.env (index . 1) | default $found }}
+{{- end }}
+
+{{/* Non-empty if a boolean setting is true. Arguments as for `kube-vip.setting`. */}}
+{{- define "kube-vip.enabled" -}}
+{{- if has (include "kube-vip.setting" . | lower) (list "1" "t" "true") }}true{{ end }}
+{{- end }}
+
+{{/* Non-empty if Services are enabled, or may be by a source that the chart cannot read. */}}
+{{- define "kube-vip.services" -}}
+{{- if or (include "kube-vip.enabled" (list . "svc_enable" "services")) .envValueFrom.svc_enable (and .envFrom (not .env.svc_enable)) }}true{{ end }}
+{{- end }}

@@ -1,19 +1,21 @@
-{{- if .Values.podMonitor.enabled }}
+{{- $values := include "kube-vip.values" . | fromJson }}
+{{- if $values.podMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ include "kube-vip.fullname" . }}
+  name: {{ $values.names.main }}
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "kube-vip.labels" . | nindent 4 }}
-    {{- with .Values.podMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-  {{- with .Values.podMonitor.annotations }}
+    {{- merge ($values.podMonitor.labels | default dict) (include "kube-vip.labels" . | fromYaml) | toYaml | nindent 4 }}
+  {{- with $values.podMonitor.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
+  {{- if ne $values.namespace .Release.Namespace }}
+  namespaceSelector:
+    matchNames: [{{ quote $values.namespace }}]
+  {{- end }}
   selector:
     matchLabels:
       {{- include "kube-vip.selectorLabels" . | nindent 6 }}

@@ -1,5 +1,6 @@
-{{- if .Values.rbac.create }}
-{{- $name := printf "%s-%s" .Release.Namespace (include "kube-vip.fullname" .) }}
+{{- $values := include "kube-vip.values" . | fromJson }}
+{{- if $values.rbac.create }}
+{{- $name := $values.names.cluster }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -16,7 +17,7 @@ rules:
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
-{{- if eq (toString .Values.env.svc_enable) "true" }}
+{{- if include "kube-vip.services" $values }}
 - apiGroups: [""]
   resources: [services]
   verbs: [get, list, watch, patch]
@@ -34,8 +35,23 @@ rules:
   verbs: [list, watch]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [{{ get .Values.env "KUBEVIP_CONFIG_MAP" | default "kubevip" }}]
+  resourceNames: [{{ get $values.env "KUBEVIP_CONFIG_MAP" | default "kubevip" }}]
   verbs: [list, watch]
+{{- end }}
+{{- if eq $values.profile "go" }}
+# For the Go Pods that remain during an upgrade.
+- apiGroups: [""]
+  resources: [endpoints, nodes, services]
+  verbs: [get, list, watch, update]
+- apiGroups: [discovery.k8s.io]
+  resources: [endpointslices]
+  verbs: [get, list, watch, update]
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [update]
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [list]
 {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -50,6 +66,6 @@ roleRef:
   name: {{ $name }}
 subjects:
 - kind: ServiceAccount
-  name: {{ include "kube-vip.serviceAccountName" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $values.names.account }}
+  namespace: {{ $values.namespace }}
 {{- end }}

@@ -1,12 +1,13 @@
-{{- if .Values.serviceAccount.create }}
+{{- $values := include "kube-vip.values" . | fromJson }}
+{{- if $values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ include "kube-vip.serviceAccountName" . }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ $values.names.account }}
+  namespace: {{ $values.namespace }}
   labels:
     {{- include "kube-vip.labels" . | nindent 4 }}
-  {{- with .Values.serviceAccount.annotations }}
+  {{- with $values.serviceAccount.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
