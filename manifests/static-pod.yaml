@@ -58,6 +58,7 @@ spec:
         - NET_RAW     # announcements
         - BPF         # maps and programs
         - PERFMON     # the verifier's checks of pointers
+        - NET_BIND_SERVICE # an HTTP proxy on a port below 1024
     volumeMounts:
     - name: config
       mountPath: /etc/kube-vip

@@ -44,7 +44,9 @@ fn deb() -> Result<()> {
         install: "dpkg --install kube-vip_*_amd64.deb",
         upgrade: "dpkg --install kube-vip_*_amd64.deb",
         remove: "dpkg --remove kube-vip",
-        purge: "dpkg --purge kube-vip",
+        purge: "dpkg --purge kube-vip
+            rm /etc/kube-vip/config.yaml /var/lib/kube-vip/kept
+            rm -r /etc/kube-vip /var/lib/kube-vip",
     })
 }
 

@@ -51,6 +51,7 @@ mod node;
 mod node_addresses;
 mod observers;
 mod ownership;
+mod packaging;
 mod paths;
 mod persistence;
 mod pools;

@@ -64,6 +64,12 @@ impl Proxies {
                     tracing::info!("{} listens at {address}", proxy.name);
                     self.listeners.insert(*address, listener);
                 }
+                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                    failures.push(format!(
+                        "{}: cannot listen at {address}: {error}; grant the capability NET_BIND_SERVICE",
+                        proxy.name
+                    ));
+                }
                 Err(error) => failures.push(format!(
                     "{}: cannot listen at {address}: {error}; no other program may use the port",
                     proxy.name

@@ -30,15 +30,7 @@ if [ \"$1\" = remove ]; then
 fi
 ";
 
-const GONE: &str = "#!/bin/sh
-set -e
-if [ -d /run/systemd/system ]; then
-    systemctl daemon-reload
-fi
-if [ \"$1\" = purge ]; then
-    rm -rf /etc/kube-vip /var/lib/kube-vip
-fi
-";
+const POSTRM: &str = include_str!("postrm.sh");
 
 pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u8>> {
     let control = format!(
@@ -49,7 +41,7 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         target.debian(),
         content.size().div_ceil(1024),
     );
-    let scripts = [("./postinst", INSTALLED), ("./prerm", LEAVES), ("./postrm", GONE)];
+    let scripts = [("./postinst", INSTALLED), ("./prerm", LEAVES), ("./postrm", POSTRM)];
     let mut entries = vec![Entry::directory("./"), Entry::file("./control", control.as_bytes())];
     entries.extend(scripts.map(|(name, text)| Entry::program(name, text.as_bytes())));
     let control = zipped(&tar(&entries, time)?)?;
