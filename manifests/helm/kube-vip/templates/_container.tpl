@@ -7,11 +7,14 @@
 {{- if and .config.address (or $go (not (or (hasKey .env "address") (hasKey .env "vip_address")))) }}
 - name: {{ ternary "vip_address" "address" $go }}
   value: {{ quote .config.address }}
+{{- $given = append $given "vip_address" }}
 {{- else if not (or (has "address" $given) (has "vip_address" $given) .envFrom (regexMatch "--(address|vip|config-file)\\b" (join " " .args))) }}
 {{- fail "config.address is missing: set the control plane's virtual IP, or set env.cp_enable to \"false\"" }}
 {{- end }}
 {{- end }}
-{{- if not (or (has "vip_nodename" $given) (and $go (include "kube-vip.setting" (list . "vip_nodename" "nodeName")))) }}
+{{- /* Helm cannot reliably patch a list with duplicate names, so such a list of the Go chart stays as it is. */}}
+{{- $unchanged := or (ne (len $given) (len (uniq $given))) (include "kube-vip.setting" (list . "vip_nodename" "nodeName")) }}
+{{- if not (or (has "vip_nodename" $given) (and $go $unchanged)) }}
 - name: vip_nodename
   valueFrom:
     fieldRef:
