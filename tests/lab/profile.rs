@@ -17,12 +17,32 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: 'system:kube-vip-role'}
 rules:
-- {apiGroups: [''], resources: [services, endpoints, nodes], verbs: [get, list, watch, update]}
-- {apiGroups: [''], resources: [services/status], verbs: [update]}
-- {apiGroups: [''], resources: [nodes], verbs: [patch]}
-- {apiGroups: [''], resources: [pods], verbs: [list]}
-- {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, update, create]}
-- {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [get, list, watch, update]}
+- apiGroups: ['']
+  verbs: [get, list, watch, update]
+  resources:
+  - services
+  - endpoints
+  - nodes
+- apiGroups: ['']
+  verbs: [update]
+  resources:
+  - services/status
+- apiGroups: ['']
+  verbs: [patch]
+  resources:
+  - nodes
+- apiGroups: ['']
+  verbs: [list]
+  resources:
+  - pods
+- apiGroups: [coordination.k8s.io]
+  verbs: [get, list, watch, update, create]
+  resources:
+  - leases
+- apiGroups: [discovery.k8s.io]
+  verbs: [get, list, watch, update]
+  resources:
+  - endpointslices
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
