@@ -1,4 +1,4 @@
-//! Peers whose data plane has no agent and still delivers to a Pod that is gone.
+//! Peers whose data plane has no agent and still delivers to a Pod that is terminating or gone.
 //!
 //! A data plane without an agent is normally used for 30 s, which covers a restart.
 
@@ -28,8 +28,17 @@ impl StalePeers {
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         for Change { old, new, .. } in self.ports.changes(&view.ports) {
             let (Some(old), Some(new)) = (old, new) else { continue };
-            let kept: BTreeSet<_> = new.backends.iter().map(|it| (it.address, it.port)).collect();
-            let removed = old.backends.iter().filter(|it| !kept.contains(&(it.address, it.port)));
+            let kept: BTreeSet<_> = new
+                .backends
+                .iter()
+                .filter(|it| it.weight > 0)
+                .map(|it| (it.address, it.port))
+                .collect();
+            // A terminating Pod counts, so that traffic has left before it stops.
+            let removed = old
+                .backends
+                .iter()
+                .filter(|it| it.weight > 0 && !kept.contains(&(it.address, it.port)));
             let nodes = removed.filter_map(|backend| backend.node.as_deref());
             self.removals.extend(nodes.map(|node| (node.to_owned(), now)));
         }
