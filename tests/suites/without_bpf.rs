@@ -140,7 +140,7 @@ fn bgp_routes_and_labels_follow_endpoints_and_agents() -> Result<()> {
     without_bpf(|| Routed::start(2, &[("enable_node_labeling", "true")])?.explain(test))
 }
 
-/// MicroK8s' values name the API server's port in `lb_port` only, and its nodes have no control-plane label.
+/// The `microk8s` values name the API server's port in `lb_port` only, and its nodes have no control-plane label.
 #[test]
 fn a_local_listener_is_reached_while_no_backend_accepts_connections() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;

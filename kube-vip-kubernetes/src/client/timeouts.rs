@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::stream::try_unfold;
+use futures_util::stream::{try_unfold, unfold};
 use http::{Request, Uri};
 use http_body_util::{BodyExt as _, StreamBody};
 use kube::client::{Body, DynBody};
@@ -40,6 +40,14 @@ pub(super) fn limit_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
     let frames = try_unfold(body, move |mut body| async move {
         let frame = within(limit, "reading the response", body.frame()).await?.transpose()?;
         Ok::<_, BoxError>(frame.map(|frame| (frame, body)))
+    });
+    Box::new(StreamBody::new(Box::pin(frames)))
+}
+
+/// Ends a watch that delivers nothing for [`HTTP1_WATCH`]. The watcher resumes it on another connection.
+pub(super) fn end_when_idle(body: Box<DynBody>) -> Box<DynBody> {
+    let frames = unfold(body, |mut body| async move {
+        Some((timeout(HTTP1_WATCH, body.frame()).await.ok()??, body))
     });
     Box::new(StreamBody::new(Box::pin(frames)))
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tower::util::BoxService;
 use tower::{BoxError, ServiceBuilder, ServiceExt as _, service_fn};
 
-use super::timeouts::{self, limit_idle, shorten_watch, within};
+use super::timeouts::{self, end_when_idle, limit_idle, shorten_watch, within};
 use super::{Response, http2, is_watch};
 
 /// A request that is cancelled sooner says nothing about its connection.
@@ -111,6 +111,12 @@ impl Transport {
 }
 
 async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Response, BoxError> {
+    // Renewals are a Lease watch's heartbeat. Restarting it on a slow server would hide them from the election.
+    if is_watch(request.uri()) && request.uri().path().ends_with("/leases") {
+        let response =
+            within(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
+        return Ok(response.map(|body| end_when_idle(boxed(body))));
+    }
     let limit = match is_watch(request.uri()) {
         true => shorten_watch(&mut request).map(|()| timeouts::HTTP1_WATCH_IDLE)?,
         false => timeouts::HTTP1_REQUEST,
