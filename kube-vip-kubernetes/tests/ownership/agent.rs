@@ -189,7 +189,7 @@ impl Agent {
                     continue;
                 }
                 Some(Outcome::Blocked) => {
-                    self.retry_at = now.boot + Duration::from_millis(self.rng.between(1, 3000))
+                    self.retry_at = now.boot + Duration::from_millis(self.rng.between(1, 3000));
                 }
                 Some(_) => {}
             }

@@ -66,7 +66,7 @@ fn schedule(world: &mut World, version: Version, modes: [Mode; 2]) -> Result<(),
             12 => world.kill(node),
             13 => world.nodes[node].cut_until = until,
             14 if world.nodes[node].frozen_until < world.time => {
-                world.nodes[node].frozen_until = until
+                world.nodes[node].frozen_until = until;
             }
             15 => world.nodes[node].silent_until = [until; 2],
             16 => world.nodes[node].silent_until[rng.pick(&[0, 1])] = until,

@@ -112,10 +112,8 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
             Ok(registry)
         })?;
         sleep(LEASE);
-        ensure!(
-            cluster.admin.get(REGISTRY)?.to_string() == registry,
-            "the registry was written at rest"
-        );
+        let later = cluster.admin.get(REGISTRY)?.to_string();
+        ensure!(later == registry, "the registry was written at rest");
         ensure!(
             who_has(cluster.lab.host("c1"), addresses()[0])?
                 == [cluster.lab.host(&first).mac()].into()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::ownership::Legacy;
 use tokio::sync::watch;
@@ -27,8 +28,7 @@ impl LegacyOwners {
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
         let services = services.borrow();
-        let mut classes =
-            services.iter().flat_map(|all| all.values()).map(|it| it.class.as_deref());
+        let mut classes = services.iter().flat_map(CowMap::values).map(|it| it.class.as_deref());
         rules.elect_each
             && rules.namespace.is_none()
             && rules.class.serves(None)
