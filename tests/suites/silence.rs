@@ -63,7 +63,7 @@ fn expect_backend(cluster: &Services) -> Result<()> {
     let pod = cluster.pods()[0].host().v4().to_string();
     eventually(TIMEOUT, "the Pod as backend", || {
         NODES.iter().try_for_each(|node| {
-            let found = cluster.status_of(node)?["frontends"][0]["backends"][0]["address"].take();
+            let found = cluster.status_of(node)?["frontends"][0]["backends"][0]["address"].clone();
             ensure!(found == *pod, "{node} has {found} instead of {pod}");
             Ok(())
         })

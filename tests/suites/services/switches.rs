@@ -40,7 +40,7 @@ fn expect_confirmed(client: &Host, address: IpAddr) -> Result<()> {
     let text = address.to_string();
     let entry = || -> Result<Value> {
         let known = client.run(&["ip", "-j", "neigh", "show", "to", &text, "dev", "eth0"])?;
-        Ok(serde_json::from_str::<Value>(&known)?[0].take())
+        Ok(serde_json::from_str::<Value>(&known)?[0].clone())
     };
     let known = entry()?;
     let mac = known["lladdr"].as_str().with_context(|| format!("{text} is not known: {known}"))?;
