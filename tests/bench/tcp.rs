@@ -24,6 +24,9 @@ const NFT: &str = "x1";
 /// A server without an agent.
 const PLAIN: &str = "x2";
 
+/// A port that no frontend or backend uses.
+const UNRELATED_PORT: u16 = 9090;
+
 /// Connections of one burst, and of those that ask again and again.
 const BURST: usize = 400;
 const AT_ONCE: usize = 8;
@@ -73,8 +76,10 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let nft = balance_with_nftables(lab.host(NFT), backend)?;
     let _server = Server::on_port(lab.host(PLAIN), BACKEND_PORT)?;
     let plain = (lab.host(PLAIN).v4(), BACKEND_PORT).into();
+    let _unrelated_server = Server::on_port(lab.host(BACKEND), UNRELATED_PORT)?;
     let cluster = Cluster::start(lab, &balancers)?;
     let mut lines = [
+        Line::new("straight to an unrelated port", (backend.ip(), UNRELATED_PORT).into()),
         Line::new("straight to a host without an agent", plain),
         Line::new("straight to the backend", backend),
         Line::new("through the VIP", (VIPS[0], 80).into()),
@@ -83,7 +88,7 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         Line::new("through the VIP to the owner", (VIPS[0], 81).into()),
     ];
     compare(&mut lines, &cluster.client, cluster.host("c1"), plan)?;
-    let [plain, straight, vip, nftables, straight_to_owner, to_owner] = &lines;
+    let [unrelated, plain, straight, vip, nftables, straight_to_owner, to_owner] = &lines;
     let mut rows: Vec<Row> = [straight, vip, nftables].into_iter().flat_map(Line::rows).collect();
     let judged = |rows: [Row; 3]| rows.into_iter().zip(TARGETS).map(|(row, it)| row.at_least(it));
     rows.extend(judged(vip.ratios(straight, "straight")));
@@ -91,10 +96,12 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let [connections, requests, stream] = vip.ratios(nftables, "nftables");
     rows.extend([connections, requests, stream.at_least(1.0)]);
     rows.extend(
-        straight
+        unrelated
             .ratios_as(plain, "unrelated traffic, with ÷ without an agent")
             .map(|row| row.at_least(0.95)),
     );
+    // The programs look these packets up, because they may belong to a balanced connection.
+    rows.extend(straight.ratios_as(plain, "straight to a backend, with ÷ without an agent"));
     Ok(rows)
 }
 
