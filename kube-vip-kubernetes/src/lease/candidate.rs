@@ -194,9 +194,9 @@ impl Candidate {
 
     /// Whether somebody else goes by this host's name: another host, or a second agent on this one.
     pub fn has_namesake(&self) -> bool {
-        self.observed
-            .as_ref()
-            .is_some_and(|observed| !observed.ours && observed.record.holder == self.name)
+        // A write of this process may take effect long after its request timed out.
+        let is_foreign = |it: &Observed| !it.ours && it.record.renewed > self.stamp;
+        self.observed.as_ref().is_some_and(|it| is_foreign(it) && it.record.holder == self.name)
     }
 
     /// Whether this host has given up the lease, as far as anybody can know.

@@ -225,6 +225,18 @@ fn a_host_of_the_same_name_is_another_one() {
     assert!(it.wake() > at(2.0).boot);
 }
 
+#[test]
+fn its_own_delayed_write_is_not_a_namesake() {
+    let (mut it, _) = owner();
+    let delayed = written(&it.step(at(3.0), Event::Wake)).1.clone();
+    it.step(at(4.0), Event::Answered(Answer::Lost));
+    assert_eq!(it.step(at(4.1), Event::Heard(Sight { lease: None })), look());
+    written(&it.step(at(4.2), Event::Answered(Answer::Is(Sight { lease: None }))));
+    assert_eq!(it.step(at(4.3), Event::Answered(Answer::Conflict)), look());
+    it.step(at(4.4), Event::Answered(Answer::Is(sight(4, &delayed))));
+    assert!(!it.has_namesake());
+}
+
 /// As `kubectl edit` leaves it: nobody has written a new time.
 #[test]
 fn an_owner_puts_right_what_was_edited_under_it() {

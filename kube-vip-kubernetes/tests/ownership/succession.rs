@@ -1,4 +1,4 @@
-//! The rule of release `f63a97b`, which remembers handovers instead of recording them: whoever takes an address under
+//! The rule of release `f63a97b`, which remembers handovers instead of recording them: a node that takes an address under
 //! a new Lease must first have held the old one. It is the simulation's positive control, and a peer during upgrades.
 //!
 //! Its special case for Services created within one second is omitted, because simulated Services have a strict order.
