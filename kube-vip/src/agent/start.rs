@@ -252,7 +252,11 @@ fn peers(
             member.set_receiver(peers.receiver());
             peers
         }
-        None => Peers::discover(discovery?, dataplane.travels()?),
+        None => {
+            // To spread Leases, agents must know which of them are alive, even with nothing to replicate.
+            let travels = dataplane.travels();
+            Peers::discover(discovery.filter(|it| travels.is_some() || it.leases > 1)?, travels)
+        }
     };
     Some(Arc::new(peers))
 }

@@ -92,7 +92,8 @@ impl Courier {
         let shared = Arc::clone(&self.shared);
         let read = move || {
             let world = shared.world();
-            let read = keys.iter().map(|key| shared.records.translation(key));
+            let read =
+                keys.iter().filter_map(|key| Some(shared.records.as_ref()?.translation(key)));
             let known = read.filter_map(|known| match known {
                 Ok(known) => known,
                 Err(error) => {
@@ -114,7 +115,8 @@ impl Courier {
         let shared = Arc::clone(&self.shared);
         tokio::task::spawn_blocking(move || {
             let world = shared.world();
-            let result = shared.records.translations(|some| {
+            let Some(records) = &shared.records else { return };
+            let result = records.translations(|some| {
                 let told = some.iter().filter(|known| is_told(known, sweep, &world));
                 let told: Vec<_> = told.map(|known| translated(&world, known)).collect();
                 told.chunks(MOST).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())

@@ -87,6 +87,7 @@ impl Shared {
                 self.caught_up.greeted(from);
                 return Ok(Outcome::Taken);
             }
+            _ if self.records.is_none() => return Ok(Outcome::Taken),
             Message::Unready(questions) => vec![Record::Unready(questions)],
             // Its own data plane is not there yet.
             _ if world.uplink.is_none() => return Ok(Outcome::Later),
@@ -130,7 +131,8 @@ impl Shared {
         let age = Duration::from_secs(told.age.into());
         let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
         let Some(node) = world.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
-        let (put, newer) = self.records.offer_stray(&recorded(told, Records::now()), *node)?;
+        let Some(records) = &self.records else { return Ok(false) };
+        let (put, newer) = records.offer_stray(&recorded(told, Records::now()), *node)?;
         self.correct(from, newer.into_iter().collect());
         Ok(put == Put::Written)
     }
@@ -152,11 +154,11 @@ impl Shared {
         if !sessions.is_empty() {
             self.sessions.note(sessions, false);
         }
-        if !strays.is_empty() {
+        if let Some(records) = self.records.as_ref().filter(|_| !strays.is_empty()) {
             let Some(node) = self.world().nodes.get(from).copied() else {
                 return Ok(Outcome::Later);
             };
-            self.correct(from, self.records.put_strays(&strays, node)?);
+            self.correct(from, records.put_strays(&strays, node)?);
             count(&self.tally.strays, strays.len());
         }
         Ok(Outcome::Taken)
@@ -164,10 +166,10 @@ impl Shared {
 
     fn write_translation(&self, record: &Translated) -> Result<(), SysError> {
         let world = self.world();
-        let written = match translation(&world, record) {
-            Some(translation) => {
+        let written = match self.records.as_ref().zip(translation(&world, record)) {
+            Some((records, translation)) => {
                 let keeps = world.owns(&record.flow.vip.ip());
-                self.records.put_translation(&translation, keeps)? == Put::Written
+                records.put_translation(&translation, keeps)? == Put::Written
             }
             None => false,
         };

@@ -50,10 +50,11 @@ async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
 
 /// Has everything told where something was not said.
 pub(super) async fn count(shared: Arc<Shared>) {
-    let mut known = shared.records.untold();
+    let Some(records) = &shared.records else { return };
+    let mut known = records.untold();
     loop {
         sleep(COUNT).await;
-        let now = shared.records.untold();
+        let now = records.untold();
         if std::mem::replace(&mut known, now) != now {
             shared.each(Outbox::sweep);
         }

@@ -67,7 +67,8 @@ pub struct Peers {
 struct Shared {
     /// Nothing while this host takes no part.
     post: watch::Receiver<Option<Post>>,
-    records: Records,
+    /// `None` without kernel programs: the agent then only shows the others that it is alive.
+    records: Option<Records>,
     sessions: Sessions,
     world: watch::Sender<Arc<World>>,
     authority: Mutex<Authority>,
@@ -112,7 +113,16 @@ pub struct Report {
 impl Peers {
     /// Begins to talk. Nothing is taken before [`show`](Self::show).
     pub fn start(post: watch::Receiver<Option<Post>>, travels: Travels) -> Self {
-        let Travels { records, changes, sessions } = travels;
+        Self::spawn(post, Some(travels))
+    }
+
+    fn spawn(post: watch::Receiver<Option<Post>>, travels: Option<Travels>) -> Self {
+        let (records, changes, sessions) = match travels {
+            Some(Travels { records, changes, sessions }) => {
+                (Some(records), Some(changes), sessions)
+            }
+            None => Default::default(),
+        };
         let shared = Arc::new(Shared {
             post,
             records,
@@ -129,18 +139,20 @@ impl Peers {
             said: watch::Sender::default(),
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(listen::run(Arc::clone(&shared), changes));
-        tasks.spawn(listen::count(Arc::clone(&shared)));
-        tasks.spawn(strays::run(Arc::clone(&shared)));
-        tasks.spawn(inbox::review(Arc::clone(&shared)));
+        if let Some(changes) = changes {
+            tasks.spawn(listen::run(Arc::clone(&shared), changes));
+            tasks.spawn(listen::count(Arc::clone(&shared)));
+            tasks.spawn(strays::run(Arc::clone(&shared)));
+            tasks.spawn(inbox::review(Arc::clone(&shared)));
+        }
         tasks.spawn(meet(Arc::clone(&shared)));
         Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
     /// Begins to talk with those that are found.
-    pub fn discover(discovery: Discovery, travels: Travels) -> Self {
+    pub fn discover(discovery: Discovery, travels: impl Into<Option<Travels>>) -> Self {
         let (post, found) = watch::channel(None);
-        let peers = Self::start(found, travels);
+        let peers = Self::spawn(found, travels.into());
         let presence = Some(discovery.start(post, peers.receiver()));
         Self { presence, ..peers }
     }

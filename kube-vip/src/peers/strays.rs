@@ -55,7 +55,8 @@ fn find(shared: &Shared) -> Result<HashMap<Symbol, Vec<Recorded>>, SysError> {
     let world = shared.world();
     let mut finder = Finder::new(&world);
     let mut found = HashMap::<_, Vec<Recorded>>::new();
-    shared.records.flows(|record| {
+    let Some(records) = &shared.records else { return Ok(found) };
+    records.flows(|record| {
         for host in finder.hosts(&record.flow) {
             found.entry(host).or_default().push(record);
         }
