@@ -28,6 +28,7 @@ pub mod ownership;
 pub mod packet;
 pub mod record;
 pub mod tc;
+mod virtual_mac;
 
 /// Programs cannot panic: the verifier refuses what could get here.
 #[cfg(not(test))]

@@ -28,6 +28,7 @@ pub mod requests;
 pub mod secrets;
 pub mod service_labels;
 pub mod services;
+pub mod store;
 mod trouble;
 mod watching;
 

@@ -8,6 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, Symbol};
+use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::services::Name;
 use tokio::time::Instant;
 
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
@@ -38,6 +40,10 @@ pub struct View {
     pub standings: Standings,
     /// Whether this host has the Lease for all VIPs; nothing where there is none.
     pub leads: Option<bool>,
+    /// The Leases of DHCP clients that this host holds.
+    pub held_leases: BTreeSet<Option<LeaseName>>,
+    /// The UPnP gateway's external address, for each Service that it has been asked about.
+    pub external_addresses: BTreeMap<Name, Option<IpAddr>>,
     /// The kernel keeps this host silent about a VIP that it does not own.
     pub fenced: bool,
     /// This host forwards as the others do, so routers may send it connections that began elsewhere.
@@ -70,6 +76,8 @@ impl View {
             secret: None,
             standings: Standings::default(),
             leads: None,
+            held_leases: BTreeSet::new(),
+            external_addresses: BTreeMap::new(),
             fenced: false,
             converged: false,
             cut_off: false,
@@ -185,6 +193,10 @@ pub struct Link {
     pub driver: String,
     /// Its packets begin with the IP header.
     pub lacks_ethernet: bool,
+    /// Its device group (`IFLA_GROUP`).
+    pub group: u32,
+    /// Its VLAN ID, if it is a VLAN link.
+    pub vlan: Option<u16>,
 }
 
 /// The way to an address, as routes and neighbours have it now.
@@ -330,6 +342,18 @@ pub enum Standing {
 /// An Ethernet address.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
+
+impl Mac {
+    /// Accepts what Go's `net.ParseMAC` does: `00:00:5e:00:53:01`, `00-00-5e-00-53-01` and `0000.5e00.5301`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let digits = [(':', 2), ('-', 2), ('.', 4)].into_iter().find_map(|(separator, length)| {
+            text.split(separator).all(|it| it.len() == length).then(|| text.replace(separator, ""))
+        });
+        let digits = digits.filter(|it| it.len() == 12 && !it.starts_with('+'))?;
+        let [_, _, octets @ ..] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
+        Some(Self(octets))
+    }
+}
 
 impl std::fmt::Display for Mac {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

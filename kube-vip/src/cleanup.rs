@@ -15,6 +15,7 @@ use crate::host::netlink::delete_clsact;
 use crate::plan::HeldAddress;
 use crate::publish::{self, InstanceLock, LockError};
 use crate::source::links;
+use crate::sublinks::Sublinks;
 
 pub use self::running::Running;
 
@@ -80,6 +81,10 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     cleaned
         .failed
         .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
+    match Sublinks::new(instance).clear().await {
+        Ok(found) => cleaned.removed.extend(found.then(|| "macvlan and VLAN links".to_owned())),
+        Err(error) => cleaned.failed.push(format!("{error:#}")),
+    }
     // Not before the addresses that they silence.
     match dataplane::remove_rules(instance) {
         Ok(false) => {}

@@ -9,6 +9,7 @@ use kube_vip_common::probe::{Message, WORDS};
 pub use kube_vip_kubernetes::fuzzing::{pool, registry};
 pub use kube_vip_quorum::fuzzing::{question, state, stream};
 use kube_vip_quorum::transport::Secrets;
+pub use kube_vip_upnp::fuzzing::upnp;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
@@ -34,6 +35,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("cluster", cluster),
     ("config", config),
     ("conntrack", conntrack),
+    ("dhcp", dhcp),
     ("event", event),
     ("frame", frame),
     ("http", http),
@@ -51,6 +53,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("state", state),
     ("status", status),
     ("stream", stream),
+    ("upnp", upnp),
 ];
 
 /// What a backend answers when it is looked at.
@@ -65,6 +68,13 @@ pub fn config(bytes: &[u8]) {
     if let Err(error) = Config::parse_bytes(bytes, "f", "host") {
         assert!(!error.to_string().contains('\n'));
     }
+}
+
+/// DHCP replies, the frames that carry them, and recorded leases.
+pub fn dhcp(bytes: &[u8]) {
+    kube_vip_dhcp::fuzzing::dhcp(bytes);
+    crate::dhcp::dhcp_record(bytes);
+    let _ = crate::dhcp::parse_frame(bytes);
 }
 
 /// A record of the programs' ring buffer.

@@ -1,7 +1,7 @@
 //! The agent: it learns what is (sources), decides what should be (plan) and makes it so (drivers).
 //!
 //! ```text
-//! sources, election ──> View ──plan()──> Desired ──> drivers: address, proxy, dataplane, announce, report
+//! sources, election ──> View ──plan()──> Desired ──> drivers: address, proxy, dataplane, announce, report, …
 //! ```
 //!
 //! Nothing flows back but observations, which become part of the next [`view::View`]. Only [`agent`] starts and connects
@@ -13,6 +13,7 @@ pub mod announce;
 pub mod cleanup;
 pub mod cli;
 pub mod dataplane;
+pub mod dhcp;
 pub mod election;
 pub mod explain;
 #[doc(hidden)]
@@ -28,6 +29,8 @@ pub mod proxy;
 pub mod publish;
 pub mod report;
 pub mod source;
+pub mod sublinks;
+pub mod upnp;
 
 pub use kube_vip_config::{config, file, manifest, settings};
 use kube_vip_config::{instance, text};

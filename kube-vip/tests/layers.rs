@@ -9,7 +9,7 @@ const LAYERS: [&[&str]; 8] = [
     &["config", "file", "instance", "manifest", "plan", "settings", "testing", "text", "view"],
     &["host", "logging", "netfilter", "peer_annotation"],
     &["preflight"],
-    &["address", "announce", "dataplane", "proxy", "publish", "source"],
+    &["address", "announce", "dataplane", "dhcp", "proxy", "publish", "source", "sublinks", "upnp"],
     // These read the data plane's maps.
     &["explain", "observe", "peers"],
     &["cleanup", "election", "report"],

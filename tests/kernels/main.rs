@@ -10,4 +10,5 @@ mod kernels {
     mod pages;
     mod stacked;
     mod verifier;
+    mod vlan;
 }

@@ -45,6 +45,7 @@ mod flood;
 mod foreign;
 mod frame;
 mod gate;
+mod gateway;
 mod host;
 mod https;
 mod inspect;
@@ -106,6 +107,7 @@ pub use frame::{
     Mac, Seen, What, advertisement, arp_reply, arp_request, router_advertisement, solicitation,
 };
 pub use gate::{Answers, Gate};
+pub use gateway::Daemon;
 pub use host::Host;
 pub use inspect::{Counters, Entry, Snapshot};
 pub use intervals::{Interval, Intervals, expect_one_owner};

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -160,7 +160,6 @@ impl Router {
     fn prepare(host: &Host, name: &str) -> Result<Self> {
         let directory = host.directory().join(name);
         fs::create_dir_all(&directory)?;
-        fs::write(directory.join("group"), "root:x:0:\nfrrvty:x:0:root\n")?;
         host.sysctl(&[
             ("net.ipv4.fib_multipath_hash_policy", "1"),
             ("net.ipv6.fib_multipath_hash_policy", "1"),
@@ -169,12 +168,7 @@ impl Router {
     }
 
     fn command(&self, program: &str, arguments: &str) -> Result<Command> {
-        let root = std::env::var_os(VARIABLE)
-            .with_context(|| format!("{VARIABLE} is not set; `cargo xtask test` does that"))?;
-        let mut command = self.host.command("unshare");
-        command.args(["--mount", "sh", "-c", UNPACKED, "sh"]).arg(&self.directory).arg(root);
-        command.arg(program).args(arguments.split_whitespace());
-        Ok(command)
+        unpacked(&self.host, VARIABLE, &self.directory, program, arguments)
     }
 
     fn spawn(&mut self, program: &str, arguments: &str) -> Result<()> {
@@ -189,6 +183,25 @@ impl Router {
         ensure!(output.status.success(), "{program} {arguments}: {said}");
         Ok(said)
     }
+}
+
+/// Runs a program from the packages that `variable` names, in `directory`.
+pub(crate) fn unpacked(
+    host: &Host,
+    variable: &str,
+    directory: &Path,
+    program: &str,
+    arguments: &str,
+) -> Result<Command> {
+    let root = std::env::var_os(variable)
+        .with_context(|| format!("{variable} is not set; `cargo xtask test` does that"))?;
+    if !directory.join("group").exists() {
+        fs::write(directory.join("group"), "root:x:0:\nfrrvty:x:0:root\n")?;
+    }
+    let mut command = host.command("unshare");
+    command.args(["--mount", "sh", "-c", UNPACKED, "sh"]).arg(directory).arg(root);
+    command.arg(program).args(arguments.split_whitespace());
+    Ok(command)
 }
 
 /// RFC 4291, appendix A.

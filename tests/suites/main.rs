@@ -17,6 +17,7 @@ mod connections;
 mod container;
 mod control_plane;
 mod devices;
+mod dhcp;
 mod disagreement;
 mod discovery;
 mod documents;
@@ -74,6 +75,7 @@ mod tenants;
 mod tunnel;
 mod upgrade;
 mod uplinks;
+mod upnp;
 mod watching;
 mod without_bpf;
 

@@ -113,6 +113,24 @@ fn labels_and_failover(cluster: &mut Services) -> Result<()> {
 }
 
 #[test]
+fn an_owner_that_policy_local_cuts_off_says_so() -> Result<()> {
+    let test = |cluster: &mut Services| {
+        let owner = eventually(TIMEOUT, "a holder", || {
+            cluster.server.holder("plndr-svcs-lock")?.context("none")
+        })?;
+        cluster.run_pod(if owner == "n1" { "n2" } else { "n1" }, "web")?;
+        cluster.serve_with("web", "web", &at(WEB[0]), "externalTrafficPolicy: Local")?;
+        let warns = |status: &serde_json::Value| {
+            status["services"].to_string().contains("NoLocalEndpoints")
+        };
+        cluster.agent(&owner).wait_until("a warning", warns)?;
+        cluster.run_pod(&owner, "web")?;
+        cluster.agent(&owner).wait_until("no warning", |it| !warns(it)).map(drop)
+    };
+    without_bpf(|| Services::start(&[])?.explain(test))
+}
+
+#[test]
 fn bgp_routes_and_labels_follow_endpoints_and_agents() -> Result<()> {
     let test = |routed: &mut Routed| {
         let expect = |routed: &Routed, nodes: &[&str]| {

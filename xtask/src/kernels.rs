@@ -62,13 +62,14 @@ const KERNELS: [Kernel; 4] = [
 ];
 
 /// What the tests that need them are called.
-const TESTS: [&str; 6] = [
+const TESTS: [&str; 7] = [
     "kernels::cards::",
     "kernels::confined::",
     "kernels::host::",
     "kernels::ipvs::",
     "kernels::stacked::",
     "kernels::verifier::",
+    "kernels::vlan::",
 ];
 
 /// Their test program, and its package.
@@ -140,6 +141,22 @@ pub(crate) fn need_routers(arguments: &[String]) -> bool {
         "suites",
         &["bgp::", "handover::locality::", "routing_table::", "without_bpf::"],
     )
+}
+
+const GATEWAYS: Tools = Tools {
+    name: "gateways",
+    packages: &["dnsmasq-base", "kea-dhcp4-server", "kea-dhcp6-server", "miniupnpd-nftables"],
+    ..ROUTERS
+};
+
+/// Like [`routers`] for dnsmasq, Kea and miniupnpd, if the tests that these arguments choose need them.
+pub(crate) fn gateways(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
+    if !are_needed(arguments, "suites", &["dhcp::", "upnp::"])
+        && !are_needed(arguments, PROGRAM, &["kernels::vlan::"])
+    {
+        return Ok(None);
+    }
+    Ok(Some(("KUBE_VIP_GATEWAYS", Store::with(&[], &[GATEWAYS])?.join(GATEWAYS.name))))
 }
 
 /// What has been fetched, for one process at a time.

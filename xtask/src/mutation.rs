@@ -163,15 +163,17 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
 }
 
 /// The directories that the agent is compiled from, without its kernel programs.
-const SOURCES: [&str; 9] = [
+const SOURCES: [&str; 11] = [
     "kube-vip",
     "kube-vip-base",
     "kube-vip-bgp",
     "kube-vip-common",
     "kube-vip-config",
+    "kube-vip-dhcp",
     "kube-vip-kubernetes",
     "kube-vip-plan",
     "kube-vip-quorum",
+    "kube-vip-upnp",
     "manifests",
 ];
 

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::{
-    Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, PortRange,
-    ReplyDevices, Routing, ServicesByName, Vip, VipInterface, Vips, XdpMode,
+    Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, Network,
+    PortRange, ReplyDevices, Routing, ServicesByName, Vip, VipInterface, Vips, XdpMode,
 };
 
 /// Whoever restarts an agent has done so by then.
@@ -40,6 +41,8 @@ pub struct Config {
     pub vips: Vips,
     /// The Kubernetes Services that are to be served, by VIPs of their own.
     pub services: ServicesByName,
+    /// DHCP clients, VLAN links and UPnP mappings.
+    pub network: Arc<Network>,
     /// How routers learn of VIPs, where they do.
     pub routing: Option<Routing>,
     /// Announce by gratuitous ARP and unsolicited neighbour advertisements.
@@ -105,6 +108,7 @@ impl Config {
             link_addresses: BTreeMap::new(),
             vips: Vips::default(),
             services: ServicesByName::new(),
+            network: Arc::default(),
             routing: None,
             gratuitous_arp: true,
             conflict_detection: true,

@@ -8,6 +8,7 @@ mod error;
 mod health;
 mod host;
 pub(crate) mod limits;
+mod network;
 mod routing;
 pub(crate) mod rules;
 mod service;
@@ -27,6 +28,9 @@ pub use kube_vip_common::nat::PortRange;
 pub use kube_vip_common::table::TableSize;
 pub use kube_vip_kubernetes::services::Backend;
 pub use limits::Limits;
+pub use network::{
+    DhcpBinding, DhcpBindings, DhcpClient, LinkGroups, Macvlan, Network, Upnp, Vlan,
+};
 pub use routing::{
     LabelTerm, Password, Peering, Router, RouterAddress, Routing, RoutingTable, Speaker,
 };

@@ -10,7 +10,7 @@ use kube_vip_base::{CowMap, Symbol};
 use kube_vip_bgp::Attributes;
 use kube_vip_kubernetes::lease::LeaseName;
 
-use super::Election;
+use super::{Election, Macvlan};
 
 /// Everything that is configured of a virtual IP but its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -25,6 +25,8 @@ pub struct Vip {
     pub attributes: Attributes,
     /// Where it is a local address of the hosts that answer for it.
     pub holding: Holding,
+    /// The link above its interface that holds it instead.
+    pub macvlan: Option<Arc<Macvlan>>,
     /// A host answers for it only while [`Config::local_server`](super::Config::local_server) is up.
     pub needs_local_server: bool,
     /// A DNS name of the control plane resolves to it.
@@ -200,6 +202,11 @@ impl Vips {
     /// [`Vip::lease`] of an address.
     pub fn lease(&self, address: &IpAddr) -> Option<&LeaseName> {
         self.get(address)?.lease()
+    }
+
+    /// [`Vip::macvlan`] of an address.
+    pub fn macvlan(&self, address: &IpAddr) -> Option<&Macvlan> {
+        self.get(address)?.macvlan.as_deref()
     }
 
     /// All addresses, in ascending order.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use kube_vip_kubernetes::etcd::Endpoints;
-use kube_vip_kubernetes::services::Name;
+use kube_vip_kubernetes::services::{Families, Name};
 
 use super::OtherFamily;
 use crate::config::{
@@ -37,6 +37,8 @@ pub struct Manager {
     pub unlinked: Unlinked,
     /// Which addresses count of names that stand for virtual IPs.
     pub dns_mode: DnsMode,
+    /// How addresses are leased.
+    pub dhcp: Dhcp,
     /// A virtual IP stays on it until another node is known to own it.
     pub keeps_address: bool,
     /// SIGTERM leaves the data plane to the next agent.
@@ -113,6 +115,15 @@ pub struct Bgp {
     pub secret: Option<String>,
 }
 
+/// The settings of DHCP clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Dhcp {
+    /// The IP versions to lease for a DNS name.
+    pub families: Families,
+    /// Attempts at a first lease before a long pause; 0 is unlimited.
+    pub attempts: u32,
+}
+
 /// The way to the Kubernetes API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kubernetes {
@@ -135,6 +146,8 @@ pub struct ControlPlane {
     pub vips: Vec<IpAddr>,
     /// DNS names that lead to further ones.
     pub names: Vec<String>,
+    /// The addresses of `names` are leased by DHCP.
+    pub ddns: bool,
     /// Port of the API servers.
     pub port: u16,
     /// Who owns it.
@@ -253,6 +266,12 @@ pub struct Services {
     pub class: Class,
     /// The ConfigMap with the pools that they get addresses from, if this is to give them any.
     pub pools: Option<Name>,
+    /// The most DHCP leases of one namespace.
+    pub dhcp_limit: usize,
+    /// Services may have the gateway forward their ports.
+    pub upnp: bool,
+    /// The prefix lengths of IPv4 and IPv6 subnets on VLAN links.
+    pub prefixes: [Option<u8>; 2],
 }
 
 /// Which classes of Services are served.

@@ -28,7 +28,7 @@ use std::path::Path;
 pub use arguments::{Flags, help, takes_next};
 pub use file::File;
 pub use manager::{
-    Agreement, Balancer, Bgp, Class, ControlPlane, DnsMode, HealthCheck, Kubernetes, Lease,
+    Agreement, Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, HealthCheck, Kubernetes, Lease,
     Manager, Mode, Raft, Services, Unlinked,
 };
 pub use page::page;

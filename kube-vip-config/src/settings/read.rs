@@ -1,5 +1,6 @@
 //! The reader of the typed view: it names what does not fit together and goes on.
 
+mod network;
 mod routing;
 
 use std::net::{IpAddr, SocketAddr};
@@ -87,6 +88,7 @@ impl Reader<'_> {
             interface: self.some("vip_interface"),
             unlinked: self.unlinked(),
             dns_mode: self.dns_mode(),
+            dhcp: self.dhcp(),
             keeps_address: s.is_on("vip_preserve_on_leadership_loss"),
             keeps_data_plane: s.is_on("vip_keeponexit"),
             conflict_detection: s.is_on("vip_conflictdetection"),
@@ -230,6 +232,7 @@ impl Reader<'_> {
         ControlPlane {
             announce: mode.announce(),
             elected: self.elects_control_plane(),
+            ddns: self.ddns(mode, &names),
             vips,
             names,
             port: s.number("port"),
@@ -247,7 +250,7 @@ impl Reader<'_> {
         for word in words::list(self.settings.text(name)) {
             match word.parse::<IpAddr>() {
                 Ok(vip) if vip.is_unspecified() => {
-                    self.refuse(name, "addresses by DHCP come later; write one");
+                    self.refuse(name, "for an address by DHCP, write a DNS name and set vip_ddns");
                 }
                 Ok(vip) if vips.contains(&vip) => {
                     self.refuse(name, format!("{vip} is there twice; write it once"));
@@ -447,6 +450,9 @@ impl Reader<'_> {
                 required: s.is_on("lb_class_only"),
                 legacy: s.is_on("lb_class_legacy_handling"),
             },
+            dhcp_limit: self.dhcp_limit(),
+            upnp: s.is_on("enable_upnp"),
+            prefixes: self.prefixes(),
             pools: s.is_on("pools_enable").then(|| Name {
                 namespace: s.text("KUBEVIP_NAMESPACE").into(),
                 name: s.text("KUBEVIP_CONFIG_MAP").into(),

@@ -400,7 +400,7 @@ fn what_does_not_fit_together_is_refused() {
             "10.0.0.300",
             "address: \"10.0.0.300\" is neither an IP address nor a DNS name",
         ),
-        ("address", "0.0.0.0", "address: addresses by DHCP come later"),
+        ("address", "0.0.0.0", "address: for an address by DHCP, write a DNS name"),
         ("address", "10.0.0.1,10.0.0.1", "address: 10.0.0.1 is there twice"),
         ("vip_subnet", "x", "vip_subnet: \"x\" is not a prefix length"),
         ("vip_leaseduration", "10", "vip_leaseduration: 10 s must be more than vip_renewdeadline"),

@@ -3,7 +3,7 @@
 use super::read::forwarding;
 use super::resolve::{Problem, Settings, Value};
 use super::setting::State;
-use crate::text::{quote, words};
+use crate::text::{looks_like_a_name, quote, words};
 
 impl Settings {
     /// A line for each setting that was asked for and has no effect.
@@ -41,11 +41,18 @@ impl Settings {
                 "{place}: is the control plane's, and has no effect without cp_enable (--controlplane)"
             ));
         }
+        let mut vips = words::list(&address.text).chain(words::list(self.text("vip_address")));
+        if self.is_on("vip_ddns") && !(self.is_on("cp_enable") && vips.any(looks_like_a_name)) {
+            lines.push(format!(
+                "{}: has no effect without a DNS name in address",
+                self.value("vip_ddns").place()
+            ));
+        }
         let subnet = self.value("vip_subnet");
         let part = |word: &str| {
             word.trim_start_matches('/').parse().is_ok_and(|it: u8| ![32, 128].contains(&it))
         };
-        if words::list(&subnet.text).any(part) {
+        if !self.is_on("svc_enable") && words::list(&subnet.text).any(part) {
             lines.push(format!("{}: a virtual IP is always held as /32 or /128", subnet.place()));
         }
         lines

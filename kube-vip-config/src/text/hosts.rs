@@ -71,3 +71,11 @@ pub fn looks_like_a_name(text: &str) -> bool {
             .next()
             .is_some_and(|top| top.contains(|c: char| c.is_ascii_alphabetic()))
 }
+
+/// Whether a name fits in a DNS message (RFC 1035 §2.3.4).
+pub fn is_dns_name(text: &str) -> bool {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    name.len() <= 253
+        && looks_like_a_name(name)
+        && name.split('.').all(|label| (1..=63).contains(&label.len()))
+}

@@ -9,7 +9,7 @@ pub mod words;
 pub(crate) mod yaml;
 
 pub use encoding::decode;
-pub use hosts::looks_like_a_name;
+pub use hosts::{is_dns_name, looks_like_a_name};
 pub use input::{MAX_FILE_BYTES, host_name, read_file};
 pub use nearest::nearest;
 pub use quote::quote;

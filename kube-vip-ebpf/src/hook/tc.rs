@@ -148,9 +148,25 @@ impl Tc {
     /// Whether the frame may be meant for a VLAN or macvlan device above this one.
     #[inline(always)]
     pub(crate) fn may_be_for_upper_device(self) -> bool {
-        // VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
+        self.is_tagged() || field!(self.0, pkt_type) == PACKET_OTHERHOST
+    }
+
+    /// Whether the frame is for another MAC address on this device's own VLAN.
+    #[inline(always)]
+    pub(crate) fn is_for_other_mac(self) -> bool {
+        field!(self.0, pkt_type) == PACKET_OTHERHOST && !self.is_tagged()
+    }
+
+    /// Has the kernel accept the frame. Returns false on failure.
+    #[inline(always)]
+    pub(crate) fn set_for_host(self) -> bool {
+        self.context().change_type(PACKET_HOST).is_ok()
+    }
+
+    /// VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
+    #[inline(always)]
+    fn is_tagged(self) -> bool {
         field!(self.0, vlan_present) != 0 && field!(self.0, vlan_tci) & 0xfff != 0
-            || field!(self.0, pkt_type) == PACKET_OTHERHOST
     }
 
     /// Clears what earlier layers left in the control block.

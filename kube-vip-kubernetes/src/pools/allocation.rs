@@ -46,9 +46,10 @@ pub(super) fn allocate<'a>(
         }
         let shares = ours && pools.shares(&name.namespace);
         let own: Vec<IpAddr> = says.own().collect();
-        // Other load balancers say theirs in the status alone.
-        let held = if own.is_empty() { &service.told } else { &own };
-        held.iter().for_each(|address| addresses.take(*address, &service.ports, shares));
+        // Leased addresses, and those of other load balancers, are only in the status.
+        let in_status = own.is_empty() || own.iter().any(IpAddr::is_unspecified);
+        let held = own.iter().chain(service.told.iter().filter(|_| in_status));
+        held.for_each(|address| addresses.take(*address, &service.ports, shares));
         let wanted = if !service.stays {
             says.released()
         } else if ours {
@@ -156,7 +157,7 @@ impl<'a> Addresses<'a> {
         let shares = self.pools.shares(namespace);
         let (mut given, mut problem) = (Vec::new(), None);
         for family in &service.families {
-            match self.find((key, pool), *family, service, shares) {
+            match pool.dhcp(*family).or_else(|| self.find((key, pool), *family, service, shares)) {
                 Some(address) => given.push(address),
                 None => {
                     let exhausted = Problem::Exhausted { key: key.to_owned(), family: *family };

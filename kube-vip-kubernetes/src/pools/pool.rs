@@ -70,7 +70,16 @@ impl Pool {
     /// Whether this address may be given out.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         let mut ranges = self.ranges.iter();
-        ranges.any(|(first, last)| (*first..=*last).contains(&address)) && !is_kept_back(address)
+        ranges.any(|(first, last)| (*first..=*last).contains(&address))
+            && (address.is_unspecified() || !is_kept_back(address))
+    }
+
+    /// `0.0.0.0` or `::`, if the pool leaves that IP version to DHCP.
+    pub(super) fn dhcp(&self, family: Family) -> Option<IpAddr> {
+        self.ranges
+            .iter()
+            .map(|it| it.0)
+            .find(|it| it.is_unspecified() && Family::of(*it) == family)
     }
 
     /// All that may be given out, the lowest first.
@@ -110,9 +119,7 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
         (read(first)?, read(last)?)
     };
     if first == last && first.is_unspecified() {
-        return Err(format!(
-            "{shown} asks for addresses by DHCP, which comes later; write those that are free"
-        ));
+        return Ok((first, last));
     }
     if Family::of(first) != Family::of(last) || first > last {
         return Err(format!("{shown:?} ends before it begins"));
@@ -186,7 +193,6 @@ mod tests {
             ("10.0.0.9-10.0.0.1", "\"10.0.0.9-10.0.0.1\" ends before it begins"),
             ("10.0.0.9-fd00::1", "\"10.0.0.9-fd00::1\" ends before it begins"),
             ("224.0.0.0/24", "\"224.0.0.0/24\" has 224.0.0.0, which no Service can have"),
-            ("0.0.0.0/32", "0.0.0.0/32 asks for addresses by DHCP, which comes later"),
         ] {
             let error = Pool::read(text, false).unwrap_err();
             assert!(error.starts_with(expected), "{error}");

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 pub use self::asked::follow_slices;
 pub use self::cluster_ip::api_cluster_ip;
 pub use self::endpoints::{Backend, Lack, Slice};
-pub use self::service::{Annotations, Ingress, IngressPort, Port, Service, boolean};
+pub use self::service::{Annotations, Families, Ingress, IngressPort, Port, Service, boolean};
 pub use self::slices::Slices;
 pub use self::statuses::{Statuses, Wanted};
 use crate::client::Access;

@@ -1,6 +1,6 @@
 //! A Service of type LoadBalancer.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,32 +16,37 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 const PREFIX: &str = "kube-vip.io/";
 
 /// How the names go on of those that mean something here.
-const ANNOTATIONS: [&str; 14] = [
+const ANNOTATIONS: [&str; 25] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
     "bgp-communities",
     "bgp-local-pref",
     "bgp-med",
+    "ddns",
+    "dhcp-broadcast",
     "flush-conntrack",
     "forcePerServiceElection",
+    "forwardUPNP",
+    "hwaddr",
     "ignore",
     "ignore-service-security",
     "leaseName",
+    "loadbalancerHostname",
     "loadbalancerIPs",
+    "macvlanName",
+    "requestedIP",
+    "rp_filter",
     "serviceInterface",
+    "serviceVLAN",
     "table-size",
+    "upnp-external-ip",
+    "upnp-lease-duration",
     "vipHost",
 ];
 
 /// Those that agents write, this program's and the Go program's.
-const WRITTEN: [&str; 6] = [
-    "active-endpoint",
-    "active-endpoint-ipv6",
-    "egress-nftables-table",
-    "from-pool",
-    "hwaddr",
-    "requestedIP",
-];
+const WRITTEN: [&str; 4] =
+    ["active-endpoint", "active-endpoint-ipv6", "egress-nftables-table", "from-pool"];
 
 /// So many others of a Service are told of.
 const UNKNOWN: usize = 4;
@@ -80,6 +85,31 @@ pub struct Service {
     pub source_ranges: Vec<String>,
     /// Its ports.
     pub ports: Vec<Port>,
+    /// Its `ipFamilies`.
+    pub families: Families,
+}
+
+/// A set of IP versions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Families {
+    /// It has IPv4.
+    pub ipv4: bool,
+    /// It has IPv6.
+    pub ipv6: bool,
+}
+
+impl Families {
+    /// This set, or `other` if it is empty.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        if self.ipv4 || self.ipv6 { self } else { other }
+    }
+
+    /// The unspecified address of each version.
+    pub fn wildcards(self) -> impl Iterator<Item = IpAddr> {
+        let ipv4 = self.ipv4.then_some(Ipv4Addr::UNSPECIFIED.into());
+        ipv4.into_iter().chain(self.ipv6.then_some(Ipv6Addr::UNSPECIFIED.into()))
+    }
 }
 
 /// Annotations that mean something here, by name. Most Services have one or two, and there may be thousands of Services.
@@ -207,6 +237,7 @@ impl Kept for Service {
         };
         let is_known = |name: &str| ANNOTATIONS.contains(&name) || WRITTEN.contains(&name);
         let unknown = annotations().map(|(name, _)| name).filter(|name| !is_known(name));
+        let has_family = |name| spec.ip_families.iter().any(|it| it == name);
         let policy = spec.external_traffic_policy.as_deref();
         Some(Self {
             uid: object.uid().unwrap_or_default().into(),
@@ -220,6 +251,7 @@ impl Kept for Service {
             client_affinity: client_affinity(spec),
             source_ranges: spec.load_balancer_source_ranges.clone(),
             ports: exactly(spec.ports.iter().filter_map(Port::read)),
+            families: Families { ipv4: has_family("IPv4"), ipv6: has_family("IPv6") },
         })
     }
 }

@@ -52,6 +52,10 @@ pub trait Wanted: Clone + Eq + Send + Sync + 'static {
 
     /// Where clients find it.
     fn ingress(&self) -> Vec<Ingress>;
+    /// Further annotations, without their prefix. `None` removes one.
+    fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
+        Vec::new()
+    }
 }
 
 /// The statuses of Services, kept as they should be.
@@ -246,9 +250,23 @@ impl<W: Wanted> Writer<W> {
 
 /// Whether a Service says what it should.
 fn says(service: &Service, wanted: &impl Wanted) -> bool {
-    let host = wanted.host();
-    host.is_none_or(|host| service.annotations.get(HOST) == Some(host.as_str()))
+    annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref())
         && service.ingress == wanted.ingress()
+}
+
+fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Option<String>)> {
+    wanted.annotations().into_iter().chain(wanted.host().map(|host| (HOST, Some(host.to_string()))))
+}
+
+/// Returns whether an annotation has changed.
+fn annotate(object: &mut Whole, wanted: &impl Wanted) -> bool {
+    let all = object.metadata.annotations.get_or_insert_default();
+    annotations(wanted).fold(false, |is_changed, (name, value)| {
+        let key = format!("kube-vip.io/{name}");
+        let old = all.remove(&key);
+        all.extend(value.clone().map(|value| (key, value)));
+        is_changed || old != value
+    })
 }
 
 /// Replaces the object, as the rights allow that the Go program has: they have no `patch`. It keeps all that
@@ -257,19 +275,14 @@ async fn write(client: Client, wanted: &impl Wanted) -> kube::Result<()> {
     let name = wanted.name();
     let api: Api<Whole> = Api::namespaced(client, &name.namespace);
     let mut object = api.get(&name.name).await?;
-    let names_host = |object: &mut Whole| {
-        let Some(host) = wanted.host().map(|host| host.to_string()) else { return true };
-        let annotations = object.metadata.annotations.get_or_insert_default();
-        annotations.insert(format!("kube-vip.io/{HOST}"), host.clone()) == Some(host)
-    };
-    names_host(&mut object);
+    annotate(&mut object, wanted);
     let ingress: Vec<Value> = wanted.ingress().iter().map(entry).collect();
     let status = object.data.entry("status").or_insert_with(|| json!({}));
     status["loadBalancer"] = json!({ "ingress": ingress });
     // Who writes a Service's status writes its annotations too (k8s.io/kubernetes,
     // pkg/registry/core/service/strategy.go, `serviceStatusStrategy`); a server may think otherwise.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
-    if !names_host(&mut object) {
+    if annotate(&mut object, wanted) {
         api.replace(&name.name, &PostParams::default(), &object).await?;
     }
     Ok(())

@@ -67,5 +67,6 @@ fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Option<Announcement> {
     let link = vips::link(view, vip)?;
     // A frame into a dead link is lost; the burst begins when the link is up again.
     let is_heard = view.config.gratuitous_arp && link.up && link.carrier;
-    is_heard.then_some(Announcement { interface: link.index, mac: link.mac, address: *vip })
+    let mac = view.config.vips.macvlan(vip).map_or(link.mac, |it| Mac(it.mac));
+    is_heard.then_some(Announcement { interface: link.index, mac, address: *vip })
 }

@@ -120,6 +120,8 @@ fn has_same_rest(old: &View, new: &View) -> bool {
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.forwards == new.forwards
+        && old.config.network == new.config.network
+        && old.external_addresses == new.external_addresses
         && routes::is_server_up(old) == routes::is_server_up(new)
         // While programs know only IPv4, other addresses of Services are no VIPs.
         && old.config.limits.ipv6 == new.config.limits.ipv6
@@ -133,7 +135,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
 /// Whether interfaces are the same, but for their addresses.
 fn has_same_links(old: &View, new: &View) -> bool {
     fn state<'a>((name, it): (&'a String, &Link)) -> impl PartialEq + use<'a> {
-        (name, it.index, it.mac, it.up, it.carrier)
+        (name, it.index, it.mac, it.up, it.carrier, it.group)
     }
     old.links.iter().map(state).eq(new.links.iter().map(state))
 }

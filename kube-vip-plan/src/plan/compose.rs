@@ -6,8 +6,8 @@ use super::changes::Changes;
 use super::ownership::Ownership;
 use super::places::Places;
 use super::{
-    BackendNetworks, Clients, DataPlane, Desired, Last, detours, frontends, mss, nodes, ownership,
-    proxies, routes, seed, uplinks,
+    BackendNetworks, Clients, DataPlane, Desired, Last, detours, frontends, mss, network, nodes,
+    ownership, proxies, routes, seed, uplinks,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -51,6 +51,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
         proxies: proxies::plan(view, &vips),
         statuses,
         news,
+        network: network::plan(view, &vips),
         networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),

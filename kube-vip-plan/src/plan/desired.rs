@@ -35,6 +35,8 @@ pub struct Desired {
     pub statuses: CowMap<Name, Status>,
     /// For the Kubernetes API: Services that this host has something to tell of.
     pub news: CowMap<Name, Arc<Service>>,
+    /// For the drivers of sublinks, DHCP and UPnP.
+    pub network: super::NetworkPlan,
     /// For the next plan.
     pub networks: BackendNetworks,
 }
@@ -196,6 +198,8 @@ pub struct Uplink {
     pub has_upper_uplink: bool,
     /// The VIPs on it, if it is a macvlan above another uplink.
     pub macvlan_vips: Vec<IpAddr>,
+    /// The VIPs on it that have their own MAC address.
+    pub virtual_macs: BTreeMap<IpAddr, Mac>,
     /// Its packets begin with the IP header.
     pub lacks_ethernet: bool,
 }
@@ -211,6 +215,8 @@ pub struct Vip {
     pub guarded: bool,
     /// Routers lead its packets here: the programs neither answer for it nor fence it.
     pub routed: bool,
+    /// It has its own MAC address, which moves with it.
+    pub has_virtual_mac: bool,
     /// The grant of the election, where this host owns it.
     pub grant: Option<Grant>,
     /// The owner's id where it is known.

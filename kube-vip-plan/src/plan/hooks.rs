@@ -74,6 +74,7 @@ pub fn choose_hooks<'a>(
             ports: bond_ports(link, links).map(|port| port.index).collect(),
             lacks_ethernet: link.lacks_ethernet,
             macvlan_vips: Vec::new(),
+            virtual_macs: BTreeMap::new(),
         };
         (name.clone(), uplink)
     };

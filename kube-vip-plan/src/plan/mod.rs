@@ -15,6 +15,7 @@ mod labels;
 mod last;
 mod mss;
 mod nat;
+mod network;
 mod networks;
 mod news;
 mod nodes;
@@ -40,6 +41,7 @@ pub use self::hooks::{choose_hooks, shares_tc_with};
 pub use self::labels::service_labels;
 pub use self::last::Last;
 pub use self::nat::forwarded;
+pub use self::network::{Attachment, NetworkPlan, Sublink, SublinkKind};
 pub use self::networks::BackendNetworks;
 pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::unbalanced;
@@ -47,7 +49,7 @@ pub use self::paths::degradation;
 pub use self::peers::{standings, targets};
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
-pub use self::statuses::Status;
+pub use self::statuses::{Extras, Status};
 pub use desired::{
     Backend, Clients, DataPlane, Desired, Detour, Frontend, Grant, HeldAddress, Mss, NextHop, Node,
     Pods, Proxy, Through, Uplink, Upstream, Vip, Way, Ways,

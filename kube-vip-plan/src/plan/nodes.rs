@@ -172,7 +172,10 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     let hosts: HashSet<&str> = config.peers().map(|peer| peer.id.as_str()).collect();
     let backends = backends.filter(|it| it.node.as_deref().is_none_or(|it| !hosts.contains(it)));
     let is_local = |address: &IpAddr| config.local_peer.addresses.contains(address);
+    // No Service may take the default router's MAC address. Nothing is sent to this address (RFC 5737).
+    let far_away = (!config.network.dhcp.is_empty()).then_some(IpAddr::from([203, 0, 113, 1]));
     remote_addresses(config)
+        .chain(far_away)
         .chain(config.link_addresses.values().flatten().copied())
         .chain(backends.map(|backend| backend.address).filter(|address| !is_local(address)))
         .collect()

@@ -65,6 +65,7 @@ fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
         true => routes::device(view, vip, view.config.vips.get(vip)?, owns)?,
         false => view.config.interface_of(vip).filter(|_| planned.held || owns)?,
     };
+    let interface = view.config.vips.macvlan(vip).map_or(interface, |it| &it.name);
     view.links.get(interface)?;
     Some(HeldAddress { interface: interface.into(), address: *vip })
 }

@@ -20,6 +20,21 @@ pub struct Status {
     pub served: bool,
     /// This host's id, where it is the one that answers.
     pub host: Option<Symbol>,
+    /// What DHCP and UPnP add; few Services have any.
+    pub extras: Option<Arc<Extras>>,
+}
+
+/// A Service's results from DHCP and UPnP.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Extras {
+    annotations: Vec<(&'static str, String)>,
+    external: Option<IpAddr>,
+}
+
+impl Status {
+    fn external(&self) -> Option<IpAddr> {
+        self.extras.as_ref()?.external.filter(|it| !self.service.vips.contains(it))
+    }
 }
 
 impl Wanted for Status {
@@ -37,7 +52,13 @@ impl Wanted for Status {
             return true_status.clone().unwrap_or_default();
         }
         let place = |vip: &IpAddr| Ingress { place: vip.to_string().into(), ports: ports.clone() };
-        vips.iter().map(place).collect()
+        vips.iter().chain(&self.external()).map(place).collect()
+    }
+
+    fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
+        let external = ("upnp-external-ip", self.external().map(|it| it.to_string()));
+        let dhcp = self.extras.iter().flat_map(|it| &it.annotations);
+        dhcp.map(|(name, value)| (*name, Some(value.clone()))).chain([external]).collect()
     }
 }
 
@@ -52,5 +73,19 @@ pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Sta
     let is_cleared = || service.true_status.is_some() && speaks_for(view, service);
     let host = || is_here.then(|| Symbol::from(&view.config.local_peer.id));
     let served = is_here || speaks_for_all(view, service);
-    (served || is_cleared()).then(|| Status { service: Arc::clone(service), served, host: host() })
+    (served || is_cleared()).then(|| Status {
+        service: Arc::clone(service),
+        served,
+        host: host(),
+        extras: extras(view, service).filter(|_| served),
+    })
+}
+
+fn extras(view: &View, Service { name, vips, .. }: &Service) -> Option<Arc<Extras>> {
+    let network = &view.config.network;
+    let upnp = network.upnp.get(name).filter(|_| vips.iter().any(IpAddr::is_ipv4));
+    let external = upnp.and_then(|it| *view.external_addresses.get(name).unwrap_or(&it.published));
+    let annotations = network.annotations.get(name).cloned().unwrap_or_default();
+    (external.is_some() || !annotations.is_empty())
+        .then(|| Arc::new(Extras { annotations, external }))
 }

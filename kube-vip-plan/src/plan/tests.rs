@@ -64,6 +64,8 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
     let hops =
         others.map(|host| (address(*host), Hop::Neighbour { mac: mac(*host), interface: 2 }));
     View {
+        held_leases: BTreeSet::new(),
+        external_addresses: BTreeMap::new(),
         config: Arc::new(config),
         ports: Default::default(),
         links: BTreeMap::from([("eth0".into(), link)]),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{Uplink, choose_hooks};
-use crate::config::XdpMode;
+use crate::config::{Config, XdpMode};
 use crate::view::{Link, Mac, View};
 
 /// Kinds of devices that overlay networks of clusters are made of.
@@ -23,7 +23,30 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
         let vips = config.vips.addresses().filter(|vip| config.interface_of(vip) == Some(name));
         uplink.macvlan_vips = vips.copied().collect();
     }
+    add_virtual_macs(config, &mut uplinks);
     uplinks
+}
+
+/// Only TC handles virtual MACs. All nodes use it from the first request, so no failover changes the hook.
+fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
+    let clients = || config.network.dhcp.values().filter(|client| client.macvlan.is_some());
+    if clients().next().is_none() {
+        return;
+    }
+    for uplink in uplinks.values_mut().filter(|it| it.xdp != XdpMode::None) {
+        if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+            uplink.reason =
+                Some("DHCP Services have their own MAC addresses, which need TC".to_owned());
+        }
+        (uplink.xdp, uplink.keeps_native) = (XdpMode::Tc, false);
+    }
+    for vip in clients().filter_map(|client| client.address) {
+        if let Some(macvlan) = config.vips.macvlan(&vip)
+            && let Some(uplink) = config.interface_of(&vip).and_then(|name| uplinks.get_mut(name))
+        {
+            uplink.virtual_macs.insert(vip, Mac(macvlan.mac));
+        }
+    }
 }
 
 /// Whether packets arrive there.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use kube_vip_base::{CowMap, Symbol};
 
-use super::{Grant, Vip, routes};
+use super::{Grant, Vip, network, routes};
 use crate::config::{Election, Owner, is_link_local};
 use crate::view::{Link, Standing, View};
 
@@ -44,7 +44,12 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
 fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item = u32>) -> Vip {
     let config = &view.config;
     let standing = view.standings.get(address);
+    let macvlan = config.vips.macvlan(address);
+    let has_virtual_mac = macvlan.is_some();
     let (grant, owner) = match standing {
+        Some(Standing::Owner { .. }) if macvlan.is_some_and(|it| !network::is_up(view, it)) => {
+            (None, None)
+        }
         // This host has no interface for it.
         Some(Standing::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
         Some(Standing::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
@@ -57,7 +62,15 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
         let device = routes::device(view, address, record, grant.is_some());
         let device = device.and_then(|name| view.links.get(name)).map(|link| link.index);
         let held = { here }.any(|link| Some(link) == device);
-        return Vip { host_address: false, held, guarded, routed: true, grant, owner };
+        return Vip {
+            host_address: false,
+            held,
+            guarded,
+            routed: true,
+            has_virtual_mac,
+            grant,
+            owner,
+        };
     }
     // It stays with its last owner, for that one's own processes and for clients that have yet to hear of another
     // owner. The fence keeps this host silent about it.
@@ -67,7 +80,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     let its_link = link(view, address).map(|link| link.index);
     // Only what the kernel really has may be left to it.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
-    Vip { host_address: false, held, guarded, routed: false, grant, owner }
+    Vip { host_address: false, held, guarded, routed: false, has_virtual_mac, grant, owner }
 }
 
 pub(super) type Vips = CowMap<IpAddr, Vip>;

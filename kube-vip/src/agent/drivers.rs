@@ -23,10 +23,12 @@ use crate::host::{PacketSocket, run_dir};
 use crate::peers::Peers;
 use crate::plan::{Desired, HeldAddress};
 use crate::proxy::Proxies;
+use crate::sublinks::Sublinks;
 
 /// No driver calls another: what one needs of another passes through here.
 pub(super) struct Drivers {
     pub(super) addresses: Addresses,
+    pub(super) sublinks: Sublinks,
     pub(super) proxies: Proxies,
     pub(super) dataplane: dataplane::Driver,
     pub(super) announcers: Vec<Box<dyn Announcer>>,
@@ -57,6 +59,8 @@ pub(super) struct Outcome {
     pub(super) failures: Vec<String>,
     /// VIPs that were on this host before the agent.
     pub(super) foreign: Vec<HeldAddress>,
+    /// The sublinks that have just failed, with the error.
+    pub(super) link_errors: Vec<(String, String)>,
     /// The data plane is another one than before.
     switched: bool,
     /// Some addresses are to be added after the switch.
@@ -94,8 +98,8 @@ fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use
 
 impl Drivers {
     /// In the order of each step. Addresses go before the data plane: without its fence the kernel would answer for them.
-    fn kernel(&mut self) -> [&mut dyn KernelDriver; 3] {
-        [&mut self.addresses, &mut self.proxies, &mut self.dataplane]
+    fn kernel(&mut self) -> [&mut dyn KernelDriver; 4] {
+        [&mut self.addresses, &mut self.proxies, &mut self.dataplane, &mut self.sublinks]
     }
 
     /// Makes what packets will need, before any are led there.

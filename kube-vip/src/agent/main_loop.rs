@@ -112,7 +112,12 @@ impl Agent {
                     }
                 }
                 Some(()) = OptionFuture::from(self.vacancy.as_mut().map(Vacancy::changed)) => {}
-                () = self.sources.changed() => {}
+                () = self.sources.changed() => {
+                    // A Service may be waiting for its VLAN link.
+                    if !self.written.network.vlans.is_empty() {
+                        self.try_again().await;
+                    }
+                }
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 _ = resync.tick() => {
                     self.is_audit_due = true;
@@ -178,7 +183,8 @@ impl Agent {
         let dataplane = &state.desired.dataplane;
         let owned = dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
         let known = dataplane.vips.get(&address).is_some_and(|vip| vip.owner.is_some());
-        if !owned && !known {
+        let is_its_mac = state.config.vips.macvlan(&address).is_some_and(|it| it.mac == mac.0);
+        if !owned && !known || is_its_mac {
             debug!(%address, "{mac} announces it by {}", claim.by);
             return;
         }

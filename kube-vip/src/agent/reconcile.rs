@@ -68,6 +68,14 @@ impl Agent {
         self.set_priority(state, &view);
         self.set_eligibility(state, &view);
         state.drivers.retire(&transition, &mut outcome).await;
+        if let Some(cluster) = &mut state.cluster {
+            let fence = state.drivers.dataplane.fence();
+            cluster.dhcp.apply(&state.config, &desired.network, move |vip| fence.lets_speak(vip));
+            cluster.upnp.apply(&desired.network);
+            for (link, error) in &outcome.link_errors {
+                cluster.reporter.link_error(&state.config.network, link, error);
+            }
+        }
         // Nobody is told of half a Service, unless the other half does not come.
         if let Some(cluster) = state.cluster.as_mut().filter(|_| !transition.awaits_ipv6) {
             cluster.reporter.apply(&view, &desired, self.phase == Phase::Leaving);
@@ -91,13 +99,21 @@ impl Agent {
     /// Sets the kernel's parameters. They come before the plan, which has to know whether the kernel forwards.
     fn set_parameters(&mut self, state: &State, outcome: &mut Outcome) -> Option<Forwards> {
         let uplinks: Vec<_> = state.config.interfaces().collect();
-        outcome.failures.extend(self.parameters.ask_by_the_links_address(&uplinks));
+        let on_macvlans = state.config.vips.records().filter(|vip| vip.macvlan.is_some());
+        let parents: BTreeSet<_> =
+            on_macvlans.filter_map(|vip| state.config.interface_for(vip)).collect();
+        outcome
+            .failures
+            .extend(self.parameters.ask_by_the_links_address(&uplinks, !parents.is_empty()));
         if state.config.vips.records().any(|vip| !vip.is_routed()) {
             self.sources.look_for_arp_flux(&uplinks);
         }
         let answering = self.sources.arp_flux.borrow_and_update().clone();
         outcome.failures.extend(self.parameters.answer_only_for_their_own(&answering));
         let has_rules = state.drivers.dataplane.has_rules();
+        if has_rules {
+            outcome.failures.extend(self.parameters.answer_only_for_their_own(parents));
+        }
         has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
     }
 
@@ -132,7 +148,14 @@ impl Agent {
                 self.stale_peers.mark(self.sources.probes.borrow().clone())
             }
         };
+        let leases = state.config.network.dhcp.values().map(|client| &client.lease);
+        let is_serving = self.phase == Phase::Serving;
         View {
+            held_leases: leases
+                .filter(|it| is_serving && self.election.holds(it.as_ref()))
+                .cloned()
+                .collect(),
+            external_addresses: self.sources.external_addresses.borrow().clone(),
             config,
             ports: self.next_ports.as_ref().unwrap_or(&state.view.ports).clone(),
             links: self.sources.links.borrow().clone(),

@@ -1,10 +1,11 @@
 //! The sources that every agent has besides that of its configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::services::Name;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -42,6 +43,8 @@ pub(super) struct Sources {
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
+    /// What UPnP gateways have reported.
+    pub(super) external_addresses: watch::Receiver<BTreeMap<Name, Option<IpAddr>>>,
 }
 
 impl Sources {
@@ -67,6 +70,7 @@ impl Sources {
             arp_question,
             firewall: firewall::follow(balanced.subscribe()),
             balanced,
+            external_addresses: watch::Sender::default().subscribe(),
             has_service_proxy: watch::Sender::default().subscribe(),
         })
     }
@@ -127,6 +131,7 @@ impl Sources {
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}
+            Ok(()) = self.external_addresses.changed() => {}
             Ok(()) = self.firewall.changed() => {}
             else => std::future::pending().await,
         }

@@ -40,6 +40,7 @@ use crate::publish::{AgentSocket, Pages, Question, VipLocks};
 use crate::settings::Unlinked;
 use crate::source::Source;
 use crate::source::links::{self, Links};
+use crate::sublinks::Sublinks;
 use crate::view::View;
 
 /// Events of the kernel programs that may wait for their readers.
@@ -129,6 +130,9 @@ pub(super) async fn run(
     {
         sources.look_for_service_proxy(cluster.server.clone());
     }
+    if let Some(cluster) = &cluster {
+        sources.external_addresses = cluster.upnp.external_addresses();
+    }
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
     let mut election =
         election(&config, candidacy, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
@@ -145,6 +149,7 @@ pub(super) async fn run(
     );
     let drivers = Drivers {
         addresses,
+        sublinks: Sublinks::new(&config.instance),
         proxies: Proxies::default(),
         dataplane: dataplane.commit(),
         announcers,

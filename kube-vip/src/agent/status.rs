@@ -1,5 +1,6 @@
 //! The agent's state as people and programs read it.
 
+mod network;
 mod parts;
 mod peers;
 mod routing;
@@ -75,6 +76,8 @@ fn head(state: &State) -> Status {
         services: Vec::new(),
         frontends: Vec::new(),
         proxies: proxies(state),
+        dhcp: network::dhcp(state),
+        upnp: network::upnp(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
         warnings: state.firewall_warnings.clone(),
         notices: config
@@ -82,6 +85,7 @@ fn head(state: &State) -> Status {
             .iter()
             .chain(&state.drivers.dataplane.unavailable)
             .chain(&state.failures)
+            .chain(state.drivers.sublinks.errors())
             .chain(&state.foreign)
             .chain(&state.unserved)
             .chain(&state.election_notice)

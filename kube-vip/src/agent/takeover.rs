@@ -34,7 +34,9 @@ impl Takeover {
         let is_owned =
             |vip: &IpAddr| matches!(state.view.standings.get(vip), Some(Standing::Owner { .. }));
         let balanced = state.desired.dataplane.frontends.keys().map(|port| port.0);
-        let pending: BTreeSet<IpAddr> = balanced.filter(is_owned).collect();
+        // Frames for a virtual MAC are ignored once its macvlan is gone, so they reset nothing.
+        let has_hosts_mac = |vip: &IpAddr| state.config.vips.macvlan(vip).is_none();
+        let pending: BTreeSet<IpAddr> = balanced.filter(is_owned).filter(has_hosts_mac).collect();
         if pending.is_empty() {
             return None;
         }

@@ -11,10 +11,15 @@ const OF_THE_LINK: &str = "2";
 
 impl Parameters {
     /// On a host with several uplinks an answer may leave by another one than its own address is on. Clients ignore
-    /// who asks for them by an address of another network, and would never get it. Says what cannot be set.
-    pub(crate) fn ask_by_the_links_address(&mut self, uplinks: &[&String]) -> Option<String> {
+    /// who asks for them by an address of another network, and would never get it. Asking by the address of a macvlan
+    /// would give them the wrong MAC address for it. Says what cannot be set.
+    pub(crate) fn ask_by_the_links_address(
+        &mut self,
+        uplinks: &[&String],
+        has_macvlans: bool,
+    ) -> Option<String> {
         let all = read(&Path::new(IPV4).join("all/arp_announce"));
-        if uplinks.len() < 2 || all.as_deref() == Some(OF_THE_LINK) {
+        if uplinks.len() < 2 && !has_macvlans || all.as_deref() == Some(OF_THE_LINK) {
             return None;
         }
         let paths = uplinks.iter().map(|uplink| Path::new(IPV4).join(uplink).join("arp_announce"));
@@ -25,7 +30,7 @@ impl Parameters {
             if let Err(error) = self.set(&path, OF_THE_LINK) {
                 return Some(format!("{error}, or clients may not get answers"));
             }
-            info!("{} is 2 now: this host has several uplinks", name(&path));
+            info!("{} is 2 now: this host has VIPs on several links", name(&path));
         }
         None
     }
@@ -48,9 +53,9 @@ mod tests {
                     .map(|it| read(&Path::new(IPV4).join(it).join("arp_announce")).unwrap())
             };
             let mut parameters = Parameters::new(dir.path(), "a");
-            assert_eq!(parameters.ask_by_the_links_address(&[&uplinks[0]]), None);
+            assert_eq!(parameters.ask_by_the_links_address(&[&uplinks[0]], false), None);
             assert_eq!(values(), ["0", "0"]);
-            assert_eq!(parameters.ask_by_the_links_address(&uplinks.each_ref()), None);
+            assert_eq!(parameters.ask_by_the_links_address(&uplinks.each_ref(), false), None);
             assert_eq!(values(), ["2", "2"]);
             drop(parameters);
             assert_eq!(Parameters::new(dir.path(), "a").close().len(), 2);

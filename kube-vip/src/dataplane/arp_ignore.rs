@@ -26,7 +26,7 @@ impl Parameters {
                     "{error}, or {interface} answers for VIPs and balances nothing"
                 ));
             }
-            info!("{} is 1 now: {interface} is on the segment of an uplink", name(&path));
+            info!("{} is 1 now: {interface} must not answer for VIPs on other links", name(&path));
         }
         None
     }

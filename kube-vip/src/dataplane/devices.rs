@@ -28,6 +28,10 @@ impl Devices {
             let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
             all.uplinks.insert(uplink.index, own);
             all.vip_macs.extend(uplink.macvlan_vips.iter().map(|vip| (Address::from(*vip), own)));
+            for (vip, mac) in &uplink.virtual_macs {
+                all.vip_macs
+                    .insert(Address::from(*vip), Uplink { mac: MacAddress::new(mac.0), ..own });
+            }
             for port in &uplink.ports {
                 all.uplinks.insert(*port, own);
                 all.devices.insert(*port, Device { bond: uplink.index, flags: 0 });

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kube_vip_kubernetes::lease::LeaseName;
 use tokio::time::Instant;
 
 use super::quorum::Member;
@@ -25,6 +26,11 @@ pub trait Election: Send + Sync {
 
     /// What holds for all VIPs.
     fn summary(&self) -> Summary;
+
+    /// Whether this host holds a Lease, even one without VIPs. `None` is the main one, or a quorum's leadership.
+    fn holds(&self, _lease: Option<&LeaseName>) -> bool {
+        false
+    }
 
     /// Says whether this host may own VIPs.
     fn set_eligibility(&mut self, _config: &Config, _eligibility: Eligibility<'_>) {}

@@ -327,6 +327,10 @@ impl Election for Member {
         config.vips.addresses().map(|vip| (*vip, of(vip))).collect()
     }
 
+    fn holds(&self, _lease: Option<&kube_vip_kubernetes::lease::LeaseName>) -> bool {
+        self.standing.borrow().role == node::Role::Leader
+    }
+
     fn summary(&self) -> Summary {
         Summary {
             can_hand_over: !self.standing.borrow().holding.is_empty(),

@@ -113,12 +113,16 @@ fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
     let mut message = [0; 24];
     message[0] = 135;
     message[8..].copy_from_slice(&address.octets());
-    // RFC 4291 §2.7.1.
-    let [.., a, b, c] = address.octets();
-    let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
+
     let mut frame = [0; SOLICITATION];
-    put_discovery(&mut frame, mac, (Ipv6Addr::UNSPECIFIED, group), &mut message);
+    put_discovery(&mut frame, mac, (Ipv6Addr::UNSPECIFIED, solicited_node(address)), &mut message);
     frame
+}
+
+/// The group that solicitations for an address go to (RFC 4291 §2.7.1).
+pub(crate) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
+    let [.., a, b, c] = address.octets();
+    [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c].into()
 }
 
 /// Everything before the message, and its checksum.

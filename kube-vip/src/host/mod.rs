@@ -7,6 +7,7 @@ pub(crate) mod frames;
 pub(crate) mod memory;
 pub mod netlink;
 mod packet_socket;
+pub(crate) mod poll;
 pub(crate) mod private;
 pub(crate) mod rights;
 pub(crate) mod run_dir;

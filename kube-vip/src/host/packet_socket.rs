@@ -66,6 +66,10 @@ impl PacketSocket {
         Ok(socket)
     }
 
+    pub(crate) fn into_socket(self) -> Socket {
+        self.0
+    }
+
     /// Waits for a frame; nothing if none comes within this time. Longer ones are cut.
     pub fn receive<'a>(
         &self,

@@ -43,6 +43,10 @@ pub(crate) enum Meta {
     InputInterface = 4,
     /// The protocol in its IP header, behind extension headers too: one byte.
     Transport = 16,
+    /// The device group of the receiving interface: four bytes in the host's order.
+    InputGroup = 21,
+    /// That of the sending interface.
+    OutputGroup = 22,
     /// The wall clock, in nanoseconds since 1970: eight bytes in the host's order (Linux 5.4).
     Time = 30,
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::links::{missing_interface, unfit_interface};
-use crate::config::{Config, Trouble, VipInterface, is_network};
+use crate::config::{Config, LinkGroups, Trouble, VipInterface, Vlan, is_network};
 use crate::view::Link;
 
 /// Calls interfaces what the kernel calls them first, where the configuration has an alternative name.
@@ -23,7 +23,11 @@ pub(crate) fn use_first_names(config: &mut Config, links: &BTreeMap<String, Link
 /// Keeps the uplinks of an earlier configuration while they exist: where one is taken away, the programs on the
 /// others may have to be attached anew.
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
-    for name in before.uplinks.iter().filter(|name| links.contains_key(*name)) {
+    // A VLAN link that this agent has created is deleted with its last Service.
+    let created = LinkGroups::of(&config.instance).vlan;
+    for name in
+        before.uplinks.iter().filter(|name| links.get(*name).is_some_and(|it| it.group != created))
+    {
         if !config.uplinks.contains(name) {
             config.uplinks.push(name.clone());
         }
@@ -33,11 +37,18 @@ pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMa
 /// Finds the interfaces of Services' VIPs among this host's, and makes uplinks of them. Services whose VIPs
 /// have none here say why.
 pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, Link>) {
+    let macvlans = LinkGroups::of(&config.instance).macvlan;
     config.vips.set_interfaces(|vip, wanted| {
         let found = match wanted {
-            VipInterface::Named(name) => by_name(vip, name.clone(), links),
-            VipInterface::Auto => by_network(vip, links, None),
-            VipInterface::OneOf(names) => by_network(vip, links, Some(names)),
+            VipInterface::Named(name) => match config.network.vlans.get(name) {
+                Some(vlan) => by_vlan(name, vlan, links),
+                None if links.get(name).is_some_and(|it| it.group == macvlans) => Err(not_here(
+                    format!("{name} is the macvlan of a DHCP Service; name the interface below it"),
+                )),
+                None => by_name(vip, name.clone(), links).map_err(not_here),
+            },
+            VipInterface::Auto => by_network(vip, links, None).map_err(not_here),
+            VipInterface::OneOf(names) => by_network(vip, links, Some(names)).map_err(not_here),
             VipInterface::Missing => return None,
         };
         match found {
@@ -48,8 +59,7 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
                 }
                 Some(VipInterface::Named(name))
             }
-            Err(why) => {
-                let trouble = Trouble::new("NotOnThisNode", why);
+            Err(trouble) => {
                 let services = config.services.values_mut().filter(|it| it.vips.contains(&vip));
                 services.for_each(|it| Arc::make_mut(it).troubles.push(trouble.clone()));
                 Some(VipInterface::Missing)
@@ -65,6 +75,34 @@ pub(crate) fn first_name<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> O
     }
     let (first, _) = links.iter().find(|(_, link)| link.other_names.iter().any(|it| it == name))?;
     Some(first)
+}
+
+fn not_here(text: String) -> Trouble {
+    Trouble::new("NotOnThisNode", text)
+}
+
+fn by_vlan(
+    name: &str,
+    Vlan { parent, id, .. }: &Vlan,
+    links: &BTreeMap<String, Link>,
+) -> Result<String, Trouble> {
+    let lower = links.get(first_name(parent, links).unwrap_or(parent));
+    let lower = lower.ok_or_else(|| {
+        not_here(format!("cannot create {name}: {}", missing_interface(parent, links)))
+    })?;
+    match links.get(name) {
+        None => Err(Trouble {
+            reason: "LinkPending",
+            text: format!("waiting for {name} to be created"),
+            waits: true,
+        }),
+        Some(link) if (link.vlan, link.parent) == (Some(*id), Some(lower.index)) => {
+            Ok(name.to_owned())
+        }
+        Some(_) => Err(not_here(format!(
+            "{name} exists, but is not VLAN {id} of {parent}; rename or delete it"
+        ))),
+    }
 }
 
 fn by_name(vip: IpAddr, name: String, links: &BTreeMap<String, Link>) -> Result<String, String> {

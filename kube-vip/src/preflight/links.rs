@@ -50,7 +50,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
             refuse("uplinks", message);
         }
     }
-    for (vip, _) in on_first {
+    for (vip, _) in on_first.filter(|(_, vip)| vip.macvlan.is_none()) {
         if let Some(message) = vip_elsewhere(*vip, &config.interface, links) {
             refuse("vip", message);
         }
@@ -130,7 +130,9 @@ pub(crate) fn unfit_vip(
         // An interface for Services alone often has no address; replies leave by the host's routes.
         false => ordinary_on(vip, interface, link),
     });
-    on_interface.or_else(|| vip_elsewhere(vip, interface, links))
+    // The address driver moves it there, or the link that has it is deleted.
+    let has_macvlan = config.vips.macvlan(&vip).is_some();
+    on_interface.or_else(|| vip_elsewhere(vip, interface, links).filter(|_| !has_macvlan))
 }
 
 /// A VIP needs a neighbour of its own family on the interface, and must not be one.

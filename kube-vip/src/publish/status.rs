@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::kubernetes::KubernetesStatus;
+use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
 use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
@@ -65,6 +66,12 @@ pub struct Status {
     /// The HTTP ports that are proxied.
     #[serde(default)]
     pub proxies: Vec<ProxyStatus>,
+    /// The DHCP clients of all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dhcp: Vec<DhcpStatus>,
+    /// This node's UPnP mappings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upnp: Vec<UpnpStatus>,
     /// Packets by what became of them.
     pub counters: BTreeMap<String, u64>,
     /// Host firewall rules that do not do what they say.

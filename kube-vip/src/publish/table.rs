@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 
 use super::columns::{Cell, Style, Table, not_ready, ready};
 use super::kubernetes::KubernetesStatus;
+use super::network;
 use super::proxies::ProxyStatus;
 use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
@@ -25,6 +26,7 @@ pub fn render(status: &Status, style: Style) -> String {
     vips(&mut out, status, style);
     peers(&mut out, status, style);
     services(&mut out, status, style);
+    network::render(&mut out, &status.dhcp, &status.upnp, style);
     frontends(&mut out, status, style);
     proxies(&mut out, &status.proxies, style);
     for warning in &status.warnings {

@@ -1,9 +1,10 @@
 //! The writers to the API, fed from the plan.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::events::{Event, Events};
+use kube_vip_kubernetes::events::{Event, Events, Subject};
 use kube_vip_kubernetes::label::Label;
 use kube_vip_kubernetes::service_labels::ServiceLabels;
 use kube_vip_kubernetes::services::{Services, Statuses};
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use super::events::Chronicle;
 use super::sessions::SessionEvents;
 use crate::announce::bgp::SessionReport;
+use crate::config::Network;
 use crate::observe::conflicts::Claim;
 use crate::plan::{self, Desired, Status};
 use crate::settings::Manager;
@@ -72,6 +74,26 @@ impl Reporter {
     pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
         for event in self.sessions.follow(reports) {
             self.events.tell(event);
+        }
+    }
+
+    /// Reports to a sublink's Services that it could not be set up.
+    pub(crate) fn link_error(&self, network: &Network, link: &str, error: &str) {
+        let clients = network
+            .dhcp
+            .values()
+            .filter(|it| it.macvlan.as_ref().is_some_and(|it| it.name == link));
+        let services =
+            clients.map(|it| &it.services).chain(network.vlans.get(link).map(|it| &it.services));
+        for (name, uid) in services.flatten().cloned().collect::<BTreeSet<_>>() {
+            let (about, note) = (Subject::Service { name, uid }, error.to_owned());
+            self.event(Event {
+                about,
+                warning: true,
+                reason: "LinkFailed",
+                action: "CreateLink",
+                note,
+            });
         }
     }
 

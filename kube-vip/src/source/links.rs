@@ -15,7 +15,8 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, Prop,
+    InfoData, InfoVlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType,
+    LinkMessage, Prop,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -205,6 +206,8 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         parent: None,
         controller: None,
         driver: String::new(),
+        group: 0,
+        vlan: None,
         lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
     };
     let mut name = None;
@@ -214,6 +217,7 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
             LinkAttribute::Link(parent) if !is_abroad => link.parent = Some(*parent),
             LinkAttribute::IfName(found) => name = Some(found.clone()),
             LinkAttribute::Controller(index) => link.controller = Some(*index),
+            LinkAttribute::Group(group) => link.group = *group,
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::PropList(found) => {
                 link.other_names.extend(found.iter().filter_map(|it| match it {
@@ -223,8 +227,14 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
             }
             LinkAttribute::LinkInfo(infos) => {
                 for info in infos {
-                    if let LinkInfo::Kind(kind) = info {
-                        link.kind = kind.to_string();
+                    match info {
+                        LinkInfo::Kind(kind) => link.kind = kind.to_string(),
+                        LinkInfo::Data(InfoData::Vlan(data)) => {
+                            link.vlan = data.iter().find_map(|it| {
+                                if let InfoVlan::Id(id) = it { Some(*id) } else { None }
+                            });
+                        }
+                        _ => {}
                     }
                 }
             }

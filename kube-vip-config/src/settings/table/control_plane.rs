@@ -2,8 +2,6 @@
 
 use crate::settings::setting::{Group, Kind, State, number, setting, switch, text};
 
-const NO_DHCP: State = State::Warns("addresses by DHCP come later");
-
 pub(super) const CONTROL_PLANE: Group = Group {
     title: "Virtual IP of the control plane",
     about: "One address in front of all API servers.",
@@ -23,7 +21,7 @@ pub(super) const CONTROL_PLANE: Group = Group {
         text("vip_subnet")
             .flag("vipSubnet")
             .key("vipSubnet")
-            .does("Prefix lengths, IPv4 first, like 32,128; found from the address unless said"),
+            .does("Prefix lengths of the subnets to route to serviceVLAN links, IPv4 first, like 24,64"),
         setting("port", Kind::Number(1, 65535), "6443")
             .flag("port")
             .key("port")
@@ -60,17 +58,14 @@ pub(super) const CONTROL_PLANE: Group = Group {
         switch("vip_ddns")
             .flag("ddns")
             .key("ddns")
-            .does("Get the address by DHCP, and have the DHCP server make it known under the name")
-            .state(State::Stops("dynamic DNS comes later")),
+            .does("Lease the address of the DNS name in --address by DHCP, which registers the name"),
         setting("dhcp_mode", Kind::Word(&["ipv4", "ipv6", "dual"]), "ipv4")
             .flag("dhcpMode")
             .key("dhcpMode")
-            .does("Family of addresses got by DHCP; as --dnsMode where that names one")
-            .state(NO_DHCP),
+            .does("IP versions to lease for --ddns; follows --dnsMode by default"),
         number("dhcp_backoff_attempts", "3")
             .flag("dhcpBackoffAttempts")
             .key("dhcpBackoffAttempts")
-            .does("How often DHCP is tried; 0 is without end")
-            .state(NO_DHCP),
+            .does("Attempts of 30 s at a first DHCP lease before a 5-minute pause; 0 never pauses"),
     ],
 };

@@ -57,6 +57,11 @@ pub(super) const SERVICES: Group = Group {
                  those that are named here",
             )
             .service(),
+        setting("svc_dhcp_limit", Kind::Number(0, 512), "256")
+            .flag("servicesDhcpLimit")
+            .key("servicesDhcpLimit")
+            .does("Most DHCP leases per namespace; the default is 16 with svc_allowed_networks")
+            .service(),
         switch("lb_class_only")
             .flag("lbClassOnly")
             .key("loadBalancerClassOnly")
@@ -111,8 +116,8 @@ pub(super) const SERVICES: Group = Group {
             .of("svc_enable"),
         switch("enable_upnp")
             .key("enableUPNP")
-            .does("Open ports at the router by UPnP, for Services annotated so")
-            .state(State::Warns("this comes later")),
+            .does("Have the router forward the ports of Services with kube-vip.io/forwardUPNP")
+.of("svc_enable"),
     ],
 };
 

@@ -14,6 +14,7 @@ use crate::host::netlink;
 use crate::netfilter;
 use crate::plan;
 use crate::proxy::Proxies;
+use crate::sublinks::Sublinks;
 
 /// Of more new addresses than this, only those come before the switch that clients need.
 const MANY: usize = 50;
@@ -106,6 +107,39 @@ fn take_in(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
     netfilter::forget(&flushed);
     outcome.foreign = report.foreign;
     outcome.failures.extend(report.errors.into_iter().map(describe));
+}
+
+impl KernelDriver for Sublinks {
+    fn build<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        Box::pin(async {
+            outcome.link_errors =
+                Sublinks::build(self, &transition.to.network, transition.is_audit).await;
+        })
+    }
+
+    fn retire<'a>(
+        &'a mut self,
+        transition: &'a Transition<'_>,
+        outcome: &'a mut Outcome,
+    ) -> Step<'a> {
+        Box::pin(async {
+            outcome
+                .failures
+                .extend(Sublinks::retire(self, &transition.to.network).await.err().map(describe));
+        })
+    }
+
+    fn close(&mut self) -> Step<'_> {
+        Box::pin(async {
+            if let Err(error) = self.clear().await {
+                warn!("{error:#}");
+            }
+        })
+    }
 }
 
 impl KernelDriver for Proxies {

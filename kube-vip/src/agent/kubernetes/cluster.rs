@@ -10,14 +10,16 @@ use kube_vip_kubernetes::pools::Allocator;
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
-use super::pools;
+use super::{network, pools};
 use crate::agent::start::Setup;
+use crate::dhcp::Dhcp;
 use crate::election::kubernetes::{By, Candidacy, ForServices, RegistrySettings};
 use crate::peers::Discovery;
 use crate::publish::{KubernetesStatus, RequestStatus, WatchStatus};
 use crate::report::Reporter;
 use crate::settings::Manager;
 use crate::source::kubernetes;
+use crate::upnp::Upnp;
 
 /// The port of API servers, where nobody says another.
 const API_PORT: u16 = 6443;
@@ -32,6 +34,8 @@ pub(crate) struct Cluster {
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
     pub(crate) server: Access,
+    pub(crate) dhcp: Dhcp,
+    pub(crate) upnp: Upnp,
     allocator: Option<Allocator>,
 }
 
@@ -52,7 +56,11 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         );
     }
     let leases = services_leases(&manager)?;
-    let (source, watches) = kubernetes::follow(manager.clone(), &server, leases.as_ref()).await?;
+    let dhcp = network::dhcp(&manager, &server)?;
+    let (mut source, watches) =
+        kubernetes::follow_with_dhcp(manager.clone(), &server, leases.as_ref(), dhcp.bindings())
+            .await?;
+    let upnp = network::upnp(&manager, &server, &mut source).await;
     if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
         let node = manager.node.clone();
         candidacy.services = leases.map(|leases| ForServices { leases, node, nodes });
@@ -84,7 +92,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let allocator = pools::allocator(&manager, &server, watches.nodes, watches.reserved).await?;
     let reporter = Reporter::start(&manager, &server, watches.services);
     let keep_on_exit = manager.keeps_data_plane;
-    let cluster = Some(Cluster { manager, lease, reporter, server, allocator });
+    let cluster = Some(Cluster { manager, lease, reporter, server, dhcp, upnp, allocator });
     Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster })
 }
 

@@ -2,6 +2,7 @@
 
 mod candidacy;
 mod cluster;
+mod network;
 mod pools;
 mod raft;
 

@@ -40,6 +40,10 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     }
     let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
     let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
+    let names: BTreeSet<_> = found.iter().map(|it| it.name.to_string()).collect();
+    let mut head = head(state);
+    head.dhcp.retain(|it| it.services.iter().any(|it| names.contains(it)));
+    head.upnp.retain(|it| names.contains(&it.service));
     Ok(Status {
         vips: vips(state, addresses.into_iter().filter_map(|it| Some((it, planned.vips.get(it)?)))),
         frontends: frontends(
@@ -47,7 +51,7 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
             ports.iter().filter_map(|it| Some((it, planned.frontends.get(it)?))),
         ),
         services: services(state, found.into_iter()),
-        ..head(state)
+        ..head
     })
 }
 

@@ -25,9 +25,24 @@ pub(super) fn services<'a>(
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
         let mut status = of(service, &state.view.ports, owner, packets);
         status.troubles.extend(delegations(state, service));
+        status.troubles.extend(no_local_pod(state, &status));
         ServiceStatus { announced, ..status }
     };
     services.map(with_routes).collect()
+}
+
+/// With policy Local, the service proxy drops traffic on a node without a Pod.
+fn no_local_pod(state: &State, service: &ServiceStatus) -> Option<TroubleStatus> {
+    let node = &state.config.local_peer.id;
+    let is_proxied = state.drivers.dataplane.unavailable.is_some()
+        || service.troubles.iter().any(|it| it.reason == Trouble::DELEGATED);
+    let is_dropped = is_proxied && service.policy == "Local" && !service.pods.contains_key(node);
+    (is_dropped && service.owner.as_ref() == Some(node)).then(|| TroubleStatus {
+        reason: "NoLocalEndpoints".to_owned(),
+        text: format!(
+            "owner {node} has no Pod, so policy Local drops the traffic; set svc_election=true"
+        ),
+    })
 }
 
 /// The ports that this node leaves to the service proxy, grouped by cause.

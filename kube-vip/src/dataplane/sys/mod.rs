@@ -14,7 +14,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use aya::Pod;
-use tokio::io::unix::AsyncFd;
+
+pub use crate::host::poll::poll;
 
 pub(super) use self::bytes::Bytes;
 pub(super) use self::elements::{insert, lookup, read_batches, remove, update, update_batch};
@@ -426,14 +427,4 @@ pub(super) fn bytes<T: Pod>(value: &T) -> &[u8] {
 pub(super) fn words(line: &kube_vip_common::table::Line) -> super::history::Words {
     // SAFETY: of the same size; every view of a line is plain numbers that fill it.
     unsafe { std::mem::transmute(*line) }
-}
-
-/// Makes a descriptor's readiness something to wait for.
-///
-/// # Errors
-///
-/// The runtime's poller refuses it.
-pub fn poll<T: AsFd + AsRawFd>(source: T) -> io::Result<AsyncFd<T>> {
-    // SAFETY: a type with `AsFd` owns or borrows an open descriptor for its whole life.
-    unsafe { AsyncFd::register(source) }.map_err(Into::into)
 }

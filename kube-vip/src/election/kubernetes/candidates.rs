@@ -28,6 +28,7 @@ use crate::election::carrier::Carrier;
 use crate::election::local_server::LocalServer;
 use crate::election::{Election, Eligibility, Placement, Priority, Summary, Turn};
 use crate::plan;
+use crate::preflight::first_name;
 use crate::settings::Unlinked;
 use crate::source::links::Links;
 use crate::view::{Probes, Standing, Standings};
@@ -140,10 +141,11 @@ impl Candidates {
     }
 
     /// The Leases that this host must be a candidate for.
-    fn wanted(&self) -> BTreeSet<Key> {
+    fn wanted(&self, config: &Config) -> BTreeSet<Key> {
         let key = |lease: &LeaseName| self.candidacy.by.key(lease.clone());
         let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
         wanted.extend(self.candidacy.always.then_some(None));
+        wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
         if self.said.is_some() {
             wanted.extend(self.shared.iter().map(key));
         }
@@ -155,7 +157,7 @@ impl Candidates {
 
     /// Starts and stops candidates.
     fn stand(&mut self, config: &Config) {
-        let wanted = self.wanted();
+        let wanted = self.wanted(config);
         for (lease, gone) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease)) {
             gone.retire();
             if lease.is_none_or(|lease| self.shared.contains(&lease)) {
@@ -292,6 +294,10 @@ impl Election for Candidates {
         last.update(by_lease.collect(), &config.vips, grants)
     }
 
+    fn holds(&self, lease: Option<&LeaseName>) -> bool {
+        self.candidates.get(&lease.cloned()).is_some_and(Candidate::owns)
+    }
+
     fn summary(&self) -> Summary {
         let now = Instant::now();
         let links = self.candidates.values().filter_map(|it| it.carrier.changes_in(now));
@@ -317,6 +323,15 @@ impl Election for Candidates {
             let link = config.interface_for(vip).map(|name| eligibility.has_carrier(name));
             let known = links.entry(vip.lease()).or_default();
             *known = link.max(*known);
+        }
+        // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
+        for client in config.network.dhcp.values() {
+            if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
+                && self.own.contains_key(lease)
+            {
+                let name = first_name(name, eligibility.links).unwrap_or(name);
+                links.entry(Some(lease)).or_insert(Some(eligibility.has_carrier(name)));
+            }
         }
         let now = Instant::now();
         for (lease, candidate) in &mut self.candidates {

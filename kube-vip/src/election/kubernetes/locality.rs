@@ -26,7 +26,13 @@ pub(super) struct PodNodes {
 }
 
 pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
-    let own = config.vips.records().filter_map(Vip::lease).filter(|it| !shared.contains(it));
+    let of_dhcp = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
+    let own = config
+        .vips
+        .records()
+        .filter_map(Vip::lease)
+        .chain(of_dhcp)
+        .filter(|it| !shared.contains(it));
     let mut own: OwnLeases = own.map(|lease| (lease.clone(), Locality::default())).collect();
     if own.is_empty() {
         return own;

@@ -54,12 +54,30 @@ pub(super) fn of(
     }
     if !is_annotated || lost.is_some() {
         let told = service.ingress.iter().filter_map(Ingress::address);
-        let told = told.map(|address| address.to_canonical());
+        let told =
+            told.filter(|it| Some(*it) != external(service)).map(|address| address.to_canonical());
         let given = vips.clone();
         vips.extend(told.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
     }
     vips.shrink_to_fit();
     Ok((vips, lost))
+}
+
+/// The UPnP gateway's address in its status, which must never become a VIP. Go kube-vip writes no annotation for it.
+pub(super) fn external(service: &Service) -> Option<IpAddr> {
+    let annotated =
+        service.annotations.get("upnp-external-ip").and_then(|it| it.parse::<IpAddr>().ok());
+    let is_external = |it: &IpAddr| {
+        annotated.map_or(service.annotations.is_on("forwardUPNP"), |known| known == *it)
+    };
+    service
+        .ingress
+        .iter()
+        .filter_map(Ingress::address)
+        .filter(IpAddr::is_ipv4)
+        .skip(1)
+        .filter(is_external)
+        .last()
 }
 
 /// What is left of the status of a Service that is not served: an address that stands nowhere else would be
@@ -70,6 +88,7 @@ pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
     let own = service.address.as_ref().and_then(|text| text.parse::<IpAddr>().ok());
     let own = own.map(|address| address.to_canonical());
     let is_only_here = |entry: &&Ingress| match (entry.address(), own) {
+        (address @ Some(_), _) if address == external(service) => false,
         (Some(address), Some(own)) => address.is_ipv4() != own.is_ipv4(),
         _ => true,
     };
@@ -80,7 +99,7 @@ pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
 
 fn check(vip: IpAddr) -> Result<IpAddr, Trouble> {
     if vip.is_unspecified() {
-        return Err(refused(format!("{vip} asks for an address by DHCP, which comes later")));
+        return Err(refused(format!("{vip} has not been replaced by a leased address")));
     }
     let is_for_all = matches!(vip, IpAddr::V4(v4) if v4.is_broadcast());
     match unfit_as_vip(vip).or(is_for_all.then_some("broadcast")) {

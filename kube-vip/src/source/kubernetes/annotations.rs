@@ -6,19 +6,20 @@ use crate::config::Trouble;
 use crate::text::{nearest, quote};
 
 /// Those that say yes or no.
-const SWITCHES: [&str; 6] = [
+const SWITCHES: [&str; 9] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
+    "ddns",
+    "dhcp-broadcast",
     "flush-conntrack",
     "forcePerServiceElection",
+    "forwardUPNP",
     "ignore",
     "ignore-service-security",
 ];
 
 /// What the Go program does by these is not done here.
-const GO: [&str; 19] = [
-    "ddns",
-    "dhcp-broadcast",
+const GO: [&str; 11] = [
     "egress",
     "egress-allowed-networks",
     "egress-denied-networks",
@@ -28,12 +29,6 @@ const GO: [&str; 19] = [
     "egress-ipv6",
     "egress-no-internal-traffic",
     "egress-source-ports",
-    "forwardUPNP",
-    "loadbalancerHostname",
-    "macvlanName",
-    "rp_filter",
-    "serviceVLAN",
-    "upnp-lease-duration",
     "vip-address",
     "wireguard",
 ];

@@ -16,7 +16,7 @@ use super::claims::{Claims, Grounds};
 use super::known::{Since, Snapshot};
 use super::memory::Memory;
 use super::shares::{self, Amounts, BACKENDS};
-use super::{addresses, services};
+use super::{addresses, network, services};
 use crate::config::{Config, Holding, LoadBalancer, Protocol, ServicePorts, TransportAddr};
 use crate::source::names::Names;
 
@@ -132,7 +132,7 @@ impl Catalog {
         let members: Services = members.collect();
         let more = demand(&members, slices, names);
         index.add(more);
-        if !index.has_room() {
+        if !index.has_room() || members.values().any(|it| network::is_involved(it)) {
             return None;
         }
 
@@ -207,9 +207,11 @@ impl Index {
     }
 }
 
-/// DNS names are counted by namespace, and the Leases that Services name are looked up together.
+/// DNS names and DHCP leases are counted by namespace, and the Leases that Services name are looked up together.
 fn concerns_all(service: &Service) -> bool {
-    addresses::names(service).next().is_some() || service.annotations.get("leaseName").is_some()
+    addresses::names(service).next().is_some()
+        || service.annotations.get("leaseName").is_some()
+        || network::is_involved(service)
 }
 
 fn wishes(service: &Service, names: &Names) -> Vec<IpAddr> {

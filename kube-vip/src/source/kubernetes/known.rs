@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::settings::{ControlPlane, Manager};
+use crate::settings::{ControlPlane, DnsMode, Manager};
 use crate::source::names::{self, Names, Resolution, Wanted};
 
 /// The control plane's virtual IP waits so long for the first lists: the API server may need it to be up. Who
@@ -106,7 +106,7 @@ impl Following {
                 .then(|| own_node::follow(server.clone(), &manager.node)),
             secret,
             seen: None,
-            names: names::follow(manager.dns_mode, to_find),
+            names: names::follow(dns_mode(manager), to_find),
             wanted,
             is_needed: manager.control_plane.is_some(),
         }
@@ -210,6 +210,16 @@ impl Following {
             ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
         };
         look(&known, since)
+    }
+}
+
+/// With `vip_ddns`, a node without a record must find each leased address in DNS.
+fn dns_mode(manager: &Manager) -> DnsMode {
+    let has_ddns = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
+    if has_ddns && manager.services.is_none() && manager.dhcp.families.ipv6 {
+        DnsMode::Dual
+    } else {
+        manager.dns_mode
     }
 }
 

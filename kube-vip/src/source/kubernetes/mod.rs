@@ -11,9 +11,11 @@ mod known;
 mod lease_name;
 mod link_addresses;
 mod memory;
+mod network;
 mod node;
 mod own_links;
 mod pace;
+mod placement;
 mod ports;
 mod reserved;
 mod room;
@@ -26,5 +28,5 @@ mod uplink;
 mod wishes;
 
 pub(crate) use lease_name::lease_name;
-pub use node::{Watches, follow, least_limits};
+pub use node::{Watches, follow, follow_with_dhcp, least_limits};
 pub use reserved::Reserved;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::Access;
@@ -22,8 +22,10 @@ use super::pace::Pace;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
 use super::uplink::{self, Uplinks};
-use super::{own_links, room, services};
-use crate::config::{Config, ConfigError, Limits, ServicePorts, VipInterface, is_link_local};
+use super::{network, own_links, room, services};
+use crate::config::{
+    Config, ConfigError, DhcpBindings, Limits, ServicePorts, VipInterface, is_link_local,
+};
 use crate::preflight;
 use crate::settings::Manager;
 use crate::source::links::{self, Links};
@@ -51,9 +53,22 @@ pub struct Watches {
 /// # Errors
 /// The settings do not fit this host.
 pub async fn follow(
+    manager: Manager,
+    server: &Access,
+    leases: Option<&Several>,
+) -> anyhow::Result<(Source, Watches)> {
+    follow_with_dhcp(manager, server, leases, watch::channel(None).1).await
+}
+
+/// Like [`follow`], with the leases from [`Dhcp::bindings`](crate::dhcp::Dhcp::bindings).
+///
+/// # Errors
+/// The settings do not fit this host.
+pub async fn follow_with_dhcp(
     mut manager: Manager,
     server: &Access,
     leases: Option<&Several>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
 ) -> anyhow::Result<(Source, Watches)> {
     let all = links::follow().await.context("cannot read this host's interfaces")?;
     let Uplinks { first: interface, device, default_route } =
@@ -89,6 +104,7 @@ pub async fn follow(
         default_route,
         secret_routers: SecretRouters::default(),
         links,
+        bindings,
         room: OnceLock::new(),
         catalog: Mutex::default(),
     };
@@ -146,6 +162,7 @@ struct Node {
     secret_routers: SecretRouters,
     /// Without virtual IPs.
     links: watch::Receiver<Links>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
     /// Sizes of the maps, which stay as they were at the start.
     room: OnceLock<Limits>,
     /// What Services came to last time.
@@ -165,13 +182,14 @@ impl Node {
     ) {
         let (mut pace, mut ended) = (Pace::default(), Instant::now());
         let mut news = self.claims.news();
-        let mut links = self.links.clone();
+        let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
         loop {
             let concerns_all = tokio::select! {
                 () = changes.closed() => return,
                 () = following.changed() => false,
                 all = self.claims.changed(&mut news) => all,
                 Ok(()) = links.changed() => true,
+                Ok(()) = bindings.changed() => true,
             };
             let begun = Instant::now();
             let few = following.look(|known, since| {
@@ -271,6 +289,14 @@ impl Node {
         let plane = self.manager.control_plane.as_ref();
         let mut vips = plane.map(|plane| plane.vips.clone()).unwrap_or_default();
         let mut named = control_plane::named(&self.manager, names);
+        if plane.is_some_and(|plane| plane.ddns) {
+            let clients = network::control_plane_clients(
+                &self.manager,
+                names,
+                self.bindings.borrow().as_ref(),
+            );
+            named = clients.iter().filter_map(|(_, client)| client.address).collect();
+        }
         named.retain(|vip| !vips.contains(vip));
         vips.extend(named);
         vips
@@ -302,19 +328,32 @@ impl Node {
         let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
         let device = self.device.as_ref();
         routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
-        let mut ports = ServicePorts::default();
+        let (mut ports, bindings) = (ServicePorts::default(), self.bindings.borrow().clone());
         let told = link_addresses::told(nodes, told);
         if let Some(terms) = self.terms(known, (links, &told), &vips) {
             services::prepare(&mut config);
             let room = || room::of(&config.limits, known.services);
             config.limits = self.room.get_or_init(room).clone();
-            if let Some(services) = known.services {
-                ports = self.catalog().add_all(&mut config, &terms, services);
+            if let Some((services, slices)) = known.services {
+                let context = network::Context {
+                    rules: terms.grounds.rules,
+                    dhcp: self.manager.dhcp,
+                    nodes,
+                    interface: &self.interface,
+                    leases: &self.leases,
+                    bindings: bindings.as_ref(),
+                };
+                let resolved = network::resolve(services, context);
+                self.claims.set_leased(resolved.leased());
+                ports = self.catalog().add_all(&mut config, &terms, (&resolved.services, slices));
+                resolved.apply(&mut config, context);
             }
         } else {
             config.limits = room::of_api_servers(&config.limits);
         }
         config.limits.ipv6 = config.vips.has_ipv6();
+        let ddns = network::control_plane_clients(&self.manager, known.names, bindings.as_ref());
+        Arc::make_mut(&mut config.network).dhcp.extend(ddns);
         let uplinks = self.home(links, &config).into_iter().chain(self.of_services(links));
         let routed = uplink::towards_routers(&config, links).chain(self.default_route.clone());
         let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));

@@ -15,19 +15,20 @@ use kube_vip_base::reuse;
 use kube_vip_bgp::Attributes;
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
-use kube_vip_kubernetes::lease::{self, LeaseName};
+use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{
     IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices,
 };
 
 use super::known::Snapshot;
 use super::memory::{Memory, Remembered};
+use super::placement::{common_lease, interface, own_lease};
 use super::ports::{TABLE_SIZE, balancer, is_announce_only, table_size, unsupported};
 use super::room::{self, Backends, MORE, SLOTS};
 use super::{addresses, annotations, routing, shares, source_ranges, wishes};
 use crate::config::{
     self, Announce, Config, Forwarding, Holding, LoadBalancer, LocalClients, Owner, Protocol,
-    ServicePorts, TransportAddr, Trouble, Vip, VipInterface,
+    ServicePorts, TransportAddr, Trouble, Vip,
 };
 use crate::settings::{Class, Services};
 use crate::source::names::Names;
@@ -119,9 +120,9 @@ pub(super) fn names<'a>(
     rules: &'a Services,
 ) -> impl Iterator<Item = (String, Option<Arc<str>>)> {
     let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
-    let names = ours.flat_map(|(name, service)| {
-        addresses::names(service).map(|it| (it, Arc::clone(&name.namespace)))
-    });
+    let names = ours.filter(|(_, service)| !service.annotations.is_on("ddns")).flat_map(
+        |(name, service)| addresses::names(service).map(|it| (it, Arc::clone(&name.namespace))),
+    );
     // Services are in the order of their namespaces.
     let (mut last, mut count) = (None, 0);
     let names = names.filter(move |(_, namespace)| {
@@ -500,31 +501,6 @@ fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<Trouble> {
         Some(Lack::Unasked(_)) | None => None,
     });
     odd.min()
-}
-
-/// The Lease that an address hangs on whatever Services have it: all nodes come to the same, also while they
-/// know of different ones.
-fn common_lease(leases: &[Option<LeaseName>], vip: &IpAddr) -> Option<LeaseName> {
-    let number = u32::try_from(leases.len()).unwrap_or(u32::MAX);
-    leases.get(lease::index_of(vip, number) as usize).cloned().flatten()
-}
-
-/// The Lease that says who owns a Service's addresses, where it has one of its own.
-fn own_lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
-    let annotation = |key: &str| service.annotations.get(key);
-    let asks = rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
-    if !rules.elect_each && !asks {
-        return None;
-    }
-    let given = annotation("leaseName").filter(|text| !text.is_empty());
-    let given = given.and_then(|text| LeaseName::new(text, None, &name.namespace).ok());
-    Some(given.unwrap_or_else(|| LeaseName::of_service(name)))
-}
-
-/// Where a Service's addresses are to be, if not on the first uplink.
-fn interface(rules: &Services, service: &Service) -> Option<VipInterface> {
-    let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
-    own.or_else(|| rules.interface.clone())
 }
 
 #[cfg(test)]

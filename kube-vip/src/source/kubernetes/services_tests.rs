@@ -4,7 +4,7 @@ use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_kubernetes::services::{Lack, Services as Objects, Slices};
 
 use super::*;
-use crate::config::Backend;
+use crate::config::{Backend, VipInterface};
 use crate::settings::{Manager, resolve};
 use crate::source::kubernetes::control_plane;
 
@@ -250,7 +250,7 @@ fn one_that_is_wrong_disturbs_no_other() {
         "Service shop/0: \"IPX\" is no protocol known here",
         "Service shop/b: TCP port 80 of 10.0.0.9 is shop/a's",
         "Service shop/c: 10.0.0.2 is the address of node n2",
-        "Service shop/d: 0.0.0.0 asks for an address by DHCP",
+        "Service shop/d: 0.0.0.0 has not been replaced",
         "Service shop/e: \"10.0.0.300\" is neither an IP address nor a name",
     ];
     let warnings = config.warnings();

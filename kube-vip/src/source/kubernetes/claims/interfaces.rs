@@ -9,7 +9,10 @@ use crate::settings::Services;
 use crate::text::quote;
 
 /// Whether a Service may be on the interface that it names. `allowed` are those that Services may name; nothing: any.
-pub(super) fn check(service: &Service, allowed: Option<&[String]>) -> Result<(), Trouble> {
+pub(in super::super) fn check(
+    service: &Service,
+    allowed: Option<&[String]>,
+) -> Result<(), Trouble> {
     let named = service.annotations.get("serviceInterface").and_then(VipInterface::read);
     match (named, allowed) {
         (Some(VipInterface::Named(name)), Some(allowed)) if !allowed.contains(&name) => {
@@ -27,7 +30,7 @@ pub(super) fn check(service: &Service, allowed: Option<&[String]>) -> Result<(),
 
 /// The interfaces that Services may name; nothing: any. Who limits the networks of Services has tenants: unless he says
 /// more, they may name what the settings name.
-pub(super) fn allowed(rules: &Services, first: &str) -> Option<Arc<[String]>> {
+pub(in super::super) fn allowed(rules: &Services, first: &str) -> Option<Arc<[String]>> {
     let named = || match &rules.interface {
         Some(VipInterface::Named(name)) if name != first => Some(name.clone()),
         _ => None,

@@ -12,7 +12,7 @@
 mod admission;
 mod contests;
 mod facts;
-mod interfaces;
+pub(super) mod interfaces;
 mod leases;
 mod taken;
 
@@ -68,6 +68,8 @@ pub(super) struct News {
 
 #[derive(Default)]
 struct State {
+    /// Addresses from DHCP.
+    leased: BTreeSet<IpAddr>,
     /// What was served last.
     served: ServicesByName,
     /// The answers that judgements go by.
@@ -130,6 +132,11 @@ impl Claims {
         let (facts, leases) = (watch::channel(Facts::default()).1, watch::Sender::default());
         let (questions, asked) = watch::channel(Questions::default());
         (Self { facts, leases, answers, questions, state: Mutex::default() }, asked)
+    }
+
+    /// Exempts addresses from conflict detection, because their DHCP clients have done it.
+    pub(super) fn set_leased(&self, addresses: BTreeSet<IpAddr>) {
+        self.state().leased = addresses;
     }
 
     pub(super) fn news(&self) -> News {
@@ -218,6 +225,7 @@ impl Claims {
         let interfaces = interfaces::allowed(rules, grounds.interface);
         let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
         let mut taken = Taken::new(rules, services, &answers, (links, grounds.interface));
+        taken.exempt.clone_from(&self.state().leased);
         let mut check = |name: &Name, service: &Arc<Service>, vips: &mut Vec<IpAddr>| {
             if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
             {
@@ -320,11 +328,11 @@ fn host(url: &str) -> Option<IpAddr> {
     Some(address.to_canonical()).filter(|it| !it.is_loopback())
 }
 
-fn is_ours(service: &Service, rules: &Services) -> bool {
+pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
-fn left_out(name: &Name, service: &Service, trouble: Trouble) -> config::Service {
+pub(super) fn left_out(name: &Name, service: &Service, trouble: Trouble) -> config::Service {
     config::Service {
         name: name.clone(),
         uid: Arc::clone(&service.uid),

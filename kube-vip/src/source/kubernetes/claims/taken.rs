@@ -2,7 +2,7 @@
 //! that no Service's status has is asked for there before it is anybody's.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -27,6 +27,8 @@ pub(super) struct Taken<'a> {
     /// Addresses that the status of any Service has: those are the agents' own.
     served: OnceCell<HashSet<IpAddr>>,
     asked: BTreeMap<IpAddr, Segment>,
+    /// Addresses that need no probe.
+    pub(super) exempt: BTreeSet<IpAddr>,
 }
 
 impl<'a> Taken<'a> {
@@ -37,7 +39,7 @@ impl<'a> Taken<'a> {
         (links, interface): (&'a Links, &'a str),
     ) -> Self {
         let (served, asked) = (OnceCell::new(), BTreeMap::new());
-        Self { rules, services, answers, links, interface, served, asked }
+        Self { rules, services, answers, links, interface, served, asked, exempt: BTreeSet::new() }
     }
 
     /// What a Service may have of these addresses: all of it, or what is left while others are being asked for.
@@ -50,7 +52,7 @@ impl<'a> Taken<'a> {
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !told.contains(vip)) {
             let Some(place) = self.place(service, *vip) else { continue };
-            if self.served().contains(vip) {
+            if self.exempt.contains(vip) || self.served().contains(vip) {
                 continue;
             }
             self.asked.insert(*vip, place);

@@ -1,0 +1,52 @@
+//! Reads the settings for DHCP and VLAN links.
+
+use kube_vip_kubernetes::services::Families;
+
+use super::Reader;
+use crate::settings::{Dhcp, Mode, Origin};
+use crate::text::{is_dns_name, quote, words};
+
+/// The default of `svc_dhcp_limit` in a cluster with tenants.
+const TENANT_LEASES: usize = 16;
+
+impl Reader<'_> {
+    pub(super) fn dhcp(&self) -> Dhcp {
+        let mode = self.settings.text("dhcp_mode");
+        let families = Families { ipv4: mode != "ipv6", ipv6: mode != "ipv4" };
+        Dhcp { families, attempts: self.settings.number("dhcp_backoff_attempts") }
+    }
+
+    pub(super) fn ddns(&mut self, mode: Mode, names: &[String]) -> bool {
+        if !self.settings.is_on("vip_ddns") || names.is_empty() {
+            return false;
+        }
+        if mode.is_routed() {
+            self.refuse(
+                "vip_ddns",
+                "needs ARP mode (--arp), because a leased address belongs to one link",
+            );
+        }
+        if let Some(name) = names.iter().find(|name| !is_dns_name(name)) {
+            self.refuse(
+                "vip_ddns",
+                format!("invalid DNS name {}: labels have 1 to 63 characters", quote(name)),
+            );
+        }
+        true
+    }
+
+    pub(super) fn dhcp_limit(&self) -> usize {
+        let is_default = self.settings.value("svc_dhcp_limit").origin == Origin::Default;
+        let has_tenants = self.names("svc_allowed_networks").is_some();
+        if is_default && has_tenants {
+            TENANT_LEASES
+        } else {
+            self.settings.number("svc_dhcp_limit")
+        }
+    }
+
+    pub(super) fn prefixes(&self) -> [Option<u8>; 2] {
+        let mut words = words::list(self.settings.text("vip_subnet"));
+        [(); 2].map(|()| words.next()?.trim_start_matches('/').parse().ok())
+    }
+}

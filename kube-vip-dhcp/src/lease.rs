@@ -1,0 +1,75 @@
+//! A leased address and its timers.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use crate::Offer;
+
+/// Longer leases, including infinite ones, are treated as this long.
+const MAX_LIFETIME: Duration = Duration::from_hours(30 * 24);
+
+/// Times are on the caller's monotonic clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The leased address.
+    pub address: IpAddr,
+    /// `None` for an address that a server has yet to confirm.
+    pub server: Option<Server>,
+    /// T1.
+    pub renew_at: Duration,
+    /// T2.
+    pub rebind_at: Duration,
+    /// From then on the address must not be used.
+    pub expires_at: Duration,
+}
+
+impl Lease {
+    /// A lease counts from when it was requested (RFC 2131 §4.4.1). §4.4.5 has the default timers.
+    pub(crate) fn new(offer: Offer, requested_at: Duration) -> Self {
+        let lifetime = seconds(offer.lifetime).min(MAX_LIFETIME);
+        let before = |time, limit| Some(seconds(time)).filter(|it| !it.is_zero() && *it < limit);
+        let rebind = before(offer.rebind, lifetime).unwrap_or(lifetime * 7 / 8);
+        let renew = before(offer.renew, rebind).unwrap_or(rebind.min(lifetime / 2));
+        Self {
+            address: offer.address,
+            server: Some(offer.server),
+            renew_at: requested_at + renew,
+            rebind_at: requested_at + rebind,
+            expires_at: requested_at + lifetime,
+        }
+    }
+
+    /// An address that stays in use while the client looks for its server.
+    pub fn unconfirmed(address: IpAddr, expires_at: Duration) -> Self {
+        Self { address, server: None, renew_at: expires_at, rebind_at: expires_at, expires_at }
+    }
+}
+
+fn seconds(count: u32) -> Duration {
+    Duration::from_secs(count.into())
+}
+
+/// A DHCP server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Server {
+    /// Its IPv4 address or its DUID.
+    pub id: Vec<u8>,
+    /// The MAC address that its reply came from: its own, a relay's or a router's.
+    pub next_hop: [u8; 6],
+}
+
+impl Server {
+    pub(crate) fn ipv4(&self) -> Option<Ipv4Addr> {
+        <[u8; 4]>::try_from(&*self.id).ok().map(Into::into)
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.ipv4() {
+            Some(address) => address.fmt(f),
+            None => self.id.iter().try_for_each(|byte| write!(f, "{byte:02x}")),
+        }
+    }
+}

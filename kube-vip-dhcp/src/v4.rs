@@ -1,0 +1,100 @@
+//! DHCPv4 on the wire. RFC 2131, tables 4 and 5, say which message has which field.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use dhcproto::Encodable as _;
+use dhcproto::v4::borrowed::{self, DhcpOptionIterator};
+use dhcproto::v4::{DhcpOption, Flags, Message, MessageType, Opcode, OptionCode};
+
+use crate::message::Kind;
+use crate::{Datagram, Error, Identity, Offer, Reply, Request, Server};
+
+/// Relays may discard shorter messages (RFC 1542 §2.1).
+const MIN_LENGTH: usize = 300;
+
+const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+
+pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram> {
+    let Request { kind, transaction, elapsed, .. } = *request;
+    let address = if let Some(IpAddr::V4(address)) = request.address { address } else { NONE };
+    let is_bound = matches!(kind, Kind::Renew | Kind::Rebind | Kind::Release);
+    let source = if is_bound { address } else { NONE };
+    let server = request.server.as_ref().and_then(|it| Some((it.ipv4()?, it.next_hop)));
+    let text = |text: &String| Some(text.clone()).filter(|it| !it.is_empty());
+
+    let mut options = vec![DhcpOption::MessageType(match kind {
+        Kind::Discover => MessageType::Discover,
+        Kind::Request | Kind::Renew | Kind::Rebind => MessageType::Request,
+        Kind::Decline => MessageType::Decline,
+        Kind::Release => MessageType::Release,
+    })];
+    // Go kube-vip sends no type byte before the text.
+    options.extend(text(&identity.client_id).map(|id| DhcpOption::ClientIdentifier(id.into())));
+    options.extend((address != source).then_some(DhcpOption::RequestedIpAddress(address)));
+    if kind != Kind::Renew {
+        options.extend(server.map(|(id, _)| DhcpOption::ServerIdentifier(id)));
+    }
+    let mut message = Message::new_with_id(transaction, source, NONE, NONE, NONE, &identity.mac);
+    if !matches!(kind, Kind::Decline | Kind::Release) {
+        let parameters = vec![OptionCode::SubnetMask, OptionCode::Renewal, OptionCode::Rebinding];
+        options.push(DhcpOption::ParameterRequestList(parameters));
+        options.extend(text(&identity.hostname).map(DhcpOption::Hostname));
+        message.set_secs(elapsed.as_secs().try_into().unwrap_or(u16::MAX));
+        if identity.broadcast && !is_bound {
+            message.set_flags(Flags::default().set_broadcast());
+        }
+    }
+    let mut payload = message.set_opts(options.into_iter().collect()).to_vec().ok()?;
+    payload.resize(payload.len().max(MIN_LENGTH), 0);
+    let (destination, next_hop) =
+        server.filter(|_| is_bound).unwrap_or((Ipv4Addr::BROADCAST, [0xff; 6]));
+    Some(Datagram {
+        next_hop,
+        source: (source, 68).into(),
+        destination: (destination, 67).into(),
+        payload,
+    })
+}
+
+/// Interprets only the options that matter, so an invalid vendor option costs no lease.
+pub(crate) fn decode(
+    payload: &[u8],
+    sender: [u8; 6],
+    identity: &Identity,
+) -> Result<Option<Reply>, Error> {
+    let message = borrowed::Message::new(payload).or(Err(Error::Malformed("it is truncated")))?;
+    if message.opcode() != Opcode::BootReply
+        || message.hlen() != 6
+        || message.chaddr() != identity.mac
+    {
+        return Ok(None);
+    }
+    let mut options: Vec<_> = message.opts().collect();
+    // Options may continue in the fields `file` and `sname` (RFC 2132 §9.3).
+    let [overload] = find(&options, OptionCode::OptionOverload).unwrap_or([0]);
+    for (_, field) in [(1, 108..236), (2, 44..108)].into_iter().filter(|it| overload & it.0 != 0) {
+        options.extend(DhcpOptionIterator::new(&payload[field]));
+    }
+    let [kind] = find(&options, OptionCode::MessageType)
+        .ok_or(Error::Malformed("it has no message type"))?;
+    let id: [u8; 4] = find(&options, OptionCode::ServerIdentifier)
+        .ok_or(Error::Malformed("it has no server identifier"))?;
+    let time = |code| find(&options, code).map_or(0, u32::from_be_bytes);
+    let offer = Offer {
+        address: message.yiaddr().into(),
+        server: Server { id: id.into(), next_hop: sender },
+        lifetime: time(OptionCode::AddressLeaseTime),
+        renew: time(OptionCode::Renewal),
+        rebind: time(OptionCode::Rebinding),
+    };
+    Ok(match MessageType::from(kind) {
+        MessageType::Offer => Some(Reply::Offer(offer)),
+        MessageType::Ack => Some(Reply::Ack(offer)),
+        MessageType::Nak => Some(Reply::Nak(offer.server)),
+        _ => None,
+    })
+}
+
+fn find<const N: usize>(options: &[borrowed::DhcpOption<'_>], code: OptionCode) -> Option<[u8; N]> {
+    options.iter().find(|it| it.code() == code)?.data().try_into().ok()
+}

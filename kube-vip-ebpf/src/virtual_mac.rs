@@ -1,0 +1,51 @@
+//! Frames for a VIP that has its own MAC address, as one leased by DHCP has.
+//!
+//! The owner readdresses them to the uplink, so every stage sees an ordinary VIP and no macvlan needs a program. Only
+//! TC does this, because there the kernel has already told them from the frames of the fast path.
+
+use core::mem::offset_of;
+
+use aya_ebpf::programs::TcContext;
+use kube_vip_common::vip::VIRTUAL_MAC;
+use network_types::eth::EthHdr;
+use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
+
+use crate::family::{Family as _, Halves, V4, V6};
+use crate::hook::{Hook as _, Tc};
+use crate::{ethertype, maps, ownership};
+
+/// Returns whether the frame was readdressed, or `None` if it is not for such a VIP. If this host does not own the
+/// VIP, the frame must stay untouched: it may be for a successor's macvlan.
+#[inline(always)]
+pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
+    const IP: usize = size_of::<EthHdr>();
+    let tc = Tc(ctx.skb.skb);
+    let address = match tc.protocol() {
+        ethertype::IPV4 => {
+            V4::address(ctx.load::<u32>(IP + offset_of!(Ipv4Hdr, dst_addr)).ok()?.to_ne_bytes())
+        }
+        ethertype::IPV6 => {
+            let octets = ctx.load::<u128>(IP + offset_of!(Ipv6Hdr, dst_addr)).ok()?.to_ne_bytes();
+            V6::address(Halves::of(&octets))
+        }
+        _ => return None,
+    };
+    let vip = maps::vip(&address).filter(|vip| vip.flags & VIRTUAL_MAC != 0)?;
+    if number(maps::vip_mac(&address, tc.ifindex())?)
+        != ctx.load::<u64>(0).ok()? & number([0xff; 6])
+    {
+        return None;
+    }
+    if !ownership::owned(vip) {
+        return Some(false);
+    }
+    let head = ctx.load::<u64>(0).ok()? & !number([0xff; 6]) | number(maps::own_mac(tc.ifindex())?);
+    ctx.store(0, &head, 0).ok()?;
+    Some(tc.set_for_host())
+}
+
+/// The first six bytes of a word. The verifier refuses misaligned access to six bytes on the stack.
+#[inline(always)]
+fn number([a, b, c, d, e, f]: [u8; 6]) -> u64 {
+    u64::from_ne_bytes([a, b, c, d, e, f, 0, 0])
+}

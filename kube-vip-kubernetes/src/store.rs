@@ -1,0 +1,99 @@
+//! Small records that agents share, as annotations of a Lease object that no one holds.
+//!
+//! A Lease is the only object that Go kube-vip's RBAC rules let an agent create.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube::api::PostParams;
+use kube::{Api, ResourceExt as _};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::client::{Access, Occasional};
+use crate::kept::{self, Kept};
+use crate::lease::LeaseName;
+use crate::objects::Lease;
+use crate::trouble;
+
+/// The object that records DHCP leases.
+pub const DHCP_STORE: &str = "kube-vip-dhcp";
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The object's annotations.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Entries(pub BTreeMap<String, String>);
+
+/// Access to one such object.
+pub struct Store {
+    access: Access,
+    server: Occasional,
+    name: LeaseName,
+}
+
+impl Store {
+    /// Sends no request yet.
+    pub fn new(access: Access, name: LeaseName) -> Self {
+        Self { server: Occasional::new(access.clone()), access, name }
+    }
+
+    /// Starts a watch. The outer option is `None` until the first list, the inner one if the object does not exist.
+    pub fn follow(&self) -> watch::Receiver<Option<Option<Entries>>> {
+        let namespace = self.name.namespace.clone();
+        let api = move |client| Api::namespaced(client, &namespace);
+        kept::follow::<Entries, _>(
+            self.access.clone(),
+            "DHCP leases",
+            api,
+            kept::named(&self.name.name),
+        )
+    }
+
+    /// Changes the annotations atomically, calling `change` again after a conflict.
+    ///
+    /// # Errors
+    /// The API server refused, or did not answer in time.
+    pub async fn update(
+        &mut self,
+        change: impl Fn(&mut BTreeMap<String, String>),
+    ) -> Result<(), String> {
+        let error = match timeout(TIMEOUT, self.swap(change)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => trouble::of_request(&error),
+            Err(_) => format!("timeout after {TIMEOUT:?}"),
+        };
+        self.server.renew();
+        Err(format!("failed to update Lease {}: {error}", self.name))
+    }
+
+    async fn swap(&mut self, change: impl Fn(&mut BTreeMap<String, String>)) -> kube::Result<()> {
+        let LeaseName { namespace, name } = &self.name;
+        let api = Api::<Lease>::namespaced(self.server.client().await?, namespace);
+        loop {
+            let metadata = api.get_opt(name).await?.map(|it| it.metadata).unwrap_or_default();
+            let mut lease = Lease { metadata, spec: None };
+            let before = lease.annotations().clone();
+            change(lease.annotations_mut());
+            let result = match lease.metadata.name.replace(name.clone()) {
+                _ if *lease.annotations() == before => return Ok(()),
+                Some(_) => api.replace(name, &PostParams::default(), &lease).await,
+                None => api.create(&PostParams::default(), &lease).await,
+            };
+            if !matches!(&result, Err(kube::Error::Api(status)) if status.code == 409) {
+                return result.map(drop);
+            }
+        }
+    }
+}
+
+impl Kept for Entries {
+    type Object = Lease;
+    type Name = ();
+
+    fn name(_: &Lease) {}
+
+    fn read(lease: &Lease) -> Option<Self> {
+        Some(Self(lease.annotations().clone()))
+    }
+}

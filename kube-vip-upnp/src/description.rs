@@ -1,0 +1,31 @@
+//! Finds the services that forward ports in a device description.
+
+use crate::http::Url;
+use crate::{Error, xml};
+
+/// In order of preference.
+const IPV4_SERVICES: [&str; 3] = [
+    "urn:schemas-upnp-org:service:WANIPConnection:2",
+    "urn:schemas-upnp-org:service:WANIPConnection:1",
+    "urn:schemas-upnp-org:service:WANPPPConnection:1",
+];
+const IPV6_SERVICES: [&str; 1] = ["urn:schemas-upnp-org:service:WANIPv6FirewallControl:1"];
+
+#[derive(Clone, Debug)]
+pub(crate) struct Service {
+    pub(crate) kind: &'static str,
+    pub(crate) control: Url,
+}
+
+/// The services for the IP version of `location`.
+pub(crate) fn services(text: &str, location: &Url) -> Result<Vec<Service>, Error> {
+    let document = xml::parse(text)?;
+    let base = location.join(xml::text(document.root(), "URLBase").unwrap_or_default())?;
+    let kinds = if location.server.is_ipv4() { &IPV4_SERVICES[..] } else { &IPV6_SERVICES };
+    let find = |kind: &&'static str| {
+        let mut services = document.descendants().filter(|it| it.has_tag_name("service"));
+        let service = services.find(|it| xml::text(*it, "serviceType") == Some(kind))?;
+        Some(base.join(xml::text(service, "controlURL")?).map(|control| Service { kind, control }))
+    };
+    kinds.iter().filter_map(find).collect()
+}

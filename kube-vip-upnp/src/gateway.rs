@@ -1,0 +1,220 @@
+//! Forwards ports of a gateway to one local address.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use hyper::Request;
+
+use crate::description::{self, Service};
+use crate::http::{self, Url};
+use crate::soap::{self, Outputs};
+use crate::ssdp::Search;
+use crate::{Error, Interface};
+
+/// Replies to one search that are read.
+const MAX_REPLIES: usize = 32;
+
+/// The longest leases in seconds that IGD 2 allows.
+const MAX_MAPPING: u64 = 604_800;
+const MAX_PINHOLE: u64 = 86_400;
+
+const ONLY_PERMANENT_LEASES: u16 = 725;
+
+/// A port, which is the same on both sides of the gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Port {
+    /// The port number.
+    pub number: u16,
+    /// `TCP`, `UDP` or `SCTP`.
+    pub protocol: &'static str,
+}
+
+/// A port mapping or pinhole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Forward {
+    /// Its lifetime. IGD 2 limits even a permanent mapping to a week.
+    pub lease: Duration,
+    /// The arguments that identify it.
+    key: Vec<(&'static str, String)>,
+}
+
+/// A gateway, as used by one local address.
+#[derive(Clone, Debug)]
+pub struct Gateway {
+    client: IpAddr,
+    service: Service,
+}
+
+impl Gateway {
+    /// Finds the first gateway that can forward to `client`, preferring one with an external address.
+    ///
+    /// # Errors
+    /// No usable gateway answered.
+    pub async fn find(client: IpAddr, interface: Interface) -> Result<Self, Error> {
+        let search = Search::start(interface).await?;
+        let (mut seen, mut best) = (BTreeSet::new(), Err(Error::NoGateway));
+        for _ in 0..MAX_REPLIES {
+            let services = match search.next().await {
+                Some(Ok(url)) if seen.insert(url.server.ip()) => services(client, &url).await,
+                Some(Ok(_) | Err(Error::NoGateway)) => continue,
+                Some(Err(error)) => Err(error),
+                None => break,
+            };
+            match services {
+                Ok(services) => {
+                    for gateway in services.into_iter().map(|service| Self { client, service }) {
+                        if client.is_ipv6()
+                            || matches!(gateway.external_address().await, Ok(Some(_)))
+                        {
+                            return Ok(gateway);
+                        }
+                        best = best.or(Ok(gateway));
+                    }
+                }
+                Err(error) => best = best.or(Err(error)),
+            }
+        }
+        best
+    }
+
+    /// Its address on the link.
+    pub fn address(&self) -> IpAddr {
+        self.service.control.server.ip()
+    }
+
+    /// `None` for IPv6, which is not translated, and while the gateway is offline.
+    ///
+    /// # Errors
+    /// The gateway did not reply properly.
+    pub async fn external_address(&self) -> Result<Option<IpAddr>, Error> {
+        if self.client.is_ipv6() {
+            return Ok(None);
+        }
+        let outputs = self.query("GetExternalIPAddress", &[]).await?.unwrap_or_default();
+        let address =
+            outputs.get("NewExternalIPAddress").and_then(|it| it.parse::<Ipv4Addr>().ok());
+        let is_special = |it: &Ipv4Addr| {
+            it.is_loopback() || it.is_link_local() || !(1..224).contains(&it.octets()[0])
+        };
+        Ok(address.filter(|it| !is_special(it)).map(Into::into))
+    }
+
+    /// Forwards a port, or renews that. A zero `lease` lasts as long as the gateway allows.
+    ///
+    /// # Errors
+    /// The gateway refused, or did not reply properly.
+    pub async fn add(
+        &self,
+        port: Port,
+        description: &str,
+        lease: Duration,
+    ) -> Result<Forward, Error> {
+        let seconds = lease.as_secs();
+        if self.client.is_ipv6() {
+            return self.add_pinhole(port, limit(seconds, MAX_PINHOLE)).await;
+        }
+        match self.add_mapping(port, description, seconds.min(MAX_MAPPING)).await {
+            Err(Error::Fault(ONLY_PERMANENT_LEASES)) => {
+                self.add_mapping(port, description, 0).await
+            }
+            result => result,
+        }
+    }
+
+    async fn add_mapping(
+        &self,
+        port: Port,
+        description: &str,
+        seconds: u64,
+    ) -> Result<Forward, Error> {
+        let arguments = [
+            ("NewRemoteHost", String::new()),
+            ("NewExternalPort", port.number.to_string()),
+            ("NewProtocol", port.protocol.to_owned()),
+            ("NewInternalPort", port.number.to_string()),
+            ("NewInternalClient", self.client.to_string()),
+            ("NewEnabled", "1".to_owned()),
+            ("NewPortMappingDescription", description.to_owned()),
+            ("NewLeaseDuration", seconds.to_string()),
+        ];
+        self.call("AddPortMapping", &arguments).await?;
+        Ok(Forward {
+            lease: Duration::from_secs(limit(seconds, MAX_MAPPING)),
+            key: arguments[..3].to_vec(),
+        })
+    }
+
+    /// Adding an existing pinhole renews it and returns its ID, so the ID need not survive a failover.
+    async fn add_pinhole(&self, port: Port, seconds: u64) -> Result<Forward, Error> {
+        let protocol = match port.protocol {
+            "TCP" => 6,
+            "UDP" => 17,
+            _ => 132,
+        };
+        let arguments = [
+            ("RemoteHost", String::new()),
+            ("RemotePort", "0".to_owned()),
+            ("InternalClient", self.client.to_string()),
+            ("InternalPort", port.number.to_string()),
+            ("Protocol", protocol.to_string()),
+            ("LeaseTime", seconds.to_string()),
+        ];
+        let outputs = self.call("AddPinhole", &arguments).await?;
+        let id = outputs.get("UniqueID").and_then(|it| it.parse::<u16>().ok());
+        let id = id.ok_or_else(|| Error::invalid("no UniqueID"))?;
+        Ok(Forward { lease: Duration::from_secs(seconds), key: vec![("UniqueID", id.to_string())] })
+    }
+
+    /// Whether the gateway still forwards a port to this client.
+    ///
+    /// # Errors
+    /// The gateway did not reply properly.
+    pub async fn has(&self, forward: &Forward) -> Result<bool, Error> {
+        if self.client.is_ipv6() {
+            return Ok(self.query("GetPinholePackets", &forward.key).await?.is_some());
+        }
+        let outputs = self.query("GetSpecificPortMappingEntry", &forward.key).await?;
+        Ok(outputs.is_some_and(|it| it.get("NewInternalClient") == Some(&self.client.to_string())))
+    }
+
+    /// Stops forwarding a port, unless another host has mapped it meanwhile.
+    ///
+    /// # Errors
+    /// The gateway refused, or did not reply properly.
+    pub async fn remove(&self, forward: &Forward) -> Result<(), Error> {
+        if self.client.is_ipv6() {
+            self.call("DeletePinhole", &forward.key).await?;
+        } else if self.has(forward).await? {
+            self.call("DeletePortMapping", &forward.key).await?;
+        }
+        Ok(())
+    }
+
+    async fn call(&self, action: &str, arguments: &[(&str, String)]) -> Result<Outputs, Error> {
+        soap::call(self.client, &self.service, action, arguments).await
+    }
+
+    /// Like [`call`](Self::call), but a fault is `None`.
+    async fn query(
+        &self,
+        action: &str,
+        arguments: &[(&str, String)],
+    ) -> Result<Option<Outputs>, Error> {
+        match self.call(action, arguments).await {
+            Err(Error::Fault(_)) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+async fn services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {
+    match http::send(client, location, Request::builder(), String::new()).await? {
+        (status, text) if status.is_success() => description::services(&text, location),
+        (status, _) => Err(Error::invalid(format!("HTTP status {status}"))),
+    }
+}
+
+fn limit(seconds: u64, max: u64) -> u64 {
+    if seconds == 0 { max } else { seconds.min(max) }
+}

@@ -1,0 +1,69 @@
+//! Searches a link for gateways (UPnP Device Architecture 2.0, §1.3).
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+use crate::Error;
+use crate::http::Url;
+
+const DEVICE: &str = "urn:schemas-upnp-org:device:InternetGatewayDevice";
+
+/// Devices delay their reply by up to `MX` seconds.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Where to search.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// The kernel's index.
+    pub index: u32,
+    /// A local address that receives the replies.
+    pub address: IpAddr,
+}
+
+pub(crate) struct Search {
+    socket: UdpSocket,
+    deadline: Instant,
+}
+
+impl Search {
+    pub(crate) async fn start(Interface { index, address }: Interface) -> io::Result<Self> {
+        let socket = UdpSocket::bind((address, 0)).await?;
+        let group: SocketAddr = if address.is_ipv4() {
+            (Ipv4Addr::new(239, 255, 255, 250), 1900).into()
+        } else {
+            (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc), 1900).into()
+        };
+        // `SO_BINDTOIFINDEX`, for either IP version. It also keeps Pods from replying.
+        SockRef::from(&socket).bind_device_by_index_v4(index.try_into().ok())?;
+        for version in [2, 1] {
+            let search = format!(
+                "M-SEARCH * HTTP/1.1\r\nHOST: {group}\r\nMAN: \"ssdp:discover\"\r\nMX: 1\r\nST: {DEVICE}:{version}\r\n\r\n"
+            );
+            socket.send_to(search.as_bytes(), group).await?;
+        }
+        Ok(Self { socket, deadline: Instant::now() + TIMEOUT })
+    }
+
+    /// The URL of the next description. Replies that have arrived are returned after the deadline too.
+    pub(crate) async fn next(&self) -> Option<Result<Url, Error>> {
+        let mut buffer = [0; 2048];
+        let (length, responder) =
+            timeout_at(self.deadline, self.socket.recv_from(&mut buffer)).await.ok()?.ok()?;
+        Some(location(&String::from_utf8_lossy(&buffer[..length]), responder))
+    }
+}
+
+pub(crate) fn location(reply: &str, responder: SocketAddr) -> Result<Url, Error> {
+    let header = |name: &str| {
+        let mut headers = reply.lines().filter_map(|line| line.split_once(':'));
+        headers.find(|it| it.0.eq_ignore_ascii_case(name)).map(|it| it.1.trim())
+    };
+    // Some devices answer every search.
+    header("ST").filter(|it| it.starts_with(DEVICE)).ok_or(Error::NoGateway)?;
+    Url::parse(header("LOCATION").ok_or_else(|| Error::invalid("no LOCATION header"))?, responder)
+}

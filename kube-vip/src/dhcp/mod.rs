@@ -1,0 +1,97 @@
+//! Driver: runs the DHCP clients that this host is responsible for, and records their leases for the other nodes.
+//!
+//! ```text
+//! plan ──> runner ──> session (one per client) <──> socket
+//!             └──> records <──> Lease object kube-vip-dhcp
+//!                     └──> bindings, which the Kubernetes source turns into VIPs
+//! ```
+
+mod record;
+mod records;
+mod runner;
+mod session;
+mod socket;
+mod window;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::store::Store;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+pub use self::record::dhcp_record;
+use self::runner::Runner;
+pub(crate) use self::socket::parse as parse_frame;
+use crate::config::{Config, DhcpBindings};
+use crate::host::boot_time;
+use crate::plan::NetworkPlan;
+
+/// The handle of the task. Dropping it releases no lease: the next owner continues them.
+pub struct Dhcp {
+    orders: watch::Sender<Option<Orders>>,
+    bindings: watch::Receiver<Option<DhcpBindings>>,
+    reports: watch::Receiver<BTreeMap<String, Report>>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct Orders {
+    config: Arc<Config>,
+    plan: NetworkPlan,
+    /// Asks the fence whether this host owns a VIP now.
+    owns: Arc<dyn Fn(&IpAddr) -> bool + Send + Sync>,
+}
+
+/// The state of one client.
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// The protocol state, `standby` if another node runs the client, or `failed`.
+    pub state: &'static str,
+    /// The lease, with times since boot.
+    pub lease: Option<kube_vip_dhcp::Lease>,
+    /// The last error since a server confirmed the lease.
+    pub error: Option<String>,
+}
+
+impl Dhcp {
+    /// Opens no socket and no watch before the first client. Without a `store`, other nodes learn addresses from DNS.
+    pub fn start(store: Option<Store>, events: Events) -> Self {
+        let (orders, bindings, reports) =
+            (watch::Sender::default(), watch::channel(None), watch::channel(BTreeMap::new()));
+        let mut task = JoinSet::new();
+        task.spawn(Runner::run(orders.subscribe(), store, events, bindings.0, reports.0));
+        Self { orders, bindings: bindings.1, reports: reports.1, _task: task }
+    }
+
+    /// The recorded leases; `None` until they have been read.
+    pub fn bindings(&self) -> watch::Receiver<Option<DhcpBindings>> {
+        self.bindings.clone()
+    }
+
+    /// Runs the plan's clients, and releases the leases of those that have left the configuration.
+    pub fn apply(
+        &self,
+        config: &Arc<Config>,
+        plan: &NetworkPlan,
+        owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
+    ) {
+        if !config.network.dhcp.is_empty() || self.orders.borrow().is_some() {
+            let (config, plan) = (Arc::clone(config), plan.clone());
+            self.orders.send_replace(Some(Orders { config, plan, owns: Arc::new(owns) }));
+        }
+    }
+
+    /// The state of the client with this key.
+    pub fn report(&self, key: &str) -> Option<Report> {
+        self.reports.borrow().get(key).cloned()
+    }
+}
+
+/// Unlike `Instant`, this clock runs while the host is suspended, as a lease does.
+fn now() -> Duration {
+    Duration::from_nanos(boot_time())
+}

@@ -1,0 +1,124 @@
+//! A recorded DHCP lease, format 1: JSON in the annotation `dhcp.kube-vip.io/KEY`. Unknown fields are ignored.
+
+use std::net::IpAddr;
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use kube_vip_dhcp::{Lease, Server};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{DhcpBinding, DhcpClient};
+use crate::view::Mac;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// Grows with each write, so a former owner's delayed write loses.
+    pub(super) serial: u32,
+    namespace: String,
+    /// Only the first label, which bounds the record's size.
+    hostname: String,
+    link: String,
+    mac: String,
+    pub(super) iaid: u32,
+    pub(super) address: IpAddr,
+    /// The server identifier in Base64, and the next hop's MAC address. Absent once the lease has ended.
+    server: Option<(String, String)>,
+    /// Unix time of the write.
+    time: u64,
+    /// Seconds from `time` to T1, T2 and expiry.
+    timers: [u32; 3],
+}
+
+impl Record {
+    pub(super) fn new(
+        client: &DhcpClient,
+        iaid: u32,
+        lease: &Lease,
+        serial: u32,
+        now: Duration,
+    ) -> Self {
+        let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let timer =
+            |at: Duration| ((wall + at.saturating_sub(now)).as_secs() - wall.as_secs()) as u32;
+        Self {
+            serial,
+            namespace: client.namespace().to_owned(),
+            hostname: client.identity.hostname.chars().take_while(|it| *it != '.').collect(),
+            link: client.macvlan.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
+            mac: Mac(client.identity.mac).to_string(),
+            iaid,
+            address: lease.address,
+            server: lease
+                .server
+                .as_ref()
+                .map(|it| (BASE64_STANDARD.encode(&it.id), Mac(it.next_hop).to_string())),
+            time: wall.as_secs(),
+            timers: [lease.renew_at, lease.rebind_at, lease.expires_at].map(timer),
+        }
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        serde_json::from_str(text).ok()
+    }
+
+    /// Zero on a node whose clock is behind, so the lease never looks longer than it was granted.
+    pub(super) fn age(&self) -> Duration {
+        UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_secs(self.time))
+    }
+
+    /// How long ago the lease ended.
+    pub(super) fn ended(&self) -> Option<Duration> {
+        self.age().checked_sub(Duration::from_secs(self.timers[2].into()))
+    }
+
+    /// The lease on this host's clock, even an expired one.
+    pub(super) fn lease(&self, now: Duration) -> Lease {
+        let [renew_at, rebind_at, expires_at] =
+            self.timers.map(|it| now + Duration::from_secs(it.into()).saturating_sub(self.age()));
+        let server = |(id, next_hop): &(String, String)| {
+            Some(Server { id: BASE64_STANDARD.decode(id).ok()?, next_hop: Mac::parse(next_hop)?.0 })
+        };
+        Lease {
+            address: self.address,
+            server: self.server.as_ref().and_then(server),
+            renew_at,
+            rebind_at,
+            expires_at,
+        }
+    }
+
+    pub(super) fn binding(&self) -> DhcpBinding {
+        DhcpBinding {
+            address: self.ended().is_none().then_some(self.address),
+            namespace: self.namespace.clone(),
+            mac: Mac::parse(&self.mac).unwrap_or_default().0,
+            hostname: self.hostname.clone(),
+            link: self.link.clone(),
+        }
+    }
+}
+
+/// The entry point for fuzzers.
+#[doc(hidden)]
+pub fn dhcp_record(bytes: &[u8]) {
+    if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {
+        let has_expired = record.lease(Duration::ZERO).expires_at.is_zero();
+        assert!(!has_expired || record.binding().address.is_none());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_read_whatever_the_clock_says() {
+        let text = r#"{"serial":3,"namespace":"shop","hostname":"web","link":"vip-1","mac":"00:00:6c:01:02:03",
+            "iaid":1,"address":"10.0.0.7","server":["CgAAAQ==","02:00:00:00:00:01"],"time":1,"timers":[30,52,60],"new":0}"#;
+        let old = Record::parse(text).unwrap();
+        assert_eq!((old.binding().address, old.binding().mac), (None, [0, 0, 0x6c, 1, 2, 3]));
+        let lease = Record { time: u64::MAX, ..old }.lease(Duration::ZERO);
+        assert_eq!((lease.renew_at.as_secs(), lease.expires_at.as_secs()), (30, 60));
+        assert_eq!(lease.server.unwrap().to_string(), "10.0.0.1");
+    }
+}

@@ -1,0 +1,134 @@
+//! The records of all DHCP leases: those in the store, and this host's changes until the store shows them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kube_vip_kubernetes::store::{Entries, Store};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::record::Record;
+
+const PREFIX: &str = "dhcp.kube-vip.io/";
+
+/// Changes within this time are written together.
+const WRITE_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(2);
+
+/// An ended lease stays on record, so that its address is not taken from a stale Service status.
+const KEEP_ENDED: Duration = Duration::from_hours(1);
+
+/// Without a store, a former owner trusts its own record until DNS must have caught up.
+const DNS_DELAY: Duration = Duration::from_secs(30);
+
+/// `None` deletes a record.
+type Changes = BTreeMap<String, Option<Record>>;
+
+pub(super) struct Records {
+    watch: Option<watch::Receiver<Option<Option<Entries>>>>,
+    /// `None` until the first list.
+    all: Option<BTreeMap<String, Record>>,
+    pending: watch::Sender<Changes>,
+    error: watch::Receiver<Option<String>>,
+    _writer: JoinSet<()>,
+}
+
+impl Records {
+    pub(super) fn open(store: Option<Store>) -> Self {
+        let (watch, all) = (store.as_ref().map(Store::follow), store.is_none().then(BTreeMap::new));
+        let (pending, (errors, error), mut writer) =
+            (watch::Sender::default(), watch::channel(None), JoinSet::new());
+        if let Some(store) = store {
+            writer.spawn(write(store, pending.subscribe(), errors));
+        }
+        Self { watch, all, pending, error, _writer: writer }
+    }
+
+    pub(super) fn all(&self) -> Option<&BTreeMap<String, Record>> {
+        self.all.as_ref()
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Record> {
+        self.all.as_ref()?.get(key)
+    }
+
+    pub(super) fn set(&mut self, key: &str, record: Option<Record>) {
+        put(self.all.get_or_insert_default(), key.to_owned(), record.clone());
+        self.pending.send_modify(|it| drop(it.insert(key.to_owned(), record)));
+    }
+
+    /// Why the other nodes do not know a record.
+    pub(super) fn error(&self, key: &str) -> Option<String> {
+        self.error.borrow().clone().filter(|_| self.pending.borrow().contains_key(key))
+    }
+
+    /// Drops the records that no store keeps up to date.
+    pub(super) fn forget_unshared(&mut self, is_running: impl Fn(&str) -> bool) {
+        if let (None, Some(all)) = (&self.watch, &mut self.all) {
+            all.retain(|key, it| is_running(key) || it.age() < DNS_DELAY && it.ended().is_none());
+        }
+    }
+
+    /// Waits for the store to change, and reads it. Cancel safe.
+    pub(super) async fn changed(&mut self) -> Option<()> {
+        let watch = self.watch.as_mut()?;
+        watch.changed().await.ok()?;
+        let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
+        let read = |(key, text): (&String, &String)| {
+            Some((key.strip_prefix(PREFIX)?.to_owned(), Record::parse(text)?))
+        };
+        let all = self.all.insert(entries.iter().flat_map(|it| &it.0).filter_map(read).collect());
+        self.pending.send_modify(|pending| {
+            pending.retain(|key, change| replaces(change.as_ref(), all.get(key)));
+            pending.iter().for_each(|(key, change)| put(all, key.clone(), change.clone()));
+        });
+        Some(())
+    }
+}
+
+fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
+    change.zip(stored).map_or(change != stored, |(new, old)| new.serial > old.serial)
+}
+
+fn put<T>(map: &mut BTreeMap<String, T>, key: String, value: Option<T>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+async fn write(
+    mut store: Store,
+    mut pending: watch::Receiver<Changes>,
+    errors: watch::Sender<Option<String>>,
+) {
+    while pending.changed().await.is_ok() {
+        let changes = pending.borrow_and_update().clone();
+        if changes.is_empty() {
+            continue;
+        }
+        let error = store.update(|entries| merge(entries, &changes)).await.err();
+        let before = errors.send_replace(error.clone());
+        if let Some(error) = &error {
+            pending.mark_changed();
+            if before.as_ref() != Some(error) {
+                warn!("other nodes do not know this node's DHCP leases: {error}");
+            }
+        }
+        sleep(if error.is_some() { RETRY } else { WRITE_INTERVAL }).await;
+    }
+}
+
+fn merge(entries: &mut BTreeMap<String, String>, changes: &Changes) {
+    entries.retain(|_, text| {
+        Record::parse(text).and_then(|it| it.ended()).is_none_or(|it| it < KEEP_ENDED)
+    });
+    for (key, change) in changes {
+        let key = format!("{PREFIX}{key}");
+        if replaces(change.as_ref(), entries.get(&key).and_then(|it| Record::parse(it)).as_ref()) {
+            put(entries, key, change.as_ref().and_then(|it| serde_json::to_string(it).ok()));
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Limits the unanswered searches on a link.
+//!
+//! dnsmasq reads nothing while it pings an address, 3 s at a time. Hundreds of searches would overflow its socket, and
+//! their clients would have backed off just when it is free again.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::session::Session;
+
+const MAX_UNANSWERED: usize = 12;
+
+/// After this time a search no longer counts, so clients that a server ignores block no others.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The count for each interface and IP version.
+pub(super) struct Window(BTreeMap<(u32, bool), usize>);
+
+impl Window {
+    pub(super) fn of(sessions: &BTreeMap<String, Session>, now: Duration) -> Self {
+        let mut counts = BTreeMap::new();
+        for session in sessions.values().filter(|it| it.client.is_selecting()) {
+            let is_recent = session.sent_at.is_some_and(|it| now < it + TIMEOUT);
+            *counts.entry(link(session)).or_default() +=
+                usize::from(is_recent && session.client.transaction().is_some());
+        }
+        Self(counts)
+    }
+
+    pub(super) fn admits(&self, session: &Session) -> bool {
+        !session.client.is_selecting()
+            || self.0.get(&link(session)).is_none_or(|it| *it < MAX_UNANSWERED)
+    }
+}
+
+fn link(session: &Session) -> (u32, bool) {
+    (session.attachment.interface, session.settings.identity.ipv6)
+}

@@ -1,0 +1,34 @@
+//! The Lease and the interface of a Service's addresses.
+
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::lease::{self, LeaseName};
+use kube_vip_kubernetes::services::{Name, Service};
+
+use crate::config::VipInterface;
+use crate::settings::Services;
+
+/// The Lease that an address hangs on whatever Services have it: all nodes come to the same, also while they
+/// know of different ones.
+pub(super) fn common_lease(leases: &[Option<LeaseName>], vip: &IpAddr) -> Option<LeaseName> {
+    let number = u32::try_from(leases.len()).unwrap_or(u32::MAX);
+    leases.get(lease::index_of(vip, number) as usize).cloned().flatten()
+}
+
+/// The Lease that says who owns a Service's addresses, where it has one of its own.
+pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
+    let annotation = |key: &str| service.annotations.get(key);
+    let asks = rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
+    if !rules.elect_each && !asks {
+        return None;
+    }
+    let given = annotation("leaseName").filter(|text| !text.is_empty());
+    let given = given.and_then(|text| LeaseName::new(text, None, &name.namespace).ok());
+    Some(given.unwrap_or_else(|| LeaseName::of_service(name)))
+}
+
+/// Where a Service's addresses are to be, if not on the first uplink.
+pub(super) fn interface(rules: &Services, service: &Service) -> Option<VipInterface> {
+    let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
+    own.or_else(|| rules.interface.clone())
+}

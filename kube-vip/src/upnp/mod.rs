@@ -1,0 +1,174 @@
+//! Driver: has the gateway forward the ports of Services with `kube-vip.io/forwardUPNP`.
+//!
+//! Mappings point to the VIP, so they survive a failover, and an agent that stops leaves them. They can only be deleted
+//! from the VIP, so [`Ports::configure`] sees each configuration before the rest of the agent does.
+
+mod mapper;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::events::Events;
+use kube_vip_kubernetes::services::Name;
+use kube_vip_upnp::{Interface, Port};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use self::mapper::Mapper;
+use crate::config::Config;
+use crate::plan::NetworkPlan;
+
+/// The longest that a gateway can delay a configuration.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// VIPs that talk to the gateway at once. Home routers accept few connections.
+const CONCURRENCY: usize = 4;
+
+/// The mappings of this host's VIPs.
+pub struct Upnp {
+    ports: Ports,
+    mappers: BTreeMap<IpAddr, (Interface, JoinSet<()>)>,
+}
+
+/// The ports to forward, whichever node owns them.
+#[derive(Clone)]
+pub struct Ports(Arc<Shared>);
+
+struct Shared {
+    requests: watch::Sender<BTreeMap<IpAddr, BTreeMap<Port, Request>>>,
+    /// Has an entry for each running mapper.
+    reports: watch::Sender<BTreeMap<IpAddr, Report>>,
+    /// By Service, once its gateway has answered.
+    external: watch::Sender<BTreeMap<Name, Option<IpAddr>>>,
+    turns: Semaphore,
+    events: Events,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct Request {
+    service: Name,
+    uid: Arc<str>,
+    lease: Duration,
+}
+
+/// The mappings of one VIP.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// The gateway's address on the link.
+    pub gateway: Option<IpAddr>,
+    /// Its external IPv4 address.
+    pub external: Option<IpAddr>,
+    /// Each port's Service and state.
+    pub ports: BTreeMap<Port, (Name, State)>,
+}
+
+/// The state of a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It is forwarded until then.
+    Mapped(Instant),
+    /// No gateway filters IPv6 under UPnP's control, which is no error.
+    Unsupported,
+    /// The last attempt failed.
+    Failed(String),
+}
+
+impl Upnp {
+    /// Sends nothing yet.
+    pub fn new(events: Events) -> Self {
+        let (requests, reports, external) = Default::default();
+        let shared =
+            Shared { requests, reports, external, turns: Semaphore::new(CONCURRENCY), events };
+        Self { ports: Ports(Arc::new(shared)), mappers: BTreeMap::new() }
+    }
+
+    /// The handle that takes configurations.
+    pub fn ports(&self) -> Ports {
+        self.ports.clone()
+    }
+
+    /// The external addresses of this host's Services; `None` for one that the gateway forwards nothing to.
+    pub fn external_addresses(&self) -> watch::Receiver<BTreeMap<Name, Option<IpAddr>>> {
+        self.ports.0.external.subscribe()
+    }
+
+    /// The state of all mappings.
+    pub fn reports(&self) -> BTreeMap<IpAddr, Report> {
+        self.ports.0.reports.borrow().clone()
+    }
+
+    /// Maintains the mappings of the plan's VIPs, and no others.
+    pub fn apply(&mut self, plan: &NetworkPlan) {
+        let shared = &self.ports.0;
+        let is_kept =
+            |vip: &IpAddr, it: Interface| plan.upnp.get(vip) == Some(&(it.index, it.address));
+        for (vip, _) in self.mappers.extract_if(.., |vip, it| !is_kept(vip, it.0)) {
+            shared.update(|reports| drop(reports.remove(&vip)));
+        }
+        for (&vip, &(index, address)) in &plan.upnp {
+            self.mappers.entry(vip).or_insert_with(|| {
+                let (interface, mut task) = (Interface { index, address }, JoinSet::new());
+                shared.update(|reports| drop(reports.insert(vip, Report::default())));
+                task.spawn(Mapper::new(vip, interface, Arc::clone(shared)).run());
+                (interface, task)
+            });
+        }
+    }
+}
+
+impl Ports {
+    /// Takes the ports from a configuration, and waits briefly until this host has deleted its other mappings.
+    pub async fn configure(&self, config: &Config) {
+        let mut requests = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (name, upnp) in &config.network.upnp {
+            let Some(service) = config.services.get(name) else { continue };
+            let request =
+                Request { service: name.clone(), uid: Arc::clone(&service.uid), lease: upnp.lease };
+            for vip in &service.vips {
+                let ports = service
+                    .ports
+                    .iter()
+                    .map(|it| Port { number: it.port, protocol: it.protocol.as_str() });
+                requests.entry(*vip).or_default().extend(ports.map(|port| (port, request.clone())));
+            }
+        }
+        if !self.0.requests.send_if_modified(|old| std::mem::replace(old, requests.clone()) != *old)
+        {
+            return;
+        }
+        let is_clean = |(vip, report): (&IpAddr, &Report)| {
+            let mut mapped = report.ports.iter().filter(|(_, it)| matches!(it.1, State::Mapped(_)));
+            mapped.all(|(port, _)| requests.get(vip).is_some_and(|it| it.contains_key(port)))
+        };
+        let mut reports = self.0.reports.subscribe();
+        if timeout(REMOVAL_TIMEOUT, reports.wait_for(|all| all.iter().all(is_clean))).await.is_err()
+        {
+            warn!(
+                "failed to delete UPnP mappings within {REMOVAL_TIMEOUT:?}; they stay until their lease ends"
+            );
+        }
+    }
+}
+
+impl Shared {
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<IpAddr, Report>)) {
+        self.reports.send_modify(|reports| {
+            change(reports);
+            let mut external = BTreeMap::<Name, Option<IpAddr>>::new();
+            for (_, report) in
+                reports.iter().filter(|(vip, it)| vip.is_ipv4() && it.gateway.is_some())
+            {
+                for (service, state) in report.ports.values() {
+                    let address = external.entry(service.clone()).or_default();
+                    *address =
+                        address.or(report.external.filter(|_| matches!(state, State::Mapped(_))));
+                }
+            }
+            self.external.send_if_modified(|old| std::mem::replace(old, external) != *old);
+        });
+    }
+}

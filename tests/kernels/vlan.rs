@@ -1,0 +1,115 @@
+//! `kube-vip.io/serviceVLAN`, in a VM because the kernel that runs the tests may lack 802.1Q.
+//!
+//! Node n1 and a switch are emulated. The switch tags the traffic of lab host c2 with VLAN 7 on n1's trunk.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use lab::machine::{Guest, Kernel, Machine, fetched};
+use lab::{Connection, Daemon, Lab, Services, Topology, ask_by_datagram, eventually};
+
+use super::host::{MODULES, PATIENCE as TIMEOUT};
+
+/// The switch is a network namespace. Its access port is a tunnel to c2, since the VM has one card.
+const SWITCH: &str = "unshare -n sleep 9999 & sleep 1; switch=$!; \
+    ip link add trunk type veth peer name port netns $switch && ip link set trunk up && \
+    ip link add access type vxlan id 7 remote 10.77.0.202 dstport 4789 && ip link set access netns $switch && \
+    nsenter -t $switch -n sh -ec 'ip link set port up; ip link add br0 up type bridge; \
+    ip link add link port name port.7 up master br0 type vlan id 7; ip link set access up master br0'";
+
+const ACCESS: &str = "ip link add access up mtu 1400 type vxlan id 7 remote 10.77.0.11 dstport 4789; \
+    ip addr add 10.7.0.1/24 dev access";
+
+#[test]
+fn vlan_links_are_created_balanced_and_removed() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(2, 2)?.and("x1")?)?;
+    lab.pod_network()?;
+    lab.host("c2").shell(ACCESS)?;
+    // n2 has no trunk, so its replies go through the VLAN's router.
+    lab.host("n2").shell("ip route add 10.7.0.0/24 via 10.77.0.202")?;
+    Services::without_agents(lab)?.explain(|cluster| {
+        cluster.run_pod("n2", "web")?;
+        let guest = boot(cluster)?;
+        let logs = || {
+            guest
+                .shell("tail -n 60 /agent.log; ip addr; ip route; kube-vip status -o wide")
+                .unwrap_or_default()
+        };
+        exercise(cluster, &guest).with_context(logs)
+    })
+}
+
+fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
+    let settings = [
+        ("vip_leaseduration", "60"),
+        ("vip_renewdeadline", "40"),
+        ("vip_subnet", "24"),
+        ("svc_allowed_interfaces", "trunk.7,trunk.8,trunk.9"),
+    ];
+    guest.shell("/full/ip link add link trunk name trunk.8 up type vlan id 8 && /full/ip link add link trunk name trunk.9 type vlan id 90")?;
+    let (variables, kubeconfig) = (
+        settings.map(|(name, value)| format!("{name}={value}")).join(" "),
+        cluster.server.kubeconfig(),
+    );
+    guest.shell(&format!(
+        "svc_enable=true {variables} kube-vip manager --arp --interface eth0 --k8sConfigPath {} >/agent.log 2>&1 &",
+        kubeconfig.display()
+    ))?;
+    let _dhcp = Daemon::dnsmasq(cluster.lab.host("c2"), &["dhcp-range=10.7.0.50,10.7.0.50,1h"])?;
+    let services = [
+        ("a", 7, "10.7.0.100"),
+        ("b", 7, "0.0.0.0"),
+        ("c", 8, "10.8.0.100"),
+        ("d", 9, "10.9.0.100"),
+        ("e", 10, "10.10.0.100"),
+    ];
+    for (name, id, address) in services {
+        let metadata = format!("annotations: {{kube-vip.io/serviceVLAN: trunk.{id}}}");
+        cluster.serve_with(name, "web", &metadata, &format!("loadBalancerIP: {address}"))?;
+    }
+    let client = cluster.lab.host("c2").clone();
+    eventually(TIMEOUT, "the VIP on its VLAN", || client.shell("ping -c1 -W1 10.7.0.100"))?;
+    cluster.start_agent("n2", &settings)?;
+    for vip in [[10, 7, 0, 100], [10, 7, 0, 50]] {
+        eventually(TIMEOUT, "balanced traffic", || {
+            let mut connection = Connection::open(&client, (vip, 80).into())?;
+            for who in [connection.who()?, ask_by_datagram(&client, (vip, 80).into(), 0)?] {
+                ensure!(who.client.ip() == IpAddr::from([10, 7, 0, 1]), "{who:?}");
+            }
+            connection.upload(100_000)
+        })?;
+    }
+    println!("{}", guest.shell("kube-vip status; ip route show 10.7.0.0/24 | grep trunk.7")?);
+    cluster.expect_told("c", &["10.8.0.100"])?;
+    cluster.expect_event("d", "NotOnThisNode", "is not VLAN 9 of trunk")?;
+    cluster.expect_event("e", "InterfaceRefused", "svc_allowed_interfaces")?;
+
+    cluster.clear()?;
+    eventually(TIMEOUT, "only the administrator's links", || {
+        let links = guest.shell("sleep 1; ls /sys/class/net | xargs")?;
+        ensure!(links == "eth0 lo trunk trunk.8 trunk.9", "{links}");
+        guest.shell("kube-vip status | grep 'n1: ready'").map(drop)
+    })
+}
+
+fn boot(cluster: &Services) -> Result<Guest> {
+    let modules = [&MODULES[..], &["8021q", "macvlan", "vxlan"]].concat();
+    let mut machine = Machine::without_program(&Kernel::named("6.12")?, &modules)?;
+    machine.memory(2048);
+    machine.program(&lab::program()?, Path::new("/bin/kube-vip"))?;
+    // BusyBox's shell prefers its own `ip`, which knows few link types.
+    let ip = cluster.lab.wire().shell("command -v ip")?;
+    machine.program(Path::new(ip.trim()), Path::new("/full/ip"))?;
+    for entry in fs::read_dir(cluster.server.kubeconfig().parent().context("no credentials")?)? {
+        let path = entry?.path();
+        if path.is_file() {
+            machine.file(&path.to_string_lossy(), &fs::read(&path)?);
+        }
+    }
+    let busybox = fetched("busybox-amd64")?.join("usr/bin/busybox");
+    let guest = Guest::boot(machine, &busybox, &cluster.lab, cluster.lab.host("n1"))?;
+    guest.shell(&SWITCH.replace("ip link", "/full/ip link"))?;
+    Ok(guest)
+}
