@@ -265,9 +265,9 @@ impl Client {
                 }
                 self.revoke();
                 if self.options.probes {
-                    self.enter(State::Probing(lease), now)
+                    self.enter(State::Probing(lease), now);
                 } else {
-                    self.bind(lease)
+                    self.bind(lease);
                 }
             }
             (State::Requesting(offer), Reply::Nak(_)) => {
@@ -282,7 +282,7 @@ impl Client {
                 self.begin(State::Selecting, now);
             }
             (State::Renewing | State::Rebinding, Reply::NoBinding) => {
-                self.begin(State::Selecting, now)
+                self.begin(State::Selecting, now);
             }
             _ => {}
         }

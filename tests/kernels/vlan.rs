@@ -48,7 +48,8 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
         ("vip_subnet", "24"),
         ("svc_allowed_interfaces", "trunk.7,trunk.8,trunk.9"),
     ];
-    guest.shell("/full/ip link add link trunk name trunk.8 up type vlan id 8 && /full/ip link add link trunk name trunk.9 type vlan id 90")?;
+    guest.shell("/full/ip link add link trunk name trunk.8 up type vlan id 8")?;
+    guest.shell("/full/ip link add link trunk name trunk.9 type vlan id 90")?;
     let (variables, kubeconfig) = (
         settings.map(|(name, value)| format!("{name}={value}")).join(" "),
         cluster.server.kubeconfig(),

@@ -227,7 +227,7 @@ prop_compose! {
         }
         let vips = if load_balancers.is_empty() { vips.max(1) } else { vips };
         Config {
-network: std::sync::Arc::default(),
+            network: std::sync::Arc::default(),
             routing: None,
             instance,
             interface,

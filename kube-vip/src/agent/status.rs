@@ -3,6 +3,7 @@
 mod network;
 mod parts;
 mod peers;
+mod quorum;
 mod routing;
 mod services;
 
@@ -11,7 +12,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kube_vip_quorum::node;
 use tokio::time::Instant;
 
 pub(super) use self::parts::{in_parts, of_service};
@@ -30,8 +30,8 @@ use crate::publish::{
     BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
     ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
     FrontendStatus, HealthStatus, LeaseStatus, ProcessStatus, ProxyBackendStatus, ProxyStatus,
-    QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
-    ReplyDeviceStatus, Status, UplinkStatus, Verdict, VipStatus, XdpMode,
+    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus, Verdict,
+    VipStatus, XdpMode,
 };
 use crate::view::Health;
 
@@ -67,7 +67,7 @@ fn head(state: &State) -> Status {
         reply_devices: reply_devices(state),
         clients: clients(state),
         peers: peers::peers(state),
-        quorum: state.quorum.as_ref().map(quorum),
+        quorum: state.quorum.as_ref().map(quorum::status),
         replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
         kubernetes: state.cluster.as_ref().map(Cluster::status),
         process: Some(process(process::usage())),
@@ -249,27 +249,6 @@ fn clients(state: &State) -> ClientsStatus {
     }
 }
 
-fn quorum(standing: &node::Standing) -> QuorumStatus {
-    let host = |host: &node::Taking| QuorumHostStatus {
-        id: host.name.clone(),
-        addresses: host.addresses.clone(),
-        role: role(host.role),
-        weight: host.weight,
-        drained: host.drained,
-        assigned: host.assigned.clone(),
-    };
-    QuorumStatus {
-        role: role(standing.role),
-        term: standing.term,
-        leader: standing.leader.clone(),
-        hosts: standing.hosts.iter().map(host).collect(),
-        changing: standing.changing,
-        differing: standing.differing.clone(),
-        strangers: standing.strangers.clone(),
-        trouble: standing.trouble.clone(),
-    }
-}
-
 fn replication(report: Report) -> ReplicationStatus {
     let host = |(id, told): (String, Progress)| ReplicationHostStatus {
         id,
@@ -297,15 +276,6 @@ fn process(usage: Usage) -> ProcessStatus {
         open_files: usage.open_files,
         most_files: usage.most_files,
         started: usage.started,
-    }
-}
-
-fn role(role: node::Role) -> QuorumRole {
-    match role {
-        node::Role::Outside => QuorumRole::Outside,
-        node::Role::Learner => QuorumRole::Learner,
-        node::Role::Voter => QuorumRole::Voter,
-        node::Role::Leader => QuorumRole::Leader,
     }
 }
 

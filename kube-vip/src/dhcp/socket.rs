@@ -70,10 +70,10 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
         (0x0800, _) => parsed.reply = udp(14 + 4 * usize::from(frame[14] & 0xf), false),
         (0x86dd, [frames::UDP, _]) => parsed.reply = udp(54, true),
         (0x86dd, _) if at(frame, 54) == Some([135]) => {
-            parsed.query = Some(at::<16>(frame, 62)?.into())
+            parsed.query = Some(at::<16>(frame, 62)?.into());
         }
         (0x0806, [0, 1]) if at::<4>(frame, 28) != at(frame, 38) => {
-            parsed.query = Some(at::<4>(frame, 38)?.into())
+            parsed.query = Some(at::<4>(frame, 38)?.into());
         }
         _ => {}
     }

@@ -89,7 +89,7 @@ impl Mapper {
         for (port, mapping) in removed {
             match gateway.remove(&mapping.forward).await {
                 Err(error @ Error::Fault(_)) => {
-                    warn!(vip = %self.vip, port.number, "failed to delete a UPnP mapping: {error}")
+                    warn!(vip = %self.vip, port.number, "failed to delete a UPnP mapping: {error}");
                 }
                 result => result?,
             }
@@ -115,7 +115,7 @@ impl Mapper {
                 Ok(forward) => {
                     let mapping = Mapping { request: request.clone(), forward, added_at: now };
                     if self.mappings.insert(*port, mapping).is_none() {
-                        info!(vip = %self.vip, port = port.number, protocol = port.protocol, "the UPnP gateway forwards a port");
+                        info!(vip = %self.vip, port.number, port.protocol, "added a UPnP mapping");
                     }
                 }
                 Err(Error::Fault(code)) => {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{Case, Connection, Intervals, Services, eventually, expect_one_owner, has_bpf};
-use serde_json::json;
 
 use super::{
     DUAL_STACK, IPV4, TIMEOUT, annotated, annotation, cluster, delete, dnsmasq, expect_leases,
@@ -235,7 +234,8 @@ fn bad_offers(cluster: &mut Services) -> Result<()> {
     cluster.lab.host("x1").shell(&format!(
         "ip addr add {v4} dev eth0; ip addr add {v6} dev eth0 nodad preferred_lft 0"
     ))?;
-    let loopback_yiaddr = "table ip mangle { chain out { type filter hook output priority 0; udp sport 67 @th,192,32 set 0x7f000001; }; }\n";
+    let loopback_yiaddr = "table ip mangle { chain out { type filter hook output priority 0; \
+        udp sport 67 @th,192,32 set 0x7f000001; }; }\n";
     host.feed(&["nft", "-f", "-"], loopback_yiaddr)?;
     cluster.serve("a", "web", &annotated(&[IPV4, &format!("requestedIP={v4}")]))?;
     cluster.serve("b", "web", &annotated(&["loadbalancerIPs=::", &format!("requestedIP={v6}")]))?;
@@ -254,9 +254,10 @@ fn bad_offers(cluster: &mut Services) -> Result<()> {
 fn pool(cluster: &mut Services) -> Result<()> {
     let server = dnsmasq(&cluster.lab, &[])?;
     cluster.run_pod("n1", "web")?;
-    let metadata = json!({ "name": "kubevip", "namespace": "kube-system" });
-    let pools = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": { "cidr-global": "0.0.0.0/32" } });
-    cluster.admin.apply(&pools.to_string())?;
+    cluster.admin.apply(
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: kubevip, namespace: kube-system}, \
+         data: {cidr-global: 0.0.0.0/32}}",
+    )?;
     ["a", "b"].iter().try_for_each(|name| cluster.serve(name, "web", ""))?;
     let vips = [leased::<1>(cluster, "a")?[0], leased::<1>(cluster, "b")?[0]];
     expect_leases(&server, &vips)?;

@@ -117,7 +117,7 @@ pub(super) const SERVICES: Group = Group {
         switch("enable_upnp")
             .key("enableUPNP")
             .does("Have the router forward the ports of Services with kube-vip.io/forwardUPNP")
-.of("svc_enable"),
+            .of("svc_enable"),
     ],
 };
 

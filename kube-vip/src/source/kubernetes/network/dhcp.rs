@@ -72,7 +72,8 @@ impl<'a> Clients<'a> {
             let hint = request.hints.iter().copied().find(|it| it.is_ipv6() == wanted.is_ipv6());
             match self.lease((name, service), &group, wanted.is_ipv6(), hint) {
                 Ok(address) => {
-                    [&mut addresses, &mut leased].into_iter().for_each(|it| it.push(address))
+                    addresses.push(address);
+                    leased.push(address);
                 }
                 Err(error) => problem = problem.or(Some(error)),
             }
