@@ -6,6 +6,7 @@ pub(crate) mod descriptors;
 pub(crate) mod frames;
 pub(crate) mod memory;
 pub mod netlink;
+mod netlink_message;
 mod packet_socket;
 pub(crate) mod poll;
 pub(crate) mod private;

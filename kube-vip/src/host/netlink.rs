@@ -11,7 +11,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::packet_core::{
     DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_MULTIPART,
-    NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
@@ -19,9 +19,11 @@ use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute, LinkMessage, Li
 use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr};
-use rtnetlink::{Handle, MulticastGroup};
+use rtnetlink::{MulticastGroup, proto};
 use tokio::task::JoinHandle;
 use tracing::debug;
+
+use super::netlink_message::Compact;
 
 /// The kernel answers within the system call; a longer wait means that the answer was lost.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -71,13 +73,13 @@ impl NetlinkError {
 
 /// A connection for requests. It belongs to the network namespace of the thread that opens it.
 pub(crate) struct Requests {
-    handle: Handle,
+    handle: proto::ConnectionHandle<Compact>,
     task: JoinHandle<()>,
 }
 
 impl Requests {
     pub(crate) fn open() -> Result<Self, NetlinkError> {
-        let (mut connection, handle, _) = rtnetlink::new_connection()
+        let (mut connection, handle, _) = proto::new_connection(NETLINK_ROUTE)
             .map_err(|cause| NetlinkError::Open { purpose: "requests", cause })?;
         // Otherwise an answer cut short by the connection's end looks like a whole one.
         connection.set_forward_done(true);
@@ -130,9 +132,11 @@ impl Requests {
         flags: u16,
     ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
         let no_answer = || NetlinkError::NoAnswer { action: action.to_owned() };
-        let mut request = NetlinkMessage::from(message);
+        let payload = NetlinkPayload::InnerMessage(Compact(message));
+        let mut request = NetlinkMessage::new(NetlinkHeader::default(), payload);
         request.header.flags = NLM_F_REQUEST | flags;
-        let replies = self.handle.clone().request(request).map_err(|_| no_answer())?;
+        let kernel = SocketAddr::new(0, 0);
+        let replies = self.handle.request(request, kernel).map_err(|_| no_answer())?;
         tokio::time::timeout(PATIENCE, collect(action, replies)).await.map_err(|_| no_answer())?
     }
 }
@@ -230,7 +234,7 @@ fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
 /// The answers, and whether they belong to one moment.
 async fn collect(
     action: &str,
-    replies: impl Stream<Item = NetlinkMessage<RouteNetlinkMessage>>,
+    replies: impl Stream<Item = NetlinkMessage<Compact>>,
 ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
     let mut replies = std::pin::pin!(replies);
     let (mut answers, mut whole, mut ended) = (Vec::new(), true, false);
@@ -238,7 +242,7 @@ async fn collect(
         whole &= reply.header.flags & NLM_F_DUMP_INTR == 0;
         ended = reply.header.flags & NLM_F_MULTIPART == 0;
         match reply.payload {
-            NetlinkPayload::InnerMessage(message) => answers.push(message),
+            NetlinkPayload::InnerMessage(Compact(message)) => answers.push(message),
             NetlinkPayload::Error(error) => {
                 if let Some(code) = error.code {
                     let cause = io::Error::from_raw_os_error(code.get().saturating_abs());
@@ -274,7 +278,7 @@ pub(crate) enum Event {
 
 /// A connection that only listens.
 pub(crate) struct Events {
-    messages: futures_util::stream::BoxStream<'static, NetlinkMessage<RouteNetlinkMessage>>,
+    messages: futures_util::stream::BoxStream<'static, NetlinkMessage<Compact>>,
     task: JoinHandle<()>,
 }
 
@@ -282,10 +286,11 @@ impl Events {
     /// Events of these groups from now on; `buffer` bytes of them are kept by the kernel.
     pub(crate) fn open(groups: &[MulticastGroup], buffer: usize) -> Result<Self, NetlinkError> {
         let open = |cause| NetlinkError::Open { purpose: "events", cause };
-        let (mut connection, _, messages) =
-            rtnetlink::new_multicast_connection(groups).map_err(open)?;
+        let (mut connection, _, messages) = proto::new_connection(NETLINK_ROUTE).map_err(open)?;
+        let socket = connection.socket_mut().socket_mut();
+        socket.bind_auto().map_err(open)?;
+        groups.iter().try_for_each(|group| socket.add_membership(*group as u32)).map_err(open)?;
         // Beyond net.core.rmem_max only with CAP_NET_ADMIN; less is no reason to give up.
-        let socket: &Socket = connection.socket_mut().socket_ref();
         let _ = setsockopt(socket, sockopt::RcvBuf, &buffer);
         let _ = setsockopt(socket, sockopt::RcvBufForce, &buffer);
         let messages = messages.map(|(message, _): (_, SocketAddr)| message).boxed();
@@ -296,7 +301,9 @@ impl Events {
     pub(crate) async fn next(&mut self) -> Option<Event> {
         loop {
             match self.messages.next().await?.payload {
-                NetlinkPayload::InnerMessage(message) => return Some(Event::Message(message)),
+                NetlinkPayload::InnerMessage(Compact(message)) => {
+                    return Some(Event::Message(message));
+                }
                 NetlinkPayload::Overrun(_) => return Some(Event::Lost),
                 _ => {}
             }

@@ -192,6 +192,7 @@ pub(crate) fn assemble(
         .collect()
 }
 
+/// A new attribute must also be listed in `host/netlink_message.rs`.
 fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Link)> {
     let flags = message.header.flags;
     let mut link = Link {

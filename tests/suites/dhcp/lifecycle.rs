@@ -198,7 +198,7 @@ fn two_hundred_services_get_leases() -> Result<()> {
         let node = annotation(cluster, "fixed", "vipHost")?;
         let memory = |cluster: &mut Services| {
             sleep(Duration::from_secs(12));
-            cluster.agent(&node).process().resident()
+            cluster.agent(&node).process().anonymous()
         };
         let (before, start) = (memory(cluster)?, Instant::now());
         let names: Vec<_> = (0..COUNT).map(|number| format!("s{number}")).collect();
@@ -208,11 +208,8 @@ fn two_hundred_services_get_leases() -> Result<()> {
             .iter()
             .map(|name| Ok(leased::<1>(cluster, name)?[0]))
             .collect::<Result<Vec<_>>>()?;
-        println!(
-            "{COUNT} addresses after {:.1?}; memory {before} -> {}",
-            start.elapsed(),
-            memory(cluster)?
-        );
+        let (elapsed, after) = (start.elapsed(), memory(cluster)?);
+        println!("{COUNT} addresses after {elapsed:.1?}; anonymous memory {before} -> {after}");
         expect_leases(&server, &vips)?;
         let connect = |cluster: &Services| {
             let open = |vip: &IpAddr| {
