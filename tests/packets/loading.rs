@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use aya::maps::{HashMap, Map, MapData, PerCpuArray};
 use kube_vip::config::Limits;
-use kube_vip::dataplane::{Driver, First, Flow, Ipv6Upgrade, Recorded};
+use kube_vip::dataplane::{Driver, First, Flow, Ipv6Upgrade, Object, Recorded};
 use kube_vip_common::LAYOUT_VERSION;
 use kube_vip_common::flow::Tuple6;
 use kube_vip_common::stats::BackendTraffic;
@@ -12,6 +12,13 @@ use kube_vip_common::stray::Stray;
 use tokio::runtime::Builder;
 
 use super::dry_run::pins;
+
+#[test]
+fn a_program_loads_after_the_readers_of_its_maps_have_ended() {
+    let mut object = Object::load(&Limits::default(), None).expect("programs load (root needed)");
+    (object.maps.events, object.maps.travels, object.maps.clock) = (None, None, None);
+    object.tc().expect("the TC program loads");
+}
 
 #[test]
 fn preloaded_programs_are_complete_and_follow_the_final_limits() {

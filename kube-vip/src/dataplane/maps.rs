@@ -170,7 +170,10 @@ impl Maps {
             records: own,
             travels: Some(Travels {
                 records,
-                changes: [typed(programs, "NAT_CHANGES4")?, typed(programs, "NAT_CHANGES6")?],
+                changes: [
+                    duplicate(programs, "NAT_CHANGES4")?,
+                    duplicate(programs, "NAT_CHANGES6")?,
+                ],
                 sessions: Sessions::default(),
             }),
             filter: typed(programs, "FILTER")?,
@@ -188,13 +191,13 @@ impl Maps {
             devices: typed(programs, "DEVICES")?,
             vip_macs: typed(programs, "VIP_MACS")?,
             settings: typed(programs, "SETTINGS")?,
-            clock: Some(typed(programs, "CLOCK")?),
+            clock: Some(duplicate(programs, "CLOCK")?),
             flows4: [data(programs, "FLOWS4")?, data(programs, "HALF4")?],
             flows6: [data(programs, "FLOWS6")?, data(programs, "HALF6")?],
             stats: typed(programs, "STATS")?,
             frontend_stats: typed(programs, "FRONTEND_STATS")?,
             backend_stats: typed(programs, "BACKEND_STATS")?,
-            events: Some(typed(programs, "EVENTS")?),
+            events: Some(duplicate(programs, "EVENTS")?),
         })
     }
 
@@ -294,6 +297,18 @@ pub(super) fn typed<M: TryFrom<Map, Error = MapError>>(
     name: &'static str,
 ) -> Result<M, LoadError> {
     take(programs, name)?.try_into().map_err(|source| LoadError::Map { name, source })
+}
+
+/// For a map that may be dropped before the programs. Their instructions contain the number of the original
+/// descriptor, so it must stay open for a program that is loaded later.
+fn duplicate<M: TryFrom<Map, Error = MapError>>(
+    programs: &Ebpf,
+    name: &'static str,
+) -> Result<M, LoadError> {
+    MapData::from_fd(owned_fd(programs, name)?)
+        .and_then(Map::from_map_data)
+        .and_then(M::try_from)
+        .map_err(|source| LoadError::Map { name, source })
 }
 
 fn data(programs: &mut Ebpf, name: &'static str) -> Result<MapData, LoadError> {

@@ -71,8 +71,9 @@ fn stop_serving(cluster: &Services, pod: &str) -> Result<()> {
 }
 
 fn beside_kube_proxy(cluster: &mut Services) -> Result<()> {
-    let _proxy = kube_proxy(&cluster.server, cluster.lab.host("n1"))?;
+    let proxy = kube_proxy(&cluster.server, cluster.lab.host("n1"))?;
     connected_socket(cluster, "n1", "127.0.0.1:10256", "10.77.0.112")
+        .with_context(|| format!("kube-proxy's log:\n{}", proxy.log()))
 }
 
 /// Replacements of kube-proxy lack its health port; all of them serve cluster IPs.
