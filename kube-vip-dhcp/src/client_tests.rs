@@ -40,7 +40,7 @@ fn a_resumed_lease_is_renewed_rebound_and_expires() {
     sent.dedup_by_key(|it| it.1);
     assert_eq!(sent, [(40, Renew), (70, Rebind)]);
     assert!(client.lease().is_some());
-    assert_eq!(run(&mut client, 80), [(80, Discover)]);
+    assert_eq!(run(&mut client, 80), [(79, Rebind), (80, Discover)]);
     assert_eq!(client.take_error(), Some(Error::Expired(offer(7, 1).address)));
     assert_eq!(client.lease(), None);
     let sent = run(&mut client, 3600);

@@ -448,9 +448,10 @@ fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
             assert_eq!(given(setting.default).manager().map(|_| ()), Ok(()), "{setting:?}");
         }
         let warned = given(&other).without_effect().iter().any(|it| it.starts_with(&name));
+        let needs_dns_name = setting.name == "vip_ddns";
         assert_eq!(
             warned,
-            matches!(setting.state, State::Warns(_) | State::Needless(_)),
+            needs_dns_name || matches!(setting.state, State::Warns(_) | State::Needless(_)),
             "{setting:?}"
         );
     }

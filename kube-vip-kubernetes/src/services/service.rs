@@ -277,7 +277,7 @@ mod tests {
         let mut object = json!({
             "metadata": { "name": "web", "namespace": "shop", "uid": "1-2", "annotations": {
                 "kube-vip.io/loadbalancerIPs": "10.0.0.9", "other": "x",
-                "kube-vip.io/loadBalancerIPs": "10.0.0.8", "kube-vip.io/hwaddr": "x",
+                "kube-vip.io/loadBalancerIPs": "10.0.0.8", "kube-vip.io/from-pool": "x",
             } },
             "spec": {
                 "type": "LoadBalancer",
