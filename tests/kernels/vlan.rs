@@ -22,6 +22,13 @@ const SWITCH: &str = "unshare -n sleep 9999 & sleep 1; switch=$!; \
 const ACCESS: &str = "ip link add access up mtu 1400 type vxlan id 7 remote 10.77.0.11 dstport 4789; \
     ip addr add 10.7.0.1/24 dev access";
 
+const SETTINGS: [(&str, &str); 4] = [
+    ("vip_leaseduration", "60"),
+    ("vip_renewdeadline", "40"),
+    ("vip_subnet", "24"),
+    ("svc_allowed_interfaces", "trunk.7,trunk.8,trunk.9"),
+];
+
 #[test]
 fn vlan_links_are_created_balanced_and_removed() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(2, 2)?.and("x1")?)?;
@@ -42,22 +49,9 @@ fn vlan_links_are_created_balanced_and_removed() -> Result<()> {
 }
 
 fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
-    let settings = [
-        ("vip_leaseduration", "60"),
-        ("vip_renewdeadline", "40"),
-        ("vip_subnet", "24"),
-        ("svc_allowed_interfaces", "trunk.7,trunk.8,trunk.9"),
-    ];
     guest.shell("/full/ip link add link trunk name trunk.8 up type vlan id 8")?;
     guest.shell("/full/ip link add link trunk name trunk.9 type vlan id 90")?;
-    let (variables, kubeconfig) = (
-        settings.map(|(name, value)| format!("{name}={value}")).join(" "),
-        cluster.server.kubeconfig(),
-    );
-    guest.shell(&format!(
-        "svc_enable=true {variables} kube-vip manager --arp --interface eth0 --k8sConfigPath {} >/agent.log 2>&1 &",
-        kubeconfig.display()
-    ))?;
+    start_agent(cluster, guest, "")?;
     let _dhcp = Daemon::dnsmasq(cluster.lab.host("c2"), &["dhcp-range=10.7.0.50,10.7.0.50,1h"])?;
     let services = [
         ("a", 7, "10.7.0.100"),
@@ -67,12 +61,11 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
         ("e", 10, "10.10.0.100"),
     ];
     for (name, id, address) in services {
-        let metadata = format!("annotations: {{kube-vip.io/serviceVLAN: trunk.{id}}}");
-        cluster.serve_with(name, "web", &metadata, &format!("loadBalancerIP: {address}"))?;
+        serve(cluster, name, id, address)?;
     }
     let client = cluster.lab.host("c2").clone();
     eventually(TIMEOUT, "the VIP on its VLAN", || client.shell("ping -c1 -W1 10.7.0.100"))?;
-    cluster.start_agent("n2", &settings)?;
+    cluster.start_agent("n2", &SETTINGS)?;
     for vip in [[10, 7, 0, 100], [10, 7, 0, 50]] {
         eventually(TIMEOUT, "balanced traffic", || {
             let mut connection = Connection::open(&client, (vip, 80).into())?;
@@ -86,7 +79,37 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
     cluster.expect_told("c", &["10.8.0.100"])?;
     cluster.expect_event("d", "NotOnThisNode", "is not VLAN 9 of trunk")?;
     cluster.expect_event("e", "InterfaceRefused", "svc_allowed_interfaces")?;
+    clear(cluster, guest)?;
 
+    // Again with Go kube-vip's capabilities. Balancing is then kube-proxy's job.
+    cluster.agent("n2").stop()?;
+    guest.shell("kill $(cat /agent.pid)")?;
+    eventually(TIMEOUT, "the agent's exit", || guest.shell("sleep 1; kube-vip cleanup"))?;
+    start_agent(cluster, guest, "/full/setpriv --bounding-set -all,+net_admin,+net_raw")?;
+    cluster.run_pod("n2", "web")?;
+    serve(cluster, "a", 7, "10.7.0.100")?;
+    eventually(TIMEOUT, "the VIP without BPF", || client.shell("ping -c1 -W1 10.7.0.100"))?;
+    let status: serde_json::Value = serde_json::from_str(&guest.shell("kube-vip status -o json")?)?;
+    ensure!(status["data_plane"]["kind"].as_str().is_some_and(|it| it != "programs"), "{status}");
+    clear(cluster, guest)
+}
+
+fn start_agent(cluster: &Services, guest: &Guest, wrapper: &str) -> Result<()> {
+    let variables = SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" ");
+    guest.shell(&format!(
+        "svc_enable=true {variables} {wrapper} /bin/kube-vip manager --arp --interface eth0 --k8sConfigPath {} \
+         >/agent.log 2>&1 & echo $! >/agent.pid",
+        cluster.server.kubeconfig().display()
+    ))?;
+    Ok(())
+}
+
+fn serve(cluster: &mut Services, name: &str, id: u16, address: &str) -> Result<()> {
+    let metadata = format!("annotations: {{kube-vip.io/serviceVLAN: trunk.{id}}}");
+    cluster.serve_with(name, "web", &metadata, &format!("loadBalancerIP: {address}"))
+}
+
+fn clear(cluster: &mut Services, guest: &Guest) -> Result<()> {
     cluster.clear()?;
     eventually(TIMEOUT, "only the administrator's links", || {
         let links = guest.shell("sleep 1; ls /sys/class/net | xargs")?;
@@ -100,9 +123,11 @@ fn boot(cluster: &Services) -> Result<Guest> {
     let mut machine = Machine::without_program(&Kernel::named("6.12")?, &modules)?;
     machine.memory(2048);
     machine.program(&lab::program()?, Path::new("/bin/kube-vip"))?;
-    // BusyBox's shell prefers its own `ip`, which knows few link types.
-    let ip = cluster.lab.wire().shell("command -v ip")?;
-    machine.program(Path::new(ip.trim()), Path::new("/full/ip"))?;
+    // BusyBox's shell prefers its own versions, which lack options.
+    for name in ["ip", "setpriv"] {
+        let path = cluster.lab.wire().shell(&format!("command -v {name}"))?;
+        machine.program(Path::new(path.trim()), &Path::new("/full").join(name))?;
+    }
     for entry in fs::read_dir(cluster.server.kubeconfig().parent().context("no credentials")?)? {
         let path = entry?.path();
         if path.is_file() {
