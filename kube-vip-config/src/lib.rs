@@ -6,6 +6,7 @@
 //! | [`mod@file`] | the format of the file for plain hosts |
 //! | [`settings`] | flags, variables and file keys of `kube-vip manager` |
 //! | [`manifest`] | Kubernetes manifests made from settings |
+//! | [`wireguard`] | the format of the Secret with WireGuard tunnels |
 //! | [`text`] | what both readers share: encodings, YAML, quoting, "did you mean" |
 
 #![forbid(unsafe_code)]
@@ -16,3 +17,4 @@ pub mod instance;
 pub mod manifest;
 pub mod settings;
 pub mod text;
+pub mod wireguard;

@@ -16,6 +16,7 @@ use crate::plan::HeldAddress;
 use crate::publish::{self, InstanceLock, LockError};
 use crate::source::links;
 use crate::sublinks::Sublinks;
+use crate::wireguard::Tunnels;
 
 pub use self::running::Running;
 
@@ -84,6 +85,11 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     match Sublinks::new(instance).clear().await {
         Ok(found) => cleaned.removed.extend(found.then(|| "macvlan and VLAN links".to_owned())),
         Err(error) => cleaned.failed.push(format!("{error:#}")),
+    }
+    let tunnels = Tunnels::new(instance).clear(&links).await;
+    match tunnels.and_then(|found| Ok(dataplane::remove_tunnel_fence(instance)? || found)) {
+        Ok(found) => cleaned.removed.extend(found.then(|| "WireGuard tunnels".to_owned())),
+        Err(error) => cleaned.failed.push(format!("WireGuard tunnels: {error:#}")),
     }
     // Not before the addresses that they silence.
     match dataplane::remove_rules(instance) {

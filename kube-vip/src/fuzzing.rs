@@ -54,6 +54,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("status", status),
     ("stream", stream),
     ("upnp", upnp),
+    ("wireguard", wireguard),
 ];
 
 /// What a backend answers when it is looked at.
@@ -75,6 +76,14 @@ pub fn dhcp(bytes: &[u8]) {
     kube_vip_dhcp::fuzzing::dhcp(bytes);
     crate::dhcp::dhcp_record(bytes);
     let _ = crate::dhcp::parse_frame(bytes);
+}
+
+/// The Secret with WireGuard tunnels, and a userspace device's reply.
+pub fn wireguard(bytes: &[u8]) {
+    let (tunnels, errors) = kube_vip_config::wireguard::parse(bytes, &[]);
+    assert!(tunnels.len() + errors.len() > 0 && !errors.concat().contains(['\n', '=']));
+    let _ =
+        crate::wireguard::parse_stats(&String::from_utf8_lossy(bytes)).map(|it| it.handshake_age());
 }
 
 /// A record of the programs' ring buffer.

@@ -31,6 +31,7 @@ pub mod report;
 pub mod source;
 pub mod sublinks;
 pub mod upnp;
+pub mod wireguard;
 
 pub use kube_vip_config::{config, file, manifest, settings};
 use kube_vip_config::{instance, text};

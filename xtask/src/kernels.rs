@@ -159,6 +159,19 @@ pub(crate) fn gateways(arguments: &[String]) -> Result<Option<(&'static str, Pat
     Ok(Some(("KUBE_VIP_GATEWAYS", Store::with(&[], &[GATEWAYS])?.join(GATEWAYS.name))))
 }
 
+const WIREGUARD: Tools =
+    Tools { name: "wireguard", packages: &["wireguard-go", "wireguard-tools"], ..ROUTERS };
+
+/// Like [`gateways`] for wireguard-go and `wg`.
+pub(crate) fn wireguard(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
+    if !are_needed(arguments, "suites", &["wireguard::"])
+        && !are_needed(arguments, PROGRAM, &["kernels::wireguard::"])
+    {
+        return Ok(None);
+    }
+    Ok(Some(("KUBE_VIP_WIREGUARD", Store::with(&[], &[WIREGUARD])?.join(WIREGUARD.name))))
+}
+
 /// What has been fetched, for one process at a time.
 struct Store {
     directory: PathBuf,

@@ -177,9 +177,9 @@ fn peers(args: &Args) -> Result<Variables> {
     let mut variables = vec![("KUBE_VIP_KUBERNETES", kubernetes.directory().into())];
     let kernels = kernels::ensure_for(&args.arguments, args.toolchain)?;
     variables.extend(kernels.map(|kernels| (kernels::VARIABLE, kernels.into())));
-    variables.extend(
-        kernels::gateways(&args.arguments)?.map(|(name, directory)| (name, directory.into())),
-    );
+    for tools in [kernels::gateways, kernels::wireguard] {
+        variables.extend(tools(&args.arguments)?.map(|(name, directory)| (name, directory.into())));
+    }
     if kernels::need_routers(&args.arguments) {
         let (name, directory) = kernels::routers()?;
         variables.push((name, directory.into()));

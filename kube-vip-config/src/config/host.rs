@@ -10,7 +10,8 @@ use ipnet::IpNet;
 
 use super::{
     Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, Network,
-    PortRange, ReplyDevices, Routing, ServicesByName, Vip, VipInterface, Vips, XdpMode,
+    PortRange, ReplyDevices, Routing, ServicesByName, Tunnel, Vip, VipInterface, Vips, WireGuard,
+    XdpMode,
 };
 
 /// Whoever restarts an agent has done so by then.
@@ -45,6 +46,8 @@ pub struct Config {
     pub network: Arc<Network>,
     /// How routers learn of VIPs, where they do.
     pub routing: Option<Routing>,
+    /// The tunnels, in WireGuard mode.
+    pub wireguard: Option<Arc<WireGuard>>,
     /// Announce by gratuitous ARP and unsolicited neighbour advertisements.
     pub gratuitous_arp: bool,
     /// Leave to others what they answer for when it is first to be owned.
@@ -110,6 +113,7 @@ impl Config {
             services: ServicesByName::new(),
             network: Arc::default(),
             routing: None,
+            wireguard: None,
             gratuitous_arp: true,
             conflict_detection: true,
             announce_interval: Duration::from_secs(3),
@@ -149,6 +153,17 @@ impl Config {
             Some(VipInterface::Named(name)) => Some(name),
             Some(VipInterface::Auto | VipInterface::OneOf(_) | VipInterface::Missing) => None,
         }
+    }
+
+    /// A VIP's WireGuard tunnel.
+    pub fn tunnel(&self, vip: &IpAddr) -> Option<&Tunnel> {
+        self.wireguard.as_ref()?.tunnels.get(vip).map(Arc::as_ref)
+    }
+
+    /// The VIPs that cannot be served in WireGuard mode.
+    pub fn vips_without_tunnel(&self) -> impl Iterator<Item = &IpAddr> {
+        let vips = self.wireguard.iter().flat_map(|_| self.vips.addresses());
+        vips.filter(|vip| self.tunnel(vip).is_none())
     }
 
     /// Whether another one is equal to this but for its VIPs and Services.

@@ -13,6 +13,7 @@ mod routing;
 pub(crate) mod rules;
 mod service;
 mod vip;
+mod wireguard;
 
 pub use balancer::{
     AllDown, Forwarding, HttpBackend, HttpBalancer, LoadBalancer, NatSource, NoBackend,
@@ -37,3 +38,4 @@ pub use routing::{
 pub use rules::{is_link_local, is_network, unfit_as_vip};
 pub use service::{ChangedPorts, Service, ServicePorts, ServicesByName, Trouble};
 pub use vip::{Announce, Holding, Owner, Vip, VipInterface, Vips};
+pub use wireguard::{Key, Tunnel, WireGuard};

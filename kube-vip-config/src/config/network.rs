@@ -127,7 +127,12 @@ impl LinkGroups {
         Self { macvlan: first, vlan: first + 1, deleted: first + 2 }
     }
 
-    /// All three.
+    /// Its WireGuard devices.
+    pub fn wireguard(self) -> u32 {
+        self.macvlan + 3
+    }
+
+    /// Those of macvlans and VLAN links.
     pub fn all(self) -> [u32; 3] {
         [self.macvlan, self.vlan, self.deleted]
     }

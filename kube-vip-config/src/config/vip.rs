@@ -107,6 +107,8 @@ pub enum Announce {
     Routers,
     /// By a route in a kernel table, which a routing daemon reads.
     Table,
+    /// By its owner's handshake with a WireGuard hub.
+    WireGuard,
 }
 
 /// Where a VIP is a local address.

@@ -32,6 +32,8 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     if settings.is_on("cp_enable") {
         list.always(&["cp_enable", "cp_namespace"]);
         list.changed(&["vip_ddns", "cp_detect"]);
+    } else if settings.is_on("vip_wireguard") {
+        list.changed(&["cp_namespace"]);
     }
     if settings.is_on("svc_enable") {
         list.always(&["svc_enable", "svc_leasename"]);

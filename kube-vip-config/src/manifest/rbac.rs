@@ -85,6 +85,10 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
     {
         documents.extend(secret(settings, "kube-vip-routers", name, &["list", "watch"]));
     }
+    if settings.is_on("vip_wireguard") {
+        let name = format!("{}/{}", settings.text("cp_namespace"), crate::wireguard::SECRET);
+        documents.extend(secret(settings, "kube-vip-wireguard", &name, &["get"]));
+    }
     documents
 }
 

@@ -31,11 +31,16 @@ impl Duties {
         let is_said = is_on("cp_enable") || is_on("svc_enable");
         Self {
             services: !is_said || is_on("svc_enable"),
-            balances: !is_said || is_on("svc_enable") || is_on("lb_enable") || is_raft(settings),
+            balances: !is_said
+                || is_on("svc_enable")
+                || is_on("lb_enable")
+                || is_on("vip_wireguard")
+                || is_raft(settings),
             routes: is_on("bgp_enable") || is_on("vip_routingtable"),
             labels: !is_said || is_on("enable_node_labeling"),
             elects_each: !is_said
                 || is_on("svc_election")
+                || is_on("svc_enable") && is_on("vip_wireguard")
                 || is_on("per_service_election_on_demand"),
         }
     }
@@ -61,6 +66,14 @@ pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
     if !role && duties.services {
         rules.push(rule(&[""], &["namespaces"], &["list", "watch"]));
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "watch"]));
+    }
+    if !role
+        && settings.is_on("vip_wireguard")
+        && (settings.is_on("cp_enable") || !settings.is_on("svc_enable"))
+    {
+        let mut api_servers = rule(&["discovery.k8s.io"], &["endpointslices"], &["get"]);
+        api_servers["resourceNames"] = json!(["kubernetes"]);
+        rules.push(api_servers);
     }
     if duties.elects_each || role {
         rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));

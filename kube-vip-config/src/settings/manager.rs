@@ -27,6 +27,8 @@ pub struct Manager {
     pub bgp: Option<Bgp>,
     /// The table of [`Mode::RoutingTable`].
     pub table: Option<RoutingTable>,
+    /// The namespace of the Secret of [`Mode::WireGuard`].
+    pub wireguard_namespace: Option<String>,
     /// Virtual IPs that routers learn of are addresses of the interface too.
     pub attaches: bool,
     /// Virtual IPs on `lo` have global scope.
@@ -85,13 +87,14 @@ pub enum Mode {
 impl Mode {
     /// Whether routers lead packets to the nodes.
     pub fn is_routed(self) -> bool {
-        self.announce() != Announce::Link
+        matches!(self, Self::Bgp | Self::RoutingTable)
     }
 
     /// How the network learns of each virtual IP.
     pub fn announce(self) -> Announce {
         match self {
-            Self::Arp | Self::WireGuard => Announce::Link,
+            Self::Arp => Announce::Link,
+            Self::WireGuard => Announce::WireGuard,
             Self::Bgp => Announce::Routers,
             Self::RoutingTable => Announce::Table,
         }

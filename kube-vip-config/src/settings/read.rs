@@ -83,6 +83,7 @@ impl Reader<'_> {
             mode,
             bgp: (mode == Mode::Bgp).then(|| self.bgp()),
             table: (mode == Mode::RoutingTable).then(|| self.table()),
+            wireguard_namespace: (mode == Mode::WireGuard).then(|| s.text("cp_namespace").into()),
             attaches: mode == Mode::Bgp && s.is_on("bgp_attach_ip_to_interface"),
             global_scope: s.is_on("vip_interfaceloglobal"),
             interface: self.some("vip_interface"),
@@ -222,7 +223,7 @@ impl Reader<'_> {
         let s = self.settings;
         let agreement = self.agreement();
         let balances = match &agreement {
-            Agreement::Lease => s.is_on("lb_enable"),
+            Agreement::Lease => s.is_on("lb_enable") || mode == Mode::WireGuard,
             // The owner need not be a node whose API server answers.
             Agreement::Raft(_) => true,
             // Nobody says which nodes there are.
@@ -427,7 +428,8 @@ impl Reader<'_> {
 
     fn services(&mut self, mode: Mode) -> Services {
         let s = self.settings;
-        let elect_each = s.is_on("svc_election");
+        // A tunnel must follow its Service's Pods under policy Local.
+        let elect_each = s.is_on("svc_election") || mode == Mode::WireGuard;
         // As in the Go program.
         let elected =
             !mode.is_routed() || mode == Mode::RoutingTable && s.is_on("vip_leaderelection");

@@ -119,6 +119,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         others.map(|peer| (peer.id.clone(), speaker::is_there(view, peer))).collect()
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
+        && old.config.wireguard == new.config.wireguard
         && old.forwards == new.forwards
         && old.config.network == new.config.network
         && old.external_addresses == new.external_addresses

@@ -7,7 +7,7 @@ use super::ownership::Ownership;
 use super::places::Places;
 use super::{
     BackendNetworks, Clients, DataPlane, Desired, Last, detours, frontends, mss, network, nodes,
-    ownership, proxies, routes, seed, uplinks,
+    ownership, proxies, routes, seed, uplinks, wireguard,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -48,6 +48,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     Desired {
         addresses,
         announcements,
+        wireguard: wireguard::plan(view, &vips),
         proxies: proxies::plan(view, &vips),
         statuses,
         news,
@@ -90,7 +91,11 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
 /// Plans these ports of Services again, which others serve now than the view has it. False, and nothing is different,
 /// where more than these ports would be.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    if routes::may_change(view, changed) || !follow_frontends(view, desired, changed) {
+    // The rules of tunnels list their backends.
+    if view.config.wireguard.is_some()
+        || routes::may_change(view, changed)
+        || !follow_frontends(view, desired, changed)
+    {
         return false;
     }
     for (port, new) in changed {

@@ -29,6 +29,8 @@ pub struct Desired {
     pub dataplane: DataPlane,
     /// For the announcers.
     pub announcements: Announcements,
+    /// For the WireGuard driver.
+    pub wireguard: super::WireGuardPlan,
     /// For the proxy: where it may listen.
     pub proxies: BTreeMap<SocketAddr, Proxy>,
     /// For the Kubernetes API: what Services should say.
@@ -441,6 +443,8 @@ pub enum Way {
     /// To a host without agent, or to one that would not answer through this one: by address
     /// translation, to the next hop of that name.
     Nat(String),
+    /// To another host, routed and masqueraded by the kernel of this one, which has that id.
+    Kernel(String),
     /// Not now, for this reason; it is left out of the table.
     None(String),
 }

@@ -49,9 +49,13 @@ pub(super) fn plan(
             }
             known => reuse(known, of_service(places, balancer, place.0)),
         };
-        is_served.then(|| (*place, frontend()))
+        is_served
+            .then(|| (*place, frontend()))
+            .filter(|(_, it)| !by_rules(view) || it.delegated.is_none())
     };
-    let services = if by_rules(view) { &ServicePorts::default() } else { &view.ports };
+    // Like Go kube-vip, WireGuard mode needs no service proxy.
+    let is_left_to_proxy = by_rules(view) && view.config.wireguard.is_none();
+    let services = if is_left_to_proxy { &ServicePorts::default() } else { &view.ports };
     if let (Some(last), Some(changes)) = (same, changes)
         && let Some(changed) = changes.places(&last, view)
     {
@@ -180,6 +184,7 @@ fn with_pods(places: &Places<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> 
     let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == v4);
     let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
+        && places.view.config.wireguard.is_none()
         && !nat::is_from_node(balancer);
     if !is_plain || !backends.all(is_usual) {
         let mut frontend = frontend(places, balancer, vip);
@@ -238,7 +243,7 @@ fn unserved(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
         host_address: !balancer.bind_to_vip,
         routed,
         // A reply to a routed VIP might come to any host.
-        from_node: routed || nat::is_from_node(balancer),
+        from_node: routed && places.view.config.wireguard.is_none() || nat::is_from_node(balancer),
         silent: balancer.no_backend == NoBackend::Drop,
         rate_limit: balancer.rate_limit,
         sources: balancer.source_ranges.as_ref().map(sources),

@@ -32,6 +32,7 @@ mod statuses;
 mod tests;
 mod uplinks;
 mod vips;
+mod wireguard;
 
 pub use self::announcements::{Announcement, Announcements};
 pub use self::changes::has_foreign_addresses;
@@ -50,6 +51,7 @@ pub use self::peers::{standings, targets};
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
 pub use self::statuses::{Extras, Status};
+pub use self::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 pub use desired::{
     Backend, Clients, DataPlane, Desired, Detour, Frontend, Grant, HeldAddress, Mss, NextHop, Node,
     Pods, Proxy, Through, Uplink, Upstream, Vip, Way, Ways,

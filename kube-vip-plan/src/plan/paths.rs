@@ -80,7 +80,7 @@ pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, Path
     let balances = config.load_balancers.iter().any(uses_peers)
         || view.ports.values().any(|it| uses_peers(it));
     let mut targets = BTreeMap::new();
-    if !balances || view.forwards.is_some() {
+    if !balances || view.forwards.is_some() || config.wireguard.is_some() {
         return targets;
     }
     for v4 in [true, false] {

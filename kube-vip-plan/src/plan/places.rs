@@ -8,7 +8,9 @@ use std::sync::Arc;
 use kube_vip_base::Symbol;
 
 use super::vips::Vips;
-use super::{Backend, Detour, Node, Through, Way, Ways, nat, nodes, peers, seed, uplinks};
+use super::{
+    Backend, Detour, Node, Through, Way, Ways, nat, nodes, peers, seed, uplinks, wireguard,
+};
 use crate::config::{self, Forwarding, LoadBalancer, Peer};
 use crate::view::{Hop, Mac, View};
 
@@ -104,6 +106,7 @@ impl<'a> Places<'a> {
         let runs_on = |peer: &&Peer| Some(&*peer.id) == host || peer.addresses.contains(&address);
         let peer = config.remote_peers.iter().find(runs_on);
         let way = match (method, peer) {
+            _ if config.wireguard.is_some() => wireguard::way(view, balancer),
             _ if method != Forwarding::Local && view.forwards.is_some() => {
                 let forwards = view.forwards.clone().unwrap_or_default();
                 nat::by_rules(view, &forwards, address)

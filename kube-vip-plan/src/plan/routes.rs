@@ -83,7 +83,7 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&Last<'_>>) -> Option<
         match vip.announce {
             Announce::Routers => bgp.push((*address, vip.attributes.clone())),
             Announce::Table => table.extend(route_link(view, address).map(|it| (*address, it))),
-            Announce::Link => {}
+            Announce::Link | Announce::WireGuard => {}
         }
     }
     let last = last.and_then(|last| last.desired.announcements.routing.as_ref());
@@ -101,7 +101,8 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&Last<'_>>) -> Option<
 pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
     let vip = view.config.vips.get(address)?;
     let drained = view.drained.then_some(Withheld::Drained);
-    let converging = (!view.converged).then_some(Withheld::Converging);
+    let converging =
+        (!view.converged && view.config.wireguard.is_none()).then_some(Withheld::Converging);
     drained.or_else(|| obstacle(view, vips, address, vip)).or(converging)
 }
 
@@ -160,6 +161,7 @@ pub(super) fn device<'a>(
     let is_down = vip.needs_local_server && is_server_up(view) == Some(false);
     match &vip.holding {
         _ if is_down || !owns && vip.owner != Owner::Everyone => None,
+        _ if vip.announce == Announce::WireGuard => Some(super::wireguard::link(view, address)?.0),
         Holding::Interface => view.config.interface_of(address).map(String::as_str),
         Holding::Device(name) => Some(name.as_str()),
         Holding::Nowhere => None,

@@ -362,7 +362,7 @@ fn words_choose_the_ways() {
             Way::Peer => "peer",
             Way::Tunnel => "tunnel",
             Way::Link(_) => "link",
-            Way::Nat(_) => "nat",
+            Way::Nat(_) | Way::Kernel(_) => "nat",
             Way::None(reason) => {
                 assert!(reason.contains(word.word()), "{reason}");
                 "-"

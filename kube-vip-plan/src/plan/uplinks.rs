@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Uplink, choose_hooks};
-use crate::config::{Config, XdpMode};
+use super::{Uplink, choose_hooks, wireguard};
+use crate::config::{Config, LinkGroups, XdpMode};
 use crate::view::{Link, Mac, View};
 
 /// Kinds of devices that overlay networks of clusters are made of.
@@ -14,7 +14,8 @@ const OVERLAYS: [&str; 4] = ["vxlan", "geneve", "ipip", "wireguard"];
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
-    let mut uplinks = choose_hooks(config.xdp_mode, config.interfaces(), &view.links);
+    let names = config.interfaces().chain(wireguard::uplinks(view));
+    let mut uplinks = choose_hooks(config.xdp_mode, names, &view.links);
     let is_stacked_macvlan =
         |link: &Link| link.kind == "macvlan" && link.parent.is_some_and(|it| is_one(view, it));
     for (name, uplink) in
@@ -58,11 +59,13 @@ pub(super) fn is_one(view: &View, interface: u32) -> bool {
 /// The devices that carry replies to other hosts' Pods instead of the uplinks.
 pub(super) fn reply_devices(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
+    let tunnels = LinkGroups::of(&config.instance).wireguard();
     let wanted = |(name, link): &(&String, &Link)| {
         let readable = link.mac != Mac::default() || link.lacks_ethernet;
         let by_kind = config.reply_devices.by_kind && OVERLAYS.contains(&link.kind.as_str());
         let named = config.reply_devices.name(name) || by_kind;
-        readable && named && config.interfaces().all(|uplink| uplink != *name)
+        let is_tunnel = link.group == tunnels;
+        readable && named && !is_tunnel && config.interfaces().all(|uplink| uplink != *name)
     };
     let devices = view.links.iter().filter(wanted);
     devices

@@ -1,6 +1,7 @@
 //! The drivers that change the host, and the order in which they act: build new, switch, retire old.
 
 mod kernel;
+mod wireguard;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,12 +25,14 @@ use crate::peers::Peers;
 use crate::plan::{Desired, HeldAddress};
 use crate::proxy::Proxies;
 use crate::sublinks::Sublinks;
+use crate::wireguard::Tunnels;
 
 /// No driver calls another: what one needs of another passes through here.
 pub(super) struct Drivers {
     pub(super) addresses: Addresses,
     pub(super) sublinks: Sublinks,
     pub(super) proxies: Proxies,
+    pub(super) tunnels: Tunnels,
     pub(super) dataplane: dataplane::Driver,
     pub(super) announcers: Vec<Box<dyn Announcer>>,
     /// Replication of connections to other agents, where VIPs fail over.
@@ -107,6 +110,7 @@ impl Drivers {
         if !transition.to.addresses.is_empty() {
             self.dataplane.refresh_rules();
         }
+        self.tunnels.build(&transition.to.wireguard, transition.is_audit).await;
         for driver in self.kernel() {
             driver.build(transition, outcome).await;
         }
@@ -151,16 +155,19 @@ impl Drivers {
         for driver in self.kernel() {
             driver.retire(transition, outcome).await;
         }
+        self.connect_tunnels(transition, outcome).await;
     }
 
     /// Takes back everything that the drivers have done to the host; after [`Self::stop_announcing`].
     pub(super) async fn close(&mut self) {
-        if let Err(error) = self.dataplane.fence().give_up_all() {
+        let fence = self.dataplane.fence();
+        if let Err(error) = fence.give_up_all() {
             warn!("{error}");
         }
         for driver in self.kernel() {
             driver.close().await;
         }
+        self.close_tunnels(&fence).await;
     }
 
     pub(super) async fn stop_announcing(&mut self) {

@@ -151,6 +151,7 @@ impl Agent {
         }
         let state = &mut *self.state.lock().await;
         state.drivers.renew(&state.desired).await;
+        state.drivers.tunnels.poll().await;
         if let Some(cluster) = &mut state.cluster {
             cluster.reporter.sessions(&state.drivers.sessions());
         }

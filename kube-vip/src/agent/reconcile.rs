@@ -238,7 +238,10 @@ impl Agent {
                 link.carrier = true;
             }
         }
-        let eligibility = Eligibility { fenced, leaving, links: &links };
+        let unservable =
+            state.config.vips_without_tunnel().chain(state.drivers.tunnels.abandoned());
+        let unservable: Vec<_> = unservable.copied().collect();
+        let eligibility = Eligibility { fenced, leaving, links: &links, unservable: &unservable };
         self.election.set_eligibility(&self.written, eligibility);
     }
 

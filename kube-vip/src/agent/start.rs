@@ -42,6 +42,7 @@ use crate::source::Source;
 use crate::source::links::{self, Links};
 use crate::sublinks::Sublinks;
 use crate::view::View;
+use crate::wireguard::Tunnels;
 
 /// Events of the kernel programs that may wait for their readers.
 const EVENTS: usize = 64;
@@ -151,6 +152,7 @@ pub(super) async fn run(
         addresses,
         sublinks: Sublinks::new(&config.instance),
         proxies: Proxies::default(),
+        tunnels: Tunnels::new(&config.instance),
         dataplane: dataplane.commit(),
         announcers,
         peers,

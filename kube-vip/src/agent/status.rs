@@ -6,6 +6,7 @@ mod peers;
 mod quorum;
 mod routing;
 mod services;
+mod wireguard;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -56,7 +57,10 @@ fn head(state: &State) -> Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
-        ready: state.ready && unheard.is_none() && stale.is_none(),
+        ready: state.ready
+            && unheard.is_none()
+            && stale.is_none()
+            && wireguard::unready(state).is_none(),
         config: ConfigStatus {
             path: state.config_path.display().to_string(),
             refused: state.refused.clone(),
@@ -76,10 +80,16 @@ fn head(state: &State) -> Status {
         services: Vec::new(),
         frontends: Vec::new(),
         proxies: proxies(state),
+        wireguard: wireguard::tunnels(state),
         dhcp: network::dhcp(state),
         upnp: network::upnp(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
-        warnings: state.firewall_warnings.clone(),
+        warnings: state
+            .firewall_warnings
+            .iter()
+            .chain(wireguard::warnings(state))
+            .cloned()
+            .collect(),
         notices: config
             .notices
             .iter()
@@ -117,6 +127,7 @@ pub(super) fn verdict(state: &State) -> Verdict {
             .cloned()
             .or(trouble)
             .or_else(beginning)
+            .or_else(|| wireguard::unready(state))
             .or_else(|| state.drivers.unheard())
             .or_else(|| state.cluster.as_ref()?.staleness()),
     }
@@ -299,6 +310,7 @@ fn vips<'a>(
                     remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
                 });
             let route = routing::route(state, address, unheard.as_deref());
+            let tunnel = state.config.tunnel(address).map(|it| &it.name);
             let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
             let Changes { transitions, takeovers } = state.owners.changes(address);
             VipStatus {
@@ -307,9 +319,8 @@ fn vips<'a>(
                 owned: vip.grant.is_some() && (lease.is_some() || !deadlines),
                 owner: vip.owner.map(|owner| owner.to_string()),
                 held: vip.held,
-                interface: state
-                    .config
-                    .interface_of(address)
+                interface: tunnel
+                    .or(state.config.interface_of(address))
                     .map_or("none", String::as_str)
                     .to_owned(),
                 lease_name: lease_name(address).filter(|_| is_elected),
@@ -423,7 +434,7 @@ fn health(health: &Health) -> HealthStatus {
 fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<BackendStatus> {
     let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
         Way::None(_) => 0,
-        Way::Here | Way::Peer | Way::Tunnel | Way::Link(_) | Way::Nat(_) => {
+        Way::Here | Way::Peer | Way::Tunnel | Way::Link(_) | Way::Kernel(_) | Way::Nat(_) => {
             u32::from(backend.share())
         }
     };
@@ -442,7 +453,7 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
                 Way::Here => (BackendWay::Here, None),
                 Way::Peer | Way::Link(_) => (BackendWay::Peer, None),
                 Way::Tunnel => (BackendWay::Tunnel, None),
-                Way::Nat(_) => (BackendWay::Nat, None),
+                Way::Nat(_) | Way::Kernel(_) => (BackendWay::Nat, None),
                 Way::None(reason) => (BackendWay::None, Some(reason.clone())),
             };
             let reason = reason.or_else(|| nobody.clone());

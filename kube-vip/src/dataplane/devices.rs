@@ -13,6 +13,9 @@ use super::maps::Maps;
 use super::sync::SyncError;
 use crate::plan::DataPlane;
 
+/// The size of `UPLINKS`.
+const MAX_UPLINKS: usize = 64;
+
 /// The content of these maps.
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Devices {
@@ -24,7 +27,13 @@ pub(super) struct Devices {
 impl Devices {
     pub(super) fn of(desired: &DataPlane) -> Self {
         let mut all = Self::default();
-        for uplink in desired.uplinks.values() {
+        // There may be hundreds of tunnels. The programs need no entry for them, only `kube-vip explain` does.
+        let (tunnels, ethernet): (Vec<_>, Vec<_>) =
+            desired.uplinks.values().partition(|it| it.lacks_ethernet);
+        for uplink in ethernet.into_iter().chain(tunnels) {
+            if uplink.lacks_ethernet && all.uplinks.len() >= MAX_UPLINKS {
+                break;
+            }
             let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
             all.uplinks.insert(uplink.index, own);
             all.vip_macs.extend(uplink.macvlan_vips.iter().map(|vip| (Address::from(*vip), own)));

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::lease::{LEASES, Lease};
 
-use super::claims::Claims;
+use super::claims::{Claims, TunnelFence};
 use super::sys::read_batches;
 use crate::host::boot_time;
 use crate::host::memory::pack;
@@ -35,6 +35,8 @@ struct Inner {
     ended: BTreeSet<u32>,
     /// VIPs whose grant was taken up and has been withdrawn since.
     lapsed: BTreeSet<IpAddr>,
+    /// In WireGuard mode, it gets a copy of each term.
+    tunnels: Option<TunnelFence>,
 }
 
 /// Where the kernel looks a lease up.
@@ -107,6 +109,7 @@ impl Fence {
                 known: BTreeMap::new(),
                 ended: BTreeSet::new(),
                 lapsed: BTreeSet::new(),
+                tunnels: None,
             })),
         }
     }
@@ -137,6 +140,7 @@ impl Fence {
         known.offered = None;
         let Some((index, _)) = known.taken_up else { return Ok(()) };
         inner.end(index)?;
+        inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
         // Not before: whoever tries once more must not be told that it has ended.
         if let Some(known) = inner.known.get_mut(vip) {
             known.taken_up = None;
@@ -188,7 +192,8 @@ impl Fence {
             known.taken_up = None;
         }
         // Also where an earlier agent had taken it up.
-        inner.end(index)
+        inner.end(index)?;
+        inner.write_tunnel(vip).map_err(|error| failed(index, error))
     }
 
     /// The same with everything that was taken up.
@@ -229,6 +234,31 @@ impl Fence {
             Leases::None => false,
         };
         !kept || self.remaining(vip).is_some()
+    }
+
+    /// Lets the WireGuard tunnels at these listen ports send only while this host owns their VIPs.
+    pub(crate) fn fence_tunnels(
+        &self,
+        instance: &str,
+        ports: &BTreeMap<IpAddr, u16>,
+    ) -> io::Result<()> {
+        let write_rules = match &mut self.lock().tunnels {
+            Some(tunnels) => tunnels.configure(ports),
+            none => none.insert(TunnelFence::open(instance)?).configure(ports),
+        };
+        write_rules()?;
+        ports.keys().try_for_each(|vip| self.lock().write_tunnel(vip))
+    }
+
+    /// Whether a VIP's tunnel may send now.
+    pub(crate) fn is_tunnel_open(&self, vip: &IpAddr) -> bool {
+        self.lock().tunnels.as_ref().is_some_and(|it| it.is_open(vip, boot_time()))
+    }
+
+    /// Removes the fence of tunnels, which must be gone.
+    pub(crate) fn close_tunnels(&self) -> io::Result<()> {
+        let tunnels = self.lock().tunnels.take();
+        tunnels.map_or(Ok(()), TunnelFence::close)
     }
 
     /// Gives back the memory that thousands of VIPs have to spare.
@@ -272,7 +302,18 @@ impl Inner {
         let goes_on = old.epoch == term.epoch && old.holds_at(now);
         let since = if goes_on { old.since } else { now };
         self.ended.remove(&index);
+        // The writer logs a failure, and the earlier deadline stands.
+        let _ = self.write_tunnel(vip);
         self.leases.set(index, Lease { since, until: term.until, epoch: term.epoch })
+    }
+
+    /// Gives a VIP's tunnel the term that is in force, if any.
+    fn write_tunnel(&self, vip: &IpAddr) -> io::Result<()> {
+        let Some(tunnels) = &self.tunnels else { return Ok(()) };
+        let known = self.known.get(vip).and_then(|it| it.offered.zip(it.taken_up));
+        let term = known.filter(|(term, (_, epoch))| term.epoch == *epoch);
+        tunnels
+            .set(vip, Lease { until: term.map_or(0, |(term, _)| term.until), ..Lease::default() })
     }
 
     /// Ends a lease that holds now, and leaves in the map from when to when it held.

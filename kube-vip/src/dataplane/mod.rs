@@ -47,7 +47,7 @@ mod untranslated;
 mod vacated;
 mod world;
 
-pub(crate) use claims::remove_left as remove_rules;
+pub(crate) use claims::{remove_left as remove_rules, remove_tunnel_fence};
 pub(crate) use parameters::Parameters;
 pub(crate) use pins::can_pin;
 

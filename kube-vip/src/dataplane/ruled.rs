@@ -83,7 +83,8 @@ impl Ruled {
         };
         let vips = vips.map(number).collect::<Result<_, _>>()?;
         let Some(claims) = &self.claims else { return Ok(false) };
-        let result = claims.judge(Judged { interfaces, vips, lifetime: self.lifetime });
+        let result =
+            claims.judge(Judged { interfaces, vips, lifetime: self.lifetime, tunnels: false });
         let trouble = result.err().map(|error| error.to_string());
         if let Some(trouble) = trouble.as_ref().filter(|_| self.trouble != trouble) {
             warn!("the packet filter does not end what this host owns: {trouble}");

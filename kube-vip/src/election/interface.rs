@@ -94,6 +94,8 @@ pub struct Eligibility<'a> {
     pub leaving: bool,
     /// This host's interfaces.
     pub links: &'a BTreeMap<String, Link>,
+    /// The VIPs whose WireGuard tunnel this host cannot run.
+    pub unservable: &'a [IpAddr],
 }
 
 impl Eligibility<'_> {

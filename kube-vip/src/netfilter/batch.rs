@@ -53,12 +53,18 @@ pub(crate) enum Hook<'n> {
     Egress(&'n [&'n str]),
     /// When the kernel's own ARP leaves (`NF_ARP_OUT`).
     ArpOutput,
-    /// When what this host sends by IPv6 leaves (`NF_INET_LOCAL_OUT`).
+    /// When what this host sends by IP leaves (`NF_INET_LOCAL_OUT`).
     Ipv6Output,
     /// When something has arrived that is for this host itself (`NF_INET_LOCAL_IN`).
     Input,
     /// Arriving packets, after conntrack and before destination NAT.
     Prerouting,
+    /// Arriving packets, before the `raw` table.
+    PreroutingFirst,
+    /// Arriving packets, after all usual chains and just before routing.
+    PreroutingLast,
+    /// Local packets, which are routed again if their mark changes.
+    Reroute,
     /// Translates where connections go that arrive (`NF_INET_PRE_ROUTING`) …
     TranslateArriving,
     /// … and those that begin on this host.
@@ -314,6 +320,9 @@ impl Hook<'_> {
             Self::Ipv6Output => (3, 0),
             Self::Input => (1, 0),
             Self::Prerouting => (0, -150),
+            Self::PreroutingFirst => (0, -310),
+            Self::PreroutingLast => (0, 310),
+            Self::Reroute => (3, -140),
             Self::TranslateArriving => (0, -101),
             Self::TranslateOwn => (3, -101),
             Self::TranslateLeaving => (4, 99),
@@ -338,7 +347,10 @@ impl Hook<'_> {
             | Self::ArpOutput
             | Self::Ipv6Output
             | Self::Input
+            | Self::PreroutingFirst
+            | Self::PreroutingLast
             | Self::Prerouting => "filter",
+            Self::Reroute => "route",
         }
     }
 }

@@ -39,6 +39,8 @@ impl Register {
 pub(crate) enum Meta {
     /// Its EtherType, two bytes in network order.
     Protocol = 1,
+    /// Its firewall mark: four bytes in the host's order.
+    Mark = 3,
     /// The index of the interface that received it: four bytes in the host's order.
     InputInterface = 4,
     /// The protocol in its IP header, behind extension headers too: one byte.
@@ -56,6 +58,10 @@ pub(crate) enum Meta {
 pub(crate) enum Tracked {
     /// How far it is: four bytes in the host's order, [`NEW`] before its first answer.
     State = 0,
+    /// One byte, which is 1 for a reply.
+    Direction = 1,
+    /// Its mark: four bytes in the host's order.
+    Mark = 3,
     /// Where its first packet was sent to, before anything was translated.
     Target4 = 20,
     /// The same for IPv6.
@@ -160,6 +166,12 @@ pub(crate) enum Expression<'r> {
     },
     /// Has the connection come from this host, and from any port.
     Masquerade,
+    /// Sets the packet's firewall mark.
+    SetMark(Register),
+    /// Sets its connection's mark.
+    SetConnectionMark(Register),
+    /// Lowers its TCP MSS option.
+    ClampMss(Register),
     /// Refuses the packet.
     Refuse(Refusal),
     /// Counts it, for whoever reads the rules.
@@ -196,7 +208,7 @@ impl Expression<'_> {
                 /// `IP_CT_DIR_ORIGINAL`.
                 const FIRST: &[u8] = &[0];
                 it.u32(1, to.number()).u32(2, what as u32);
-                if what != Tracked::State {
+                if matches!(what, Tracked::Target4 | Tracked::Target6) {
                     it.bytes(3, FIRST);
                 }
             }),
@@ -238,6 +250,17 @@ impl Expression<'_> {
                 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: two that begin at once do not choose the same.
                 const RANDOM: u32 = 0x10;
                 it.u32(1, RANDOM);
+            }),
+            Self::SetMark(from) => put("meta", &|it| {
+                it.u32(2, Meta::Mark as u32).u32(3, from.number());
+            }),
+            Self::SetConnectionMark(from) => put("ct", &|it| {
+                it.u32(2, Tracked::Mark as u32).u32(4, from.number());
+            }),
+            Self::ClampMss(from) => put("exthdr", &|it| {
+                const MSS: u8 = 2;
+                const TCP_OPTION: u32 = 1;
+                it.bytes(2, &[MSS]).u32(3, 2).u32(4, 2).u32(6, TCP_OPTION).u32(7, from.number());
             }),
             Self::Refuse(how) => put("reject", &|it| {
                 let (kind, code) = match how {

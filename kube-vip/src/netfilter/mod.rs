@@ -10,6 +10,7 @@ mod connections;
 mod destinations;
 mod expression;
 mod filter;
+mod keys;
 mod ruleset;
 
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
@@ -21,6 +22,7 @@ pub(crate) use expression::{
     Comparison, Expression, Meta, NEW, Refusal, Register, Tracked, Verdict,
 };
 pub(crate) use filter::{Filter, FilterError};
+pub(crate) use keys::{destination, key, octets, port_set};
 pub(crate) use ruleset::Bounds;
 
 #[cfg(test)]

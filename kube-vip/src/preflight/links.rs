@@ -56,7 +56,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
         }
     }
     for (vip, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
-        if let Some(message) = ordinary(*vip, links) {
+        if let Some(message) = ordinary(*vip, config, links) {
             refuse("vip", message);
         }
     }
@@ -120,7 +120,7 @@ pub(crate) fn unfit_vip(
     links: &BTreeMap<String, Link>,
 ) -> Option<String> {
     if config.vips.get(&vip).is_some_and(Vip::is_routed) {
-        return ordinary(vip, links);
+        return ordinary(vip, config, links);
     }
     let Some(interface) = config.interface_of(&vip) else {
         return vip_elsewhere(vip, "", links);
@@ -163,8 +163,11 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
 }
 
 /// A routed VIP needs no neighbour, and may be on any device already.
-fn ordinary(vip: IpAddr, links: &BTreeMap<String, Link>) -> Option<String> {
-    links.iter().find_map(|(name, link)| ordinary_on(vip, name, link))
+fn ordinary(vip: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
+    // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
+    let mut links =
+        links.iter().filter(|(_, it)| config.wireguard.is_none() || it.kind != "wireguard");
+    links.find_map(|(name, link)| ordinary_on(vip, name, link))
 }
 
 fn ordinary_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {

@@ -20,6 +20,7 @@ mod socket;
 mod status;
 mod stream;
 mod table;
+mod wireguard;
 
 pub use columns::Style;
 pub use dump::dump;
@@ -45,3 +46,4 @@ pub use status::{
 };
 pub use stream::{LongStatus, Parts};
 pub use table::render;
+pub use wireguard::TunnelStatus;

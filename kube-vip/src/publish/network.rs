@@ -86,11 +86,11 @@ pub(super) fn render(out: &mut String, dhcp: &[DhcpStatus], upnp: &[UpnpStatus],
     table.print(out, style);
 }
 
-fn optional(value: Option<impl ToString>) -> Cell {
+pub(super) fn optional(value: Option<impl ToString>) -> Cell {
     Cell::plain(value.map_or_else(|| "-".to_owned(), |it| it.to_string()))
 }
 
-fn duration(seconds: u64) -> String {
+pub(super) fn duration(seconds: u64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -98,10 +98,10 @@ fn duration(seconds: u64) -> String {
     }
 }
 
-fn state(state: &str, error: Option<&str>) -> Cell {
+pub(super) fn state(state: &str, error: Option<&str>) -> Cell {
     match (state, error) {
         (_, Some(error)) => not_ready(&format!("{state}: {error}")),
-        ("bound" | "mapped", None) => ready(state),
+        ("bound" | "mapped" | "up", None) => ready(state),
         _ => Cell::plain(state),
     }
 }

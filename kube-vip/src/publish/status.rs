@@ -10,6 +10,7 @@ use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
 use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
+use super::wireguard::TunnelStatus;
 
 /// Everything about one instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -66,6 +67,9 @@ pub struct Status {
     /// The HTTP ports that are proxied.
     #[serde(default)]
     pub proxies: Vec<ProxyStatus>,
+    /// The WireGuard tunnels of all nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wireguard: Vec<TunnelStatus>,
     /// The DHCP clients of all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dhcp: Vec<DhcpStatus>,

@@ -16,6 +16,7 @@ use super::status::{
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus, Status,
     XdpMode,
 };
+use super::wireguard;
 use crate::text::words::printable;
 
 /// Renders the status as tables.
@@ -24,6 +25,7 @@ pub fn render(status: &Status, style: Style) -> String {
     head(&mut out, status, style);
     status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
     vips(&mut out, status, style);
+    wireguard::render(&mut out, &status.wireguard, style);
     peers(&mut out, status, style);
     services(&mut out, status, style);
     network::render(&mut out, &status.dhcp, &status.upnp, style);

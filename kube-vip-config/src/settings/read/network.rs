@@ -20,7 +20,7 @@ impl Reader<'_> {
         if !self.settings.is_on("vip_ddns") || names.is_empty() {
             return false;
         }
-        if mode.is_routed() {
+        if mode != Mode::Arp {
             self.refuse(
                 "vip_ddns",
                 "needs ARP mode (--arp), because a leased address belongs to one link",

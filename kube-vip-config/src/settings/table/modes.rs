@@ -1,6 +1,6 @@
 //! How the network learns where the virtual IP is.
 
-use crate::settings::setting::{Group, State, number, switch};
+use crate::settings::setting::{Group, number, switch};
 
 pub(super) const MODES: Group =
     Group {
@@ -20,8 +20,7 @@ pub(super) const MODES: Group =
             switch("vip_wireguard")
                 .flag("wireguard")
                 .key("enableWireguard")
-                .does("Virtual IPs are at the end of WireGuard tunnels")
-                .state(State::Stops("WireGuard comes later")),
+                .does("Publish virtual IPs through the tunnels in the Secret `wireguard`"),
             number("vip_arpRate", "3000").key("arpBroadcastRate").does(
                 "Milliseconds between two announcements of a virtual IP; less than 500 is 3000",
             ),

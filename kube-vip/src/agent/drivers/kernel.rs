@@ -49,6 +49,7 @@ impl KernelDriver for Addresses {
             self.take_over(Box::new(move |link, address| {
                 let is_its = || config.interface_of(address).is_some_and(|name| name == link);
                 config.vips.get(address).is_some_and(|vip| match vip.holding {
+                    _ if config.tunnel(address).is_some_and(|it| it.name == link) => true,
                     Holding::Interface => is_its(),
                     Holding::Device(name) => name == link || is_its(),
                     Holding::Nowhere => false,

@@ -19,8 +19,9 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
     })
 }
 
-/// Nothing for a VIP that is announced on its link. `unheard` is why no route gets out, if none does.
+/// Nothing for a VIP that is announced on its link or by a tunnel. `unheard` is why no route gets out, if none does.
 pub(super) fn route(state: &State, address: &IpAddr, unheard: Option<&str>) -> Option<RouteStatus> {
+    state.view.config.routing.as_ref()?;
     let vip = state.view.config.vips.get(address).filter(|vip| vip.is_routed())?;
     let withheld = plan::withheld(&state.view, &state.desired.dataplane.vips, address);
     let reason = withheld.map(plan::Withheld::words).or(unheard);

@@ -25,13 +25,13 @@ use kube_vip_common::table::TableSize;
 
 use super::expiry::WHILE_ATTENDED;
 use super::guard::Guard;
-use super::rules::{Judged, Moment, Part, Terms, begin, octets, renew, sets};
+use super::rules::{Judged, Moment, Part, Terms, begin, renew, sets};
 use crate::config::TransportAddr;
 use crate::dataplane::sync::server;
 use crate::dataplane::tables::{Entry, Recipe};
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, NEW, Refusal, Register, Set, Table,
-    Tracked, Verdict,
+    Tracked, Verdict, destination, key, octets, port_set,
 };
 use crate::plan::{DataPlane, Frontend, Way};
 
@@ -409,32 +409,9 @@ impl<'n> Version<'n> {
     }
 }
 
-/// Puts address, protocol and port that a packet goes to into the registers, like [`key`].
-pub(super) fn destination(v4: bool) -> [Expression<'static>; 3] {
-    let (offset, length) = if v4 { (16, 4) } else { (24, 16) };
-    [
-        Expression::Packet { offset, length, to: Register::One },
-        Expression::Load(Meta::Transport, Register::Word(length / 4)),
-        Expression::Segment { offset: 2, length: 2, to: Register::Word(length / 4 + 1) },
-    ]
-}
-
-/// A set whose elements are made by [`key`].
-pub(super) fn port_set(name: &str, v4: bool) -> Set<'_> {
-    // `TYPE_IPADDR` or `TYPE_IP6ADDR`, `TYPE_INET_PROTOCOL` and `TYPE_INET_SERVICE` of nft.
-    let (address, length) = if v4 { (7, 12) } else { (8, 24) };
-    Set { name, kind: address << 12 | 12 << 6 | 13, length, map: false, timeout: false }
-}
-
 /// Only for that protocol. Each value is there already; who reads the rules, `nft` among them, wants to
 /// know whose ports they are about.
 fn of(protocol: &[u8]) -> [Expression<'_>; 2] {
     let one = Register::One;
     [Expression::Load(Meta::Transport, one), Expression::Compare(one, Comparison::Equal, protocol)]
-}
-
-/// Each part takes whole words.
-pub(super) fn key(address: IpAddr, port: u16, protocol: Protocol) -> Vec<u8> {
-    let [high, low] = port.to_be_bytes();
-    [&octets(&address)[..], &[protocol as u8, 0, 0, 0], &[high, low, 0, 0]].concat()
 }

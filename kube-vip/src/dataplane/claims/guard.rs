@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::balance::{self, destination, key, port_set};
+use super::balance;
 use super::expiry::{self, WHILE_ATTENDED};
-use super::rules::octets;
 use crate::config::TransportAddr;
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Tracked,
-    Verdict,
+    Verdict, destination, key, octets, port_set,
 };
 use crate::plan::DataPlane;
 

@@ -20,6 +20,7 @@ mod expiry;
 mod guard;
 mod own_clients;
 mod rules;
+mod tunnels;
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -35,6 +36,7 @@ use crate::netfilter::{Batch, Filter, FilterError};
 pub(crate) use balance::Balanced;
 pub(crate) use own_clients::OwnClients;
 pub(crate) use rules::{FenceHook, Judged};
+pub(crate) use tunnels::{TunnelFence, remove_tunnel_fence};
 
 /// So long somebody waits who has to know that the kernel knows.
 const PATIENCE: Duration = Duration::from_secs(5);

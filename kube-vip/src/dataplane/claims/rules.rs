@@ -14,9 +14,11 @@ use std::time::Duration;
 use kube_vip_common::lease::Lease;
 
 use super::expiry::{self, WHILE_ATTENDED};
+use super::tunnels;
 use crate::host::boot_time;
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Verdict,
+    octets,
 };
 
 /// What is judged.
@@ -29,6 +31,8 @@ pub(crate) struct Judged {
     pub(crate) vips: BTreeMap<IpAddr, u32>,
     /// How long the rules apply after the last transaction; `None` is for ever.
     pub(crate) lifetime: Option<Duration>,
+    /// The rules fence the VIPs' [`tunnels`] instead of ARP and ICMP.
+    pub(crate) tunnels: bool,
 }
 
 /// Leases by number.
@@ -101,17 +105,18 @@ impl Part<'_> {
     }
 }
 
-fn parts(name: &str, way: FenceHook) -> Vec<Part<'_>> {
+fn parts<'n>(name: &'n str, judged: &Judged, way: FenceHook) -> Vec<Part<'n>> {
     let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
     match way {
+        _ if judged.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
         FenceHook::Egress => vec![part(Family::Device, true, true)],
         FenceHook::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
     }
 }
 
 /// Every table that there may be of that name.
-pub(super) fn tables(name: &str) -> [Table<'_>; 3] {
-    [Family::Device, Family::Arp, Family::Ipv6].map(|family| Table { family, name })
+pub(super) fn tables(name: &str) -> [Table<'_>; 4] {
+    [Family::Device, Family::Arp, Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
 /// All of it, in the place of whatever is there.
@@ -124,12 +129,12 @@ pub(super) fn whole(
 ) -> Batch {
     let Ruled { way, owned } = ruled;
     let mut batch = Batch::new();
-    for part in parts(name, way) {
+    for part in parts(name, judged, way) {
         begin(&mut batch, part, judged, owned);
         renew(&mut batch, part, judged, terms, Verdict::Accept, now);
     }
     // Last of all, so that nothing is asked of a table that is not whole.
-    for part in parts(name, way) {
+    for part in parts(name, judged, way) {
         let devices: Vec<&str> = judged.interfaces.keys().map(String::as_str).collect();
         let hook = match part.table.family {
             Family::Device => Hook::Egress(&devices),
@@ -137,6 +142,10 @@ pub(super) fn whole(
             Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
         };
         batch.add_chain(part.table, CLAIMS, Some(hook));
+        if judged.tunnels {
+            tunnels::add_rules(&mut batch, part.table, CLAIMS, judged);
+            continue;
+        }
         for rule in claims(part.table.family) {
             batch.add_rule(part.table, CLAIMS, &rule);
         }
@@ -153,7 +162,7 @@ pub(super) fn terms(
     way: FenceHook,
     now: Moment,
 ) {
-    for part in parts(name, way) {
+    for part in parts(name, judged, way) {
         renew(batch, part, judged, terms, Verdict::Accept, now);
     }
 }
@@ -190,13 +199,6 @@ fn chain(lease: u32) -> String {
 /// The set of all VIPs, and the map from those that are held to their leases.
 pub(super) fn sets(v4: bool) -> [&'static str; 2] {
     if v4 { ["vips4", "held4"] } else { ["vips6", "held6"] }
-}
-
-pub(super) fn octets(address: &IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(v4) => v4.octets().to_vec(),
-        IpAddr::V6(v6) => v6.octets().to_vec(),
-    }
 }
 
 /// Writes which VIPs are held, and until when; `then` is what becomes of packets until then.

@@ -33,7 +33,8 @@ impl Bench {
         }
         let interfaces = [("up0".to_owned(), nix::net::if_::if_nametoindex("up0").unwrap())];
         let vips = VIPS.iter().zip(0..).map(|(vip, lease)| (vip.parse().unwrap(), lease));
-        let judged = Judged { interfaces: interfaces.into(), vips: vips.collect(), lifetime: None };
+        let judged =
+            Judged { interfaces: interfaces.into(), vips: vips.collect(), ..Judged::default() };
         Self { peer, judged }
     }
 

@@ -135,17 +135,19 @@ pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
     match &backend.way {
         Way::Here | Way::Peer => backend.node.as_deref().map(Cow::Borrowed),
         Way::Tunnel => backend.node.as_deref().map(|peer| Cow::Owned(plan::Detour::tunnel(peer))),
-        Way::Link(name) | Way::Nat(name) => Some(Cow::Borrowed(name)),
+        Way::Link(name) | Way::Nat(name) | Way::Kernel(name) => Some(Cow::Borrowed(name)),
         Way::None(_) => None,
     }
 }
 
-/// Those on this host.
+/// Those that are delivered to this host's kernel.
 pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Vec<TransportAddr> {
     let mut here = Vec::new();
     for (port, frontend) in frontends {
         let backends = frontend.served_by();
-        let local = backends.iter().filter(|(_, backend)| backend.way == Way::Here);
+        let local = backends
+            .iter()
+            .filter(|(_, backend)| matches!(backend.way, Way::Here | Way::Kernel(_)));
         here.extend(local.map(|(address, _)| server(port.2, *address)));
     }
     here

@@ -324,6 +324,8 @@ impl Election for Candidates {
             let known = links.entry(vip.lease()).or_default();
             *known = link.max(*known);
         }
+        let unservable = eligibility.unservable.iter().filter_map(|vip| config.vips.get(vip));
+        links.extend(unservable.map(|vip| (vip.lease(), None)));
         // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
         for client in config.network.dhcp.values() {
             if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())

@@ -67,6 +67,7 @@ impl Cluster {
 
     fn terms<'a>(&'a self, claims: &'a Claims) -> Terms<'a> {
         let grounds = Grounds {
+            wireguard: None,
             rules: self.manager.services.as_ref().unwrap(),
             nodes: &self.nodes,
             told: &UNTOLD,

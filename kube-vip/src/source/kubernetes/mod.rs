@@ -25,6 +25,7 @@ mod services;
 mod shares;
 mod source_ranges;
 mod uplink;
+mod wireguard;
 mod wishes;
 
 pub(crate) use lease_name::lease_name;

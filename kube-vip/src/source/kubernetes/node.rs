@@ -22,12 +22,12 @@ use super::pace::Pace;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
 use super::uplink::{self, Uplinks};
-use super::{network, own_links, room, services};
+use super::{network, own_links, room, services, wireguard};
 use crate::config::{
     Config, ConfigError, DhcpBindings, Limits, ServicePorts, VipInterface, is_link_local,
 };
 use crate::preflight;
-use crate::settings::Manager;
+use crate::settings::{Manager, Mode};
 use crate::source::links::{self, Links};
 use crate::source::names::{Names, Wanted};
 use crate::source::{Change, Source};
@@ -71,9 +71,18 @@ pub async fn follow_with_dhcp(
     bindings: watch::Receiver<Option<DhcpBindings>>,
 ) -> anyhow::Result<(Source, Watches)> {
     let all = links::follow().await.context("cannot read this host's interfaces")?;
+    if manager.mode == Mode::WireGuard {
+        // Go kube-vip's manifests name a tunnel here.
+        let links = all.borrow();
+        manager.interface.take_if(|name| {
+            links
+                .get(preflight::first_name(name, &links).unwrap_or(name))
+                .is_none_or(|it| it.mac == Mac::default())
+        });
+    }
     let Uplinks { first: interface, device, default_route } =
         uplink::find(&manager, &all.borrow().clone()).await?;
-    if !manager.mode.is_routed() {
+    if manager.mode == Mode::Arp {
         uplink::addressed(&manager, &interface, all.clone()).await;
     }
     let links = own_links::follow(all);
@@ -94,7 +103,7 @@ pub async fn follow_with_dhcp(
         }
     }
     let mut following = Following::start(server, &manager);
-    let node = Node {
+    let mut node = Node {
         claims: Claims::start(server, &manager, following.nodes()),
         server: server.clone(),
         leases: leases.map(|leases| keys(&manager, leases)).unwrap_or_default(),
@@ -105,11 +114,19 @@ pub async fn follow_with_dhcp(
         secret_routers: SecretRouters::default(),
         links,
         bindings,
+        wireguard: wireguard::Input::default(),
         room: OnceLock::new(),
         catalog: Mutex::default(),
     };
     // The Services that an earlier agent's data plane serves must be in the first configuration.
     node.claims.listed(server, &mut following).await;
+    let networks = wireguard::Networks {
+        links: node.links.clone(),
+        nodes: following.nodes(),
+        facts: node.claims.facts(),
+    };
+    let mut tunnels = wireguard::follow(server, &node.manager, networks).await;
+    node.wireguard = tunnels.borrow_and_update().clone();
     let names = following.look(|known, _| node.names(known));
     following.find(names);
     following.found().await;
@@ -132,7 +149,7 @@ pub async fn follow_with_dhcp(
         link_address_updates,
     };
     let (sender, changes) = mpsc::channel(1);
-    tokio::spawn(node.follow((config.clone(), ports.clone()), following, sender));
+    tokio::spawn(node.follow((config.clone(), ports.clone()), following, tunnels, sender));
     Ok((Source { name: NAME.to_owned(), config, ports, changes }, watches))
 }
 
@@ -163,6 +180,7 @@ struct Node {
     /// Without virtual IPs.
     links: watch::Receiver<Links>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
+    wireguard: wireguard::Input,
     /// Sizes of the maps, which stay as they were at the start.
     room: OnceLock<Limits>,
     /// What Services came to last time.
@@ -175,9 +193,10 @@ struct Node {
 
 impl Node {
     async fn follow(
-        self,
+        mut self,
         mut current: (Config, ServicePorts),
         mut following: Following,
+        mut tunnels: watch::Receiver<wireguard::Input>,
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
         let (mut pace, mut ended) = (Pace::default(), Instant::now());
@@ -188,6 +207,10 @@ impl Node {
                 () = changes.closed() => return,
                 () = following.changed() => false,
                 all = self.claims.changed(&mut news) => all,
+                Ok(()) = tunnels.changed() => {
+                    self.wireguard = tunnels.borrow_and_update().clone();
+                    true
+                }
                 Ok(()) = links.changed() => true,
                 Ok(()) = bindings.changed() => true,
             };
@@ -279,6 +302,7 @@ impl Node {
             control_plane,
             server: self.server.server(),
             names: known.names,
+            wireguard: self.wireguard.wireguard.as_deref(),
         };
         let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
         Some(Terms { claims: &self.claims, grounds, holding, leases: &self.leases })
@@ -326,6 +350,7 @@ impl Node {
             warn!("the API knows no node called {}", self.manager.node);
         }
         let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
+        self.wireguard.apply(&mut config);
         let device = self.device.as_ref();
         routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
         let (mut ports, bindings) = (ServicePorts::default(), self.bindings.borrow().clone());

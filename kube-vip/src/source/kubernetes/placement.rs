@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::lease::{self, LeaseName};
 use kube_vip_kubernetes::services::{Name, Service};
 
-use crate::config::VipInterface;
+use crate::config::{Announce, VipInterface};
 use crate::settings::Services;
 
 /// The Lease that an address hangs on whatever Services have it: all nodes come to the same, also while they
@@ -30,5 +30,5 @@ pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Opt
 /// Where a Service's addresses are to be, if not on the first uplink.
 pub(super) fn interface(rules: &Services, service: &Service) -> Option<VipInterface> {
     let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
-    own.or_else(|| rules.interface.clone())
+    own.or_else(|| rules.interface.clone()).filter(|_| rules.announce != Announce::WireGuard)
 }

@@ -384,7 +384,7 @@ impl<'a> Adding<'a, '_> {
     fn attributes(&self, service: &Service) -> (Attributes, Vec<Trouble>) {
         match self.rules.announce {
             Announce::Routers => routing::attributes(service),
-            Announce::Link | Announce::Table => Default::default(),
+            Announce::Link | Announce::Table | Announce::WireGuard => Default::default(),
         }
     }
 

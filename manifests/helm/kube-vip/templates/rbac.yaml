@@ -17,6 +17,12 @@ rules:
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
+{{- if include "kube-vip.enabled" (list $values "vip_wireguard" "wireguard") }}
+- apiGroups: [discovery.k8s.io]
+  resources: [endpointslices]
+  resourceNames: [kubernetes]
+  verbs: [get]
+{{- end }}
 {{- if include "kube-vip.services" $values }}
 - apiGroups: [""]
   resources: [services]

@@ -13,6 +13,11 @@
     {{- $roles = append $roles (dict "name" $name "namespace" $namespace "secret" (base .) "verbs" $secret.verbs) }}
   {{- end }}
 {{- end }}
+{{- if include "kube-vip.enabled" (list $values "vip_wireguard" "wireguard") }}
+  {{- $namespace := include "kube-vip.setting" (list $values "cp_namespace" "namespace") | default "kube-system" }}
+  {{- $name := printf "%s-wireguard" $values.names.cluster }}
+  {{- $roles = append $roles (dict "name" $name "namespace" $namespace "secret" "wireguard" "verbs" (list "get")) }}
+{{- end }}
 {{- if $values.rbac.create }}
 {{- range $roles }}
 ---

@@ -24,7 +24,7 @@ const LATER: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in super::super) struct Facts {
     /// The networks of Services' own addresses.
-    pub(super) service_networks: ServiceNetworks,
+    pub(in super::super) service_networks: ServiceNetworks,
     /// Namespaces whose Services may have addresses of certain networks only.
     pub(super) namespaces: Namespaces,
     /// Virtual IPs of control planes, and the Leases that say so.

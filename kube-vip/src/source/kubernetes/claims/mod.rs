@@ -34,10 +34,10 @@ use self::admission::{Admission, Estate};
 use self::contests::{Missed, Wish};
 pub(super) use self::facts::Facts;
 use self::taken::Taken;
-use super::addresses;
 use super::known::Following;
 use super::link_addresses::Told;
-use crate::config::{self, Config, ServicesByName, Trouble, VipInterface};
+use super::{addresses, wireguard};
+use crate::config::{self, Config, ServicesByName, Trouble, VipInterface, WireGuard};
 use crate::settings::{Manager, Services};
 use crate::source::duplicates::{self, Answers, Questions};
 use crate::source::links::Links;
@@ -94,6 +94,8 @@ pub(super) struct Grounds<'a> {
     /// Where this agent finds the API server.
     pub(super) server: Option<String>,
     pub(super) names: &'a Names,
+    /// In WireGuard mode, only the addresses of tunnels can be served.
+    pub(super) wireguard: Option<&'a WireGuard>,
 }
 
 /// Services with what they may have, and why others have nothing.
@@ -210,9 +212,11 @@ impl Claims {
     ) -> Judged {
         let Grounds { rules, nodes, told, links, control_plane, names, .. } = *grounds;
         let facts = self.facts.borrow();
+        // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
+        let none = Told::new();
         let estate = Estate {
             nodes,
-            told,
+            told: if grounds.wireguard.is_some() { &none } else { told },
             links,
             control_plane,
             others: &facts.control_planes,
@@ -231,6 +235,7 @@ impl Claims {
             {
                 return Err(Trouble::new("AddressRefused", why));
             }
+            grounds.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
             interfaces::check(service, interfaces.as_deref())?;
             leases::check(rules, (name, service), &facts.makers, &mut leases)?;
             taken.check(service, vips)

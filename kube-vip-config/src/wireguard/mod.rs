@@ -1,0 +1,180 @@
+//! The format of the Secret `wireguard`.
+//!
+//! Errors quote only values that have been parsed, because a key may have been pasted anywhere.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ipnet::IpNet;
+
+use crate::config::{Key, Tunnel, unfit_as_vip};
+use crate::text::yaml::{self, Entry, Value};
+use crate::text::{decode, is_dns_name, words};
+
+/// The Secret's name.
+pub const SECRET: &str = "wireguard";
+/// The key of its data.
+pub const TUNNELS: &str = "tunnels";
+
+/// The eBPF programs know 256 devices, including those of overlays and bonds.
+const MAX_TUNNELS: usize = 200;
+/// This many fit in one netlink attribute.
+const MAX_ALLOWED_IPS: usize = 1024;
+
+/// Returns the valid tunnels, and one error for each invalid one. A VIP's network must not overlap any of `reserved`,
+/// each of which comes with its description.
+pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<String>) {
+    let (mut tunnels, mut errors) = (Vec::new(), Vec::new());
+    for entry in entries(bytes).map_err(|error| errors.push(error)).unwrap_or_default() {
+        let Entry { key: name, line, .. } = &entry;
+        if !is_interface_name(name) {
+            errors.push(format!(
+                "line {line}: invalid interface name; use up to 15 letters, digits, dots, dashes and underscores"
+            ));
+            continue;
+        }
+        match tunnel(&entry).and_then(|it| check(&it, &tunnels, reserved).map(|()| it)) {
+            Ok(tunnel) => tunnels.push(tunnel),
+            Err(error) => errors.push(format!("tunnel {name} (line {line}): {error}")),
+        }
+    }
+    (tunnels, errors)
+}
+
+fn entries(bytes: &[u8]) -> Result<Vec<Entry>, String> {
+    let text = decode(bytes).ok_or("invalid text encoding; use UTF-8")?;
+    let root = yaml::parse(&text).map_err(|error| {
+        let place = error.line.map(|line| format!(" at line {line}")).unwrap_or_default();
+        format!("invalid YAML{place}; check for tabs, repeated keys and an unquoted [IPv6]:PORT")
+    })?;
+    match root.value {
+        Value::Map(all) if all.len() > MAX_TUNNELS => {
+            Err(format!("more than {MAX_TUNNELS} tunnels; let Services share addresses"))
+        }
+        Value::Map(all) if all.iter().any(|it| matches!(it.value.value, Value::Map(_))) => Ok(all),
+        _ => Err("no tunnels; write an interface name like `wg0:`, with its fields below".into()),
+    }
+}
+
+fn is_interface_name(name: &str) -> bool {
+    (1..16).contains(&name.len())
+        && !name.starts_with('.')
+        && name.chars().all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
+}
+
+/// Unknown fields are ignored, as in Go kube-vip.
+fn tunnel(entry: &Entry) -> Result<Tunnel, String> {
+    let Value::Map(all) = &entry.value.value else {
+        return Err("expected its fields, indented below it".to_owned());
+    };
+    let vip = field(all, "vip", "a unicast address like 10.0.0.100/24", vip)?;
+    let private_key = field(all, "privateKey", "the 44 characters from `wg genkey`", key)?;
+    let peer_public_key = field(all, "peerPublicKey", "the 44 characters from `wg pubkey`", key)?;
+    let peer = field(all, "peerEndpoint", "HOST:PORT or \"[IPv6]:PORT\"", peer)?;
+    let expected = format!("1 to {MAX_ALLOWED_IPS} client networks of the VIP's IP family");
+    Ok(Tunnel {
+        name: entry.key.clone(),
+        vip,
+        private_key,
+        peer_public_key,
+        endpoint: peer.0.parse().ok().map(|address| SocketAddr::new(address, peer.1)),
+        peer,
+        allowed_ips: field(all, "allowedIPs", &expected, |it| networks(it, vip.addr()))?,
+        listen_port: field(all, "listenPort", "a port from 1 to 65535, except 253 to 255", port)?,
+    })
+}
+
+fn field<T>(
+    all: &[Entry],
+    name: &str,
+    expected: &str,
+    read: impl FnOnce(&Value) -> Option<T>,
+) -> Result<T, String> {
+    match all.iter().find(|it| it.is(name)).map(|it| &it.value.value) {
+        None | Some(Value::Null) => Err(format!("missing {name}; expected {expected}")),
+        Some(value) => read(value).ok_or_else(|| format!("invalid {name}; expected {expected}")),
+    }
+}
+
+fn text(value: &Value) -> Option<&str> {
+    if let Value::Text(text) = value { Some(text.trim()) } else { None }
+}
+
+fn vip(value: &Value) -> Option<IpNet> {
+    let text = text(value)?;
+    let vip = text.parse::<IpNet>().ok().or_else(|| words::network(text))?;
+    unfit_as_vip(vip.addr()).is_none().then_some(vip)
+}
+
+/// WireGuard takes zeros to mean "no key".
+fn key(value: &Value) -> Option<Key> {
+    let bytes = STANDARD.decode(text(value)?).ok()?.try_into().ok()?;
+    (bytes != [0; 32]).then_some(Key(bytes))
+}
+
+fn peer(value: &Value) -> Option<(String, u16)> {
+    let text = text(value)?;
+    let (host, port) = match text.parse::<SocketAddr>() {
+        Ok(address) if address.ip().is_unspecified() => return None,
+        Ok(address) => (address.ip().to_string(), address.port()),
+        Err(_) => {
+            let (host, port) = text.split_once(':').filter(|(host, _)| is_dns_name(host))?;
+            (host.to_owned(), port.parse().ok()?)
+        }
+    };
+    (port != 0).then_some((host, port))
+}
+
+/// A list, or a comma-separated text as in `wg`'s files.
+fn networks(value: &Value, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
+    let texts = match value {
+        Value::List(all) => all.iter().map(|it| text(&it.value)).collect::<Option<_>>()?,
+        value => vec![text(value)?],
+    };
+    let all = texts.into_iter().flat_map(words::list).map(words::network);
+    let mut all = all.collect::<Option<BTreeSet<_>>>()?;
+    all.retain(|it| it.addr().is_ipv4() == vip.is_ipv4());
+    (1..=MAX_ALLOWED_IPS).contains(&all.len()).then_some(all)
+}
+
+/// Routing tables 253 to 255 are the kernel's own.
+fn port(value: &Value) -> Option<u16> {
+    let port = match value {
+        Value::Int(number) => u16::try_from(*number).ok()?,
+        value => text(value)?.parse().ok()?,
+    };
+    (!matches!(port, 0 | 253..=255)).then_some(port)
+}
+
+fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Result<(), String> {
+    let Tunnel { vip, listen_port, .. } = tunnel;
+    if tunnel.private_key == tunnel.peer_public_key {
+        return Err("peerPublicKey equals privateKey; use the hub's public key".to_owned());
+    }
+    let hub = tunnel.endpoint.map(|it| (IpNet::from(it.ip()), "its peerEndpoint".to_owned()));
+    let mut reserved = reserved.iter().chain(&hub);
+    if let Some((network, what)) = reserved.find(|(it, _)| it.contains(vip) || vip.contains(it)) {
+        return Err(format!(
+            "vip {vip} overlaps {network}, {what}; use a longer prefix or another network"
+        ));
+    }
+    let session = |it: &Tunnel| (it.private_key, it.peer_public_key, it.peer.clone());
+    for other in others {
+        let shared = if other.vip.addr() == vip.addr() {
+            format!("vip {}", vip.addr())
+        } else if other.listen_port == *listen_port {
+            format!("listenPort {listen_port}")
+        } else if session(other) == session(tunnel) {
+            "this privateKey at the same hub".to_owned()
+        } else {
+            continue;
+        };
+        return Err(format!("{} already uses {shared}; give each tunnel its own", other.name));
+    }
+    Ok(())
+}

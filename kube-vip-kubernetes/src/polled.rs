@@ -1,0 +1,69 @@
+//! Objects that are polled, because Go kube-vip's RBAC rules need not allow a watch.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::{Api, Resource};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::client::{Access, Occasional};
+use crate::trouble;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads single objects with the verb `get`.
+pub struct Poller(Occasional);
+
+impl Poller {
+    /// Sends no request yet.
+    pub fn new(access: Access) -> Self {
+        Self(Occasional::new(access))
+    }
+
+    /// One value of a Secret; `None` if the Secret or its key is missing.
+    ///
+    /// # Errors
+    /// The API server refused, or did not answer in time.
+    pub async fn secret(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        key: &str,
+    ) -> Result<Option<Vec<u8>>, String> {
+        let secret = self.get::<Secret>(namespace, name).await?;
+        Ok(secret.and_then(|it| Some(it.data?.remove(key)?.0)))
+    }
+
+    /// The endpoints of the Service `default/kubernetes`.
+    ///
+    /// # Errors
+    /// As for [`Self::secret`].
+    pub async fn api_servers(&mut self) -> Result<Vec<SocketAddr>, String> {
+        let slice = self.get::<EndpointSlice>("default", "kubernetes").await?.unwrap_or_default();
+        let port = slice.ports.iter().flatten().find_map(|it| u16::try_from(it.port?).ok());
+        let addresses = slice.endpoints.iter().flat_map(|it| &it.addresses);
+        Ok(addresses.filter_map(|it| Some(SocketAddr::new(it.parse().ok()?, port?))).collect())
+    }
+
+    async fn get<K>(&mut self, namespace: &str, name: &str) -> Result<Option<K>, String>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+        K: Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        let get = async { Api::namespaced(self.0.client().await?, namespace).get_opt(name).await };
+        let error = match timeout(TIMEOUT, get).await {
+            Ok(Ok(object)) => return Ok(object),
+            Ok(Err(error)) if trouble::is_forbidden(&error) => {
+                return Err("permission denied; apply `kube-vip manifest rbac --wireguard`".into());
+            }
+            Ok(Err(error)) => trouble::of_request(&error),
+            Err(_) => format!("timeout after {TIMEOUT:?}"),
+        };
+        self.0.renew();
+        Err(error)
+    }
+}

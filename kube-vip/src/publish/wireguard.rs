@@ -1,0 +1,45 @@
+//! WireGuard tunnels in the status.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::columns::{Cell, Style, Table};
+use super::network::{duration, optional, state};
+
+/// A tunnel of the Secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelStatus {
+    /// Its device.
+    pub name: String,
+    /// Its VIP.
+    pub address: IpAddr,
+    /// The hub, once its name has been resolved.
+    pub endpoint: Option<SocketAddr>,
+    /// The local UDP port.
+    pub listen_port: u16,
+    /// `connecting`, `up` or `down`; `standby` on other nodes; `unused` if this agent does not serve the VIP.
+    pub state: String,
+    /// The time since the last handshake.
+    pub handshake_seconds: Option<u64>,
+    /// Since this node connected.
+    pub received_bytes: Option<u64>,
+    /// Since this node connected.
+    pub sent_bytes: Option<u64>,
+    /// Why it is down.
+    pub error: Option<String>,
+}
+
+pub(super) fn render(out: &mut String, tunnels: &[TunnelStatus], style: Style) {
+    let mut table = Table::new(&["WIREGUARD", "VIP", "HUB", "HANDSHAKE", "STATE"]);
+    for it in tunnels {
+        table.row([
+            Cell::plain(&it.name),
+            Cell::plain(it.address.to_string()),
+            optional(it.endpoint),
+            optional(it.handshake_seconds.map(|it| duration(it) + " ago")),
+            state(&it.state, it.error.as_deref()),
+        ]);
+    }
+    table.print(out, style);
+}

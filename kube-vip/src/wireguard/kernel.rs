@@ -1,0 +1,102 @@
+//! Configures the kernel's WireGuard by generic netlink.
+
+use std::fmt::Debug;
+use std::io;
+
+use ipnet::IpNet;
+use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
+use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
+use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
+use netlink_packet_wireguard::{
+    WireguardAddressFamily as Family, WireguardAllowedIp, WireguardAllowedIpAttr as Allowed,
+    WireguardAttribute as Device, WireguardCmd, WireguardDeviceFlags, WireguardMessage,
+    WireguardPeer, WireguardPeerAttribute as Peer,
+};
+use rtnetlink::packet_core::{
+    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    ParseableParametrized,
+};
+use rtnetlink::sys::protocols::NETLINK_GENERIC;
+use rtnetlink::sys::{Socket, SocketAddr};
+
+use super::device::{KEEPALIVE, PeerStats};
+use crate::config::Tunnel;
+
+pub(super) fn configure(index: u32, tunnel: Option<&Tunnel>) -> io::Result<()> {
+    let attributes = vec![
+        Device::IfIndex(index),
+        Device::Flags(WireguardDeviceFlags::ReplacePeers),
+        Device::Fwmark(Tunnel::MARK),
+        Device::PrivateKey(tunnel.map_or([0; 32], |it| it.private_key.0)),
+        Device::ListenPort(tunnel.map_or(0, |it| it.listen_port)),
+        Device::Peers(tunnel.map(peer).into_iter().collect()),
+    ];
+    request(WireguardCmd::SetDevice, attributes, NLM_F_ACK).map(drop)
+}
+
+fn peer(tunnel: &Tunnel) -> WireguardPeer {
+    let allowed = |network: &IpNet| {
+        WireguardAllowedIp(vec![
+            Allowed::Family(if network.addr().is_ipv4() { Family::Ipv4 } else { Family::Ipv6 }),
+            Allowed::IpAddr(network.addr()),
+            Allowed::Cidr(network.prefix_len()),
+        ])
+    };
+    let mut attributes = vec![
+        Peer::PublicKey(tunnel.peer_public_key.0),
+        Peer::PersistentKeepalive(KEEPALIVE),
+        Peer::AllowedIps(tunnel.allowed_ips.iter().map(allowed).collect()),
+    ];
+    attributes.extend(tunnel.endpoint.map(Peer::Endpoint));
+    WireguardPeer(attributes)
+}
+
+pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
+    let reply = request(WireguardCmd::GetDevice, vec![Device::IfIndex(index)], NLM_F_DUMP)?;
+    let peer =
+        reply.iter().find_map(|it| if let Device::Peers(all) = it { all.first() } else { None });
+    let Some(WireguardPeer(attributes)) = peer else { return Ok(None) };
+    let mut stats = PeerStats::default();
+    for attribute in attributes {
+        match attribute {
+            Peer::LastHandshake(time) => stats.handshake = time.seconds.try_into().unwrap_or(0),
+            Peer::RxBytes(bytes) => stats.received = *bytes,
+            Peer::TxBytes(bytes) => stats.sent = *bytes,
+            _ => {}
+        }
+    }
+    Ok(Some(stats))
+}
+
+fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result<Vec<Device>> {
+    let socket = Socket::new(NETLINK_GENERIC)?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    let nlas = vec![GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned())];
+    let query = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
+    let mut family = exchange(&socket, query, 0)?.into_iter().flat_map(|it| it.nlas);
+    let id =
+        family.find_map(|it| if let GenlCtrlAttrs::FamilyId(id) = it { Some(id) } else { None });
+    let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
+    message.set_resolved_family_id(id.ok_or(io::ErrorKind::Unsupported)?);
+    Ok(exchange(&socket, message, flags)?.map(|it| it.attributes).unwrap_or_default())
+}
+
+/// Returns the first reply. Later parts of a dump only continue the allowed IPs.
+fn exchange<F>(socket: &Socket, message: GenlMessage<F>, flags: u16) -> io::Result<Option<F>>
+where
+    F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + Debug,
+{
+    let mut request = NetlinkMessage::from(message);
+    request.header.flags = NLM_F_REQUEST | flags;
+    request.finalize();
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
+    socket.send(&bytes, 0)?;
+    // A decoding error may quote the reply, which contains the private key.
+    let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(&socket.recv_from_full()?.0);
+    match reply.map_err(|_| io::ErrorKind::InvalidData)?.payload {
+        NetlinkPayload::InnerMessage(message) => Ok(Some(message.payload)),
+        NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
+        _ => Ok(None),
+    }
+}

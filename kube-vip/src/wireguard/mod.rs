@@ -1,0 +1,221 @@
+//! Driver: runs the WireGuard tunnels of the VIPs that this host owns.
+//!
+//! A device gets its peer last, when address, balancer and fence are in place: the handshake moves the hub's traffic
+//! here at once, and one that the fence drops is repeated only after 5 s.
+
+mod device;
+mod kernel;
+mod link;
+mod routes;
+mod rules;
+mod userspace;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+pub use self::device::PeerStats;
+pub(crate) use self::userspace::parse_stats;
+use crate::config::{LinkGroups, Tunnel};
+use crate::plan::{OwnedTunnel, TunnelDevice, WireGuardPlan};
+use crate::view::Link;
+
+/// WireGuard has then sent two initiations.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Reject-After-Time in the WireGuard paper.
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
+/// A host that fails to set up a tunnel for this long leaves its VIP to others …
+const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// … until this long after the first failure.
+const BACKOFF: Duration = Duration::from_secs(30);
+
+/// The tunnels of one instance.
+pub struct Tunnels {
+    group: u32,
+    rules: rules::Rules,
+    sessions: BTreeMap<String, Session>,
+    /// The time of the first failure and the last error, by VIP.
+    failures: BTreeMap<IpAddr, (Instant, String)>,
+    /// A routing table may have lost its routes.
+    has_stale_rules: bool,
+}
+
+/// A device that has its peer.
+pub struct Session {
+    config: Arc<Tunnel>,
+    device: TunnelDevice,
+    epoch: u64,
+    since: Instant,
+    /// `None` if the device has not reported its peer.
+    pub stats: Option<PeerStats>,
+    /// Why the tunnel carries no traffic.
+    pub error: Option<String>,
+}
+
+impl Tunnels {
+    /// Changes nothing yet.
+    pub fn new(instance: &str) -> Self {
+        Self {
+            group: LinkGroups::of(instance).wireguard(),
+            rules: rules::Rules::new(instance),
+            sessions: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            has_stale_rules: false,
+        }
+    }
+
+    /// Disconnects outdated devices, creates missing ones and writes the nftables rules.
+    pub async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
+        self.failures
+            .retain(|vip, (since, _)| plan.ports.contains_key(vip) && since.elapsed() < BACKOFF);
+        let is_outdated = |name: &String, session: &mut Session| {
+            let wanted = plan.owned.get(name).filter(|it| it.has_address);
+            wanted.map(|it| (&it.config, it.device, it.epoch))
+                != Some((&session.config, Some(session.device), session.epoch))
+        };
+        let ended = self.sessions.extract_if(.., is_outdated).map(|(name, it)| (name, it.device));
+        let outdated: BTreeMap<_, _> = ended.chain(plan.stale.clone()).collect();
+        self.has_stale_rules |= !outdated.is_empty();
+        // A device that fails here is gone, or will be removed or reconfigured.
+        join_all(outdated.iter().map(|(name, it)| device::configure(name, *it, None))).await;
+        for tunnel in plan.owned.values().filter(|it| it.device.is_none()) {
+            if let Err(error) = link::set_up(&tunnel.config.name, self.group).await {
+                self.fail(&tunnel.config, &error);
+            }
+        }
+        self.rules.apply(&plan.owned, is_audit);
+    }
+
+    /// Connects the tunnels that are ready. `is_open` reports the fence of a VIP.
+    pub async fn connect(
+        &mut self,
+        plan: &WireGuardPlan,
+        is_audit: bool,
+        is_open: impl Fn(&IpAddr) -> bool,
+    ) {
+        for tunnel in plan.owned.values().filter(|it| it.has_address) {
+            let Some(device) = tunnel.device else { continue };
+            let vip = tunnel.config.vip.addr();
+            match self.connect_one(tunnel, device, is_audit, is_open(&vip)).await {
+                Ok(()) => drop(self.failures.remove(&vip)),
+                Err(error) => self.fail(&tunnel.config, &error),
+            }
+        }
+    }
+
+    async fn connect_one(
+        &mut self,
+        OwnedTunnel { config, epoch, .. }: &OwnedTunnel,
+        device: TunnelDevice,
+        is_audit: bool,
+        is_open: bool,
+    ) -> anyhow::Result<()> {
+        self.rules.check()?;
+        if let Some(session) = self.sessions.get(&config.name) {
+            if is_audit {
+                routes::add(config, device.index).await?;
+            }
+            if !is_audit || session.stats.is_some() {
+                return Ok(());
+            }
+        }
+        let endpoint = config.endpoint.context("peerEndpoint has not been resolved")?;
+        ensure!(is_open, "its lease has not reached nftables");
+        rules::remove_go_rules(&config.name);
+        routes::replace(config, device.index).await?;
+        device::configure(&config.name, device, Some(Arc::clone(config))).await?;
+        // WireGuard silently ignores such a peer.
+        let stats = device::stats(&config.name, device).await?;
+        ensure!(stats.is_some(), "peerPublicKey belongs to privateKey; use the hub's public key");
+        info!(tunnel = config.name, %endpoint, "connecting to the WireGuard hub");
+        let (config, epoch, since) = (Arc::clone(config), *epoch, Instant::now());
+        self.sessions.insert(
+            config.name.clone(),
+            Session { config, device, epoch, since, stats, error: None },
+        );
+        Ok(())
+    }
+
+    fn fail(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
+        let failure =
+            self.failures.entry(tunnel.vip.addr()).or_insert((Instant::now(), String::new()));
+        failure.1 = format!("failed to set up WireGuard tunnel {}: {error:#}", tunnel.name);
+    }
+
+    /// Removes these devices, and the routing rules of all former tunnels.
+    ///
+    /// # Errors
+    /// The kernel refused.
+    pub async fn retire(&mut self, stale: &BTreeMap<String, TunnelDevice>) -> anyhow::Result<()> {
+        for (name, device) in stale {
+            link::remove(name, *device).await?;
+        }
+        if self.has_stale_rules {
+            routes::remove_unused_rules().await?;
+            self.has_stale_rules = false;
+        }
+        Ok(())
+    }
+
+    /// Removes all of the instance's tunnels among `links`. Returns whether there were any.
+    ///
+    /// # Errors
+    /// The kernel refused.
+    pub async fn clear(&mut self, links: &BTreeMap<String, Link>) -> anyhow::Result<bool> {
+        let own = links.iter().filter(|(_, link)| link.group == self.group);
+        let stale = own.map(|(name, link)| (name.clone(), TunnelDevice::of(link))).collect();
+        let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
+        self.build(&plan, true).await;
+        self.retire(&plan.stale).await?;
+        self.rules.check()?;
+        Ok(!plan.stale.is_empty())
+    }
+
+    /// Reads handshakes and counters from the devices.
+    pub async fn poll(&mut self) {
+        join_all(self.sessions.values_mut().map(Session::poll)).await;
+    }
+
+    /// A tunnel's session, if this host runs it.
+    pub fn session(&self, name: &str) -> Option<&Session> {
+        self.sessions.get(name)
+    }
+
+    /// Recent setup errors, by VIP.
+    pub fn errors(&self) -> impl Iterator<Item = (&IpAddr, &String)> {
+        self.failures.iter().map(|(vip, (_, error))| (vip, error))
+    }
+
+    /// The VIPs that another host should try.
+    pub fn abandoned(&self) -> impl Iterator<Item = &IpAddr> {
+        self.failures.iter().filter(|(_, it)| it.0.elapsed() > SETUP_TIMEOUT).map(|(vip, _)| vip)
+    }
+}
+
+impl Session {
+    async fn poll(&mut self) {
+        let Tunnel { name, peer: (host, port), .. } = &*self.config;
+        let stats = device::stats(name, self.device).await;
+        self.stats = stats.as_ref().ok().copied().flatten();
+        let error = match (stats, self.stats.and_then(|it| it.handshake_age())) {
+            (Err(error), _) => Some(format!("{error:#}")),
+            (_, Some(age)) if age < SESSION_LIFETIME => None,
+            _ if self.since.elapsed() < HANDSHAKE_TIMEOUT => None,
+            _ => Some(format!(
+                "no handshake with {host} port {port}; check the keys on both sides, firewalls and the nodes' clocks"
+            )),
+        };
+        match &error {
+            _ if error == self.error => {}
+            Some(error) => warn!("WireGuard tunnel {name} is down: {error}"),
+            None => info!("WireGuard tunnel {name} is up"),
+        }
+        self.error = error;
+    }
+}

@@ -1,0 +1,69 @@
+//! Configures a device like wireguard-go's through WireGuard's cross-platform text protocol.
+
+use std::io;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::device::{KEEPALIVE, PeerStats};
+use crate::config::{Key, Tunnel};
+
+/// The main loop waits for the reply.
+const TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_REPLY: u64 = 1 << 20;
+
+pub(super) fn socket(name: &str) -> String {
+    format!("/var/run/wireguard/{name}.sock")
+}
+
+pub(super) async fn configure(name: &str, tunnel: Option<&Tunnel>) -> io::Result<()> {
+    let hex = |key: Key| key.0.map(|byte| format!("{byte:02x}")).concat();
+    let mut lines = vec![
+        "set=1\nreplace_peers=true".to_owned(),
+        format!("fwmark={}", Tunnel::MARK),
+        format!("private_key={}", hex(tunnel.map_or(Key([0; 32]), |it| it.private_key))),
+        format!("listen_port={}", tunnel.map_or(0, |it| it.listen_port)),
+    ];
+    if let Some(tunnel) = tunnel {
+        lines.push(format!("public_key={}", hex(tunnel.peer_public_key)));
+        lines.extend(tunnel.endpoint.map(|it| format!("endpoint={it}")));
+        lines.extend(tunnel.allowed_ips.iter().map(|it| format!("allowed_ip={it}")));
+        lines.push(format!("persistent_keepalive_interval={KEEPALIVE}"));
+    }
+    request(name, &lines.join("\n")).await.map(drop)
+}
+
+pub(super) async fn stats(name: &str) -> io::Result<Option<PeerStats>> {
+    Ok(parse_stats(&request(name, "get=1").await?))
+}
+
+pub(crate) fn parse_stats(reply: &str) -> Option<PeerStats> {
+    let number = |key| value(reply, key).and_then(|it| it.parse().ok()).unwrap_or(0);
+    value(reply, "public_key").map(|_| PeerStats {
+        handshake: number("last_handshake_time_sec"),
+        received: number("rx_bytes"),
+        sent: number("tx_bytes"),
+    })
+}
+
+fn value<'a>(reply: &'a str, key: &str) -> Option<&'a str> {
+    reply.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+}
+
+async fn request(name: &str, text: &str) -> io::Result<String> {
+    let mut reply = String::new();
+    let exchange = async {
+        let mut stream = UnixStream::connect(socket(name)).await?;
+        stream.write_all(format!("{text}\n\n").as_bytes()).await?;
+        stream.shutdown().await?;
+        stream.take(MAX_REPLY).read_to_string(&mut reply).await
+    };
+    timeout(TIMEOUT, exchange).await??;
+    match value(&reply, "errno").and_then(|it| it.parse::<i32>().ok()) {
+        Some(0) => Ok(reply),
+        Some(errno) => Err(io::Error::from_raw_os_error(errno.saturating_abs())),
+        None => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
