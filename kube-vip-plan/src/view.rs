@@ -44,6 +44,8 @@ pub struct View {
     pub held_leases: BTreeSet<Option<LeaseName>>,
     /// The UPnP gateway's external address, for each Service that it has been asked about.
     pub external_addresses: BTreeMap<Name, Option<IpAddr>>,
+    /// The indices of the interfaces on which DHCP clients run or have yet to send a release.
+    pub dhcp_interfaces: BTreeSet<u32>,
     /// The kernel keeps this host silent about a VIP that it does not own.
     pub fenced: bool,
     /// This host forwards as the others do, so routers may send it connections that began elsewhere.
@@ -78,6 +80,7 @@ impl View {
             leads: None,
             held_leases: BTreeSet::new(),
             external_addresses: BTreeMap::new(),
+            dhcp_interfaces: BTreeSet::new(),
             fenced: false,
             converged: false,
             cut_off: false,

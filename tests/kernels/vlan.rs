@@ -89,6 +89,9 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
     cluster.run_pod("n2", "web")?;
     serve(cluster, "a", 7, "10.7.0.100")?;
     eventually(TIMEOUT, "the VIP without BPF", || client.shell("ping -c1 -W1 10.7.0.100"))?;
+    // The server has one address, so the first Service must have released it.
+    serve(cluster, "b", 7, "0.0.0.0")?;
+    eventually(TIMEOUT, "the released address", || client.shell("ping -c1 -W1 10.7.0.50"))?;
     let status: serde_json::Value = serde_json::from_str(&guest.shell("kube-vip status -o json")?)?;
     ensure!(status["data_plane"]["kind"].as_str().is_some_and(|it| it != "programs"), "{status}");
     clear(cluster, guest)

@@ -79,6 +79,7 @@ pub(super) fn plan(view: &View, vips: &Vips) -> NetworkPlan {
     let is_stale = |(name, link): &(&String, &Link)| {
         groups.all().contains(&link.group)
             && !plan.links.contains_key(*name)
+            && !view.dhcp_interfaces.contains(&link.index)
             && !(link.group == groups.vlan && view.config.interfaces().any(|it| it == *name))
     };
     plan.stale_links.extend(view.links.iter().filter(is_stale).map(|(_, link)| link.index));

@@ -66,6 +66,7 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
     View {
         held_leases: BTreeSet::new(),
         external_addresses: BTreeMap::new(),
+        dhcp_interfaces: BTreeSet::new(),
         config: Arc::new(config),
         ports: Default::default(),
         links: BTreeMap::from([("eth0".into(), link)]),

@@ -155,6 +155,7 @@ impl Agent {
                 .filter(|it| is_serving && self.election.holds(it.as_ref()))
                 .cloned()
                 .collect(),
+            dhcp_interfaces: self.sources.dhcp_interfaces.borrow().clone(),
             external_addresses: self.sources.external_addresses.borrow().clone(),
             config,
             ports: self.next_ports.as_ref().unwrap_or(&state.view.ports).clone(),

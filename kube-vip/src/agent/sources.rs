@@ -43,6 +43,7 @@ pub(super) struct Sources {
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
+    pub(super) dhcp_interfaces: watch::Receiver<BTreeSet<u32>>,
     /// What UPnP gateways have reported.
     pub(super) external_addresses: watch::Receiver<BTreeMap<Name, Option<IpAddr>>>,
 }
@@ -70,6 +71,7 @@ impl Sources {
             arp_question,
             firewall: firewall::follow(balanced.subscribe()),
             balanced,
+            dhcp_interfaces: watch::Sender::default().subscribe(),
             external_addresses: watch::Sender::default().subscribe(),
             has_service_proxy: watch::Sender::default().subscribe(),
         })
@@ -131,6 +133,7 @@ impl Sources {
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}
+            Ok(()) = self.dhcp_interfaces.changed() => {}
             Ok(()) = self.external_addresses.changed() => {}
             Ok(()) = self.firewall.changed() => {}
             else => std::future::pending().await,

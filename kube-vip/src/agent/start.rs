@@ -132,6 +132,7 @@ pub(super) async fn run(
         sources.look_for_service_proxy(cluster.server.clone());
     }
     if let Some(cluster) = &cluster {
+        sources.dhcp_interfaces = cluster.dhcp.interfaces();
         sources.external_addresses = cluster.upnp.external_addresses();
     }
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();

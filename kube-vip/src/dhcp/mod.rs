@@ -13,7 +13,7 @@ mod session;
 mod socket;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,7 @@ pub struct Dhcp {
     orders: watch::Sender<Option<Orders>>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
     reports: watch::Receiver<BTreeMap<String, Report>>,
+    interfaces: watch::Receiver<BTreeSet<u32>>,
     _task: JoinSet<()>,
 }
 
@@ -62,14 +63,32 @@ impl Dhcp {
     pub fn start(store: Option<Store>, events: Events) -> Self {
         let (orders, bindings, reports) =
             (watch::Sender::default(), watch::channel(None), watch::channel(BTreeMap::new()));
-        let mut task = JoinSet::new();
-        task.spawn(Runner::run(orders.subscribe(), store, events, bindings.0, reports.0));
-        Self { orders, bindings: bindings.1, reports: reports.1, _task: task }
+        let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());
+        task.spawn(Runner::run(
+            orders.subscribe(),
+            store,
+            events,
+            bindings.0,
+            reports.0,
+            interfaces.0,
+        ));
+        Self {
+            orders,
+            bindings: bindings.1,
+            reports: reports.1,
+            interfaces: interfaces.1,
+            _task: task,
+        }
     }
 
     /// The recorded leases; `None` until they have been read.
     pub fn bindings(&self) -> watch::Receiver<Option<DhcpBindings>> {
         self.bindings.clone()
+    }
+
+    /// The indices of the interfaces that clients still need. A VLAN link must outlive its last release.
+    pub fn interfaces(&self) -> watch::Receiver<BTreeSet<u32>> {
+        self.interfaces.clone()
     }
 
     /// Runs the plan's clients, and releases the leases of those that have left the configuration.

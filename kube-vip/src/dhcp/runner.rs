@@ -1,6 +1,6 @@
 //! The task that starts and stops sessions, paces their messages and publishes their leases.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ impl Runner {
         events: Events,
         bindings: watch::Sender<Option<DhcpBindings>>,
         reports: watch::Sender<BTreeMap<String, Report>>,
+        interfaces: watch::Sender<BTreeSet<u32>>,
     ) {
         let Some(first) = orders.wait_for(Option::is_some).await.ok().and_then(|it| it.clone())
         else {
@@ -77,6 +78,8 @@ impl Runner {
             } else {
                 let new = runner.bindings();
                 bindings.send_if_modified(|old| std::mem::replace(old, new) != *old);
+                let new = runner.interfaces();
+                interfaces.send_if_modified(|old| std::mem::replace(old, new) != *old);
                 reports.send_replace(runner.reports());
                 publish_at = now() + PUBLISH_INTERVAL;
             }
@@ -250,6 +253,11 @@ impl Runner {
             binding.address = self.sessions.get(key).map_or(binding.address, Session::address);
         }
         Some(bindings)
+    }
+
+    fn interfaces(&self) -> BTreeSet<u32> {
+        let running = self.sessions.values().map(|it| it.attachment.interface);
+        running.chain(self.releases.iter().map(|(interface, _)| *interface)).collect()
     }
 
     fn reports(&self) -> BTreeMap<String, Report> {
