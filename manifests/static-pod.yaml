@@ -1,7 +1,7 @@
 # kube-vip as a static Pod: put this file into /etc/kubernetes/manifests and the configuration into
 # /etc/kube-vip/config.yaml on each host (`kube-vip sample config` prints one to begin with).
 #
-# Not yet tried on a real kubelet, and no image is published yet: `cargo xtask image` makes one.
+# This file is not tested on a real kubelet. Build the image with `cargo xtask image`.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -18,3 +18,15 @@ pub const NO_ETHERNET: u32 = 1;
 pub const HAS_UPPER_UPLINK: u32 = 2;
 
 assert_size!(Device: 8);
+
+/// Value of `MIRROR`: interface indices, both 0 while nothing is mirrored.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Mirror {
+    /// The interface whose frames are copied.
+    pub source: u32,
+    /// The interface that sends the copies.
+    pub target: u32,
+}
+
+assert_size!(Mirror: 8);

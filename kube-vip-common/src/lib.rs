@@ -15,6 +15,7 @@ pub mod checksum;
 pub mod client;
 pub mod clock;
 pub mod device;
+pub mod egress;
 pub mod event;
 pub mod filter;
 pub mod flow;

@@ -7,7 +7,8 @@ use crate::affinity::Affinity;
 use crate::backend::Backend;
 use crate::client::{ClientEnd, ClientKey};
 use crate::clock::Clock;
-use crate::device::Device;
+use crate::device::{Device, Mirror};
+use crate::egress::Tunnels;
 use crate::event::{Event, EventTime};
 use crate::filter::Filter;
 use crate::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
@@ -46,6 +47,8 @@ pod!(
     Clock,
     Count,
     Device,
+    Mirror,
+    Tunnels,
     Endpoint4,
     Endpoint6,
     Event,

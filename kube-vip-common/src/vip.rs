@@ -6,7 +6,7 @@ use crate::assert_size;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`], [`ROUTED`], [`CEDED`], [`VIRTUAL_MAC`].
+    /// Any of [`VIRTUAL`], [`HELD`], [`SERVED`], [`OWN`], [`GUARDED`], [`ROUTED`], [`CEDED`], [`VIRTUAL_MAC`], [`EGRESS`].
     pub flags: u32,
     /// Index into `LEASES`.
     pub lease: u32,
@@ -35,6 +35,8 @@ pub const ROUTED: u32 = 32;
 pub const CEDED: u32 = 64;
 /// Its MAC address in `VIP_MACS` moves with it, and the uplink below handles its frames.
 pub const VIRTUAL_MAC: u32 = 128;
+/// Pods connect from it, so replies go up to conntrack on any host.
+pub const EGRESS: u32 = 256;
 
 /// Any host may own it: whoever speaks for it is believed.
 pub const ANYONE: u32 = u32::MAX;

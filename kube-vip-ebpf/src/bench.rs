@@ -270,6 +270,8 @@ alone! {
     only_probe6: ingress::probe::run::<V6>, 0;
     only_unbalanced4: ingress::unbalanced::run::<V4>, 0;
     only_unbalanced6: ingress::unbalanced::run::<V6>, 0;
+    only_egress_reply4: ingress::egress_reply::run::<V4>, 0;
+    only_egress_reply6: ingress::egress_reply::run::<V6>, 0;
     only_guarded4: ingress::guarded::run::<V4>, 0;
     only_guarded6: ingress::guarded::run::<V6>, 0;
     only_refuse4: ingress::refuse::run::<V4>, 0;

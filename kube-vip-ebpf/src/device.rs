@@ -22,3 +22,13 @@ pub(crate) fn lacks_ethernet(ctx: &TcContext) -> bool {
 pub(crate) fn is_for_upper_uplink(ctx: Tc) -> bool {
     ctx.may_be_for_upper_device() && maps::device_flags(ctx.ifindex()) & HAS_UPPER_UPLINK != 0
 }
+
+/// Copies the frame if its device is mirrored. The helper invalidates packet pointers.
+#[inline(always)]
+pub(crate) fn mirror(ctx: &TcContext) {
+    if let Some(mirror) = maps::MIRROR.get(0)
+        && mirror.source == Tc(ctx.skb.skb).ifindex()
+    {
+        let _ = ctx.clone_redirect(mirror.target, 0);
+    }
+}

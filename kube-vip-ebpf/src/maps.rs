@@ -13,7 +13,8 @@ use kube_vip_common::affinity::{self, Affinity};
 use kube_vip_common::backend::Backend;
 use kube_vip_common::client::{ClientEnd, ClientKey};
 use kube_vip_common::clock::Clock;
-use kube_vip_common::device::Device;
+use kube_vip_common::device::{Device, Mirror};
+use kube_vip_common::egress::{self, Tunnels};
 use kube_vip_common::event::{Event, EventTime, KINDS};
 use kube_vip_common::filter::{FILTERS, Filter, WORDS};
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
@@ -108,6 +109,15 @@ pub static DEVICES: HashMap<u32, Device, 256> = HashMap::new();
 /// VIP → the Ethernet address of its macvlan. The uplink below sees ARP and ND requests first, and answers them.
 #[btf_map]
 pub static VIP_MACS: HashMap<Address, Uplink, { lease::LEASES }, NO_PREALLOC> = HashMap::new();
+
+/// VIP → the nodes that its egress replies reach by tunnel.
+#[btf_map]
+pub static EGRESS_TUNNELS: HashMap<Address, Tunnels, { 2 * egress::MAX_SERVICES }, NO_PREALLOC> =
+    HashMap::new();
+
+/// `mirror_dest_interface`.
+#[btf_map]
+pub static MIRROR: Array<Mirror, 1> = Array::new();
 
 /// Interface index → the XDP program of the next instance there. Uplinks with higher numbers cannot be
 /// shared.
@@ -334,6 +344,14 @@ pub fn own_mac(ifindex: u32) -> Option<[u8; 6]> {
 pub fn vip_mac(vip: &Address, ifindex: u32) -> Option<[u8; 6]> {
     // SAFETY: as in `own_mac`.
     unsafe { VIP_MACS.get(vip).or_else(|| UPLINKS.get(ifindex)).map(|uplink| uplink.mac.octets) }
+}
+
+/// The node for a block in `EGRESS_TUNNELS`.
+#[inline(always)]
+pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u8> {
+    // SAFETY: one byte, copied.
+    let node = unsafe { EGRESS_TUNNELS.get(vip)?.nodes[usize::from(block)] };
+    (node != 0).then_some(node)
 }
 
 /// The flags of an interface in `DEVICES`.

@@ -43,6 +43,7 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
 #[inline(never)]
 extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
+    device::mirror(&ctx);
     if tc.is_for_other_mac() && virtual_mac::accept(&mut ctx) == Some(false)
         || device::is_for_upper_uplink(tc)
     {

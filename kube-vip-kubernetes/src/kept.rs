@@ -142,8 +142,15 @@ pub(crate) fn follow<K: Kept, S: Shelf<K>>(
     api: impl Fn(Client) -> Api<K::Object> + Send + Sync + 'static,
     config: watcher::Config,
 ) -> watch::Receiver<Option<S>> {
+    keep::<K, S>(what, events(server, api, config))
+}
+
+/// Like [`follow`], for a caller that filters the [`events`].
+pub(crate) fn keep<K: Kept, S: Shelf<K>>(
+    what: &'static str,
+    events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
+) -> watch::Receiver<Option<S>> {
     let (mut keeper, receiver) = Keeper::<S>::new(what);
-    let events = events(server, api, config);
     tokio::spawn(async move {
         let mut events = pin!(events);
         loop {

@@ -23,6 +23,7 @@ pub mod nodes;
 mod objects;
 pub mod own_node;
 pub mod ownership;
+pub mod pods;
 pub mod polled;
 pub mod pools;
 pub mod requests;

@@ -62,6 +62,7 @@ resource!(
     "v1",
     "endpointslices"
 );
+resource!(Pod is "Pod", NamespaceResourceScope, "", "v1", "pods");
 resource!(ConfigMap is "ConfigMap", NamespaceResourceScope, "", "v1", "configmaps");
 resource!(Lease is "Lease", NamespaceResourceScope, "coordination.k8s.io", "v1", "leases");
 
@@ -141,6 +142,8 @@ pub(crate) struct Service {
 pub(crate) struct ServiceSpec {
     #[serde(rename = "type", deserialize_with = "or_default")]
     pub(crate) kind: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) selector: BTreeMap<String, String>,
     pub(crate) load_balancer_class: Option<String>,
     #[serde(rename = "loadBalancerIP")]
     pub(crate) load_balancer_ip: Option<String>,
@@ -244,6 +247,54 @@ pub(crate) struct ConfigMap {
     pub(crate) metadata: ObjectMeta,
     #[serde(deserialize_with = "or_default")]
     pub(crate) data: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Pod {
+    #[serde(deserialize_with = "metadata::read")]
+    pub(crate) metadata: ObjectMeta,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) spec: PodSpec,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) status: PodStatus,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct PodSpec {
+    pub(crate) host_network: bool,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) containers: Vec<Container>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Container {
+    pub(crate) command: Vec<String>,
+    pub(crate) args: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct PodStatus {
+    pub(crate) phase: String,
+    #[serde(rename = "podIPs")]
+    pub(crate) pod_ips: Vec<PodIp>,
+    pub(crate) container_statuses: Vec<ContainerStatus>,
+    pub(crate) init_container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PodIp {
+    pub(crate) ip: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ContainerStatus {
+    pub(crate) restart_count: i32,
 }
 
 /// A Lease as a whole, to be written back.

@@ -19,6 +19,9 @@ use crate::trouble;
 /// The object that records DHCP leases.
 pub const DHCP_STORE: &str = "kube-vip-dhcp";
 
+/// The object that records which source ports each node uses for egress.
+pub const EGRESS_STORE: &str = "kube-vip-egress";
+
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The object's annotations.
@@ -44,7 +47,7 @@ impl Store {
         let api = move |client| Api::namespaced(client, &namespace);
         kept::follow::<Entries, _>(
             self.access.clone(),
-            "DHCP leases",
+            "shared records",
             api,
             kept::named(&self.name.name),
         )

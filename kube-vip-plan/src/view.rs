@@ -1,5 +1,6 @@
 //! Everything that is known on this host at one moment, as plain data.
 
+mod egress;
 mod paths;
 pub mod served;
 
@@ -12,6 +13,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::Name;
 use tokio::time::Instant;
 
+pub use self::egress::{Blocks, EgressPod, EgressPods, EgressPorts, PortClaim};
 pub use self::paths::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 pub use self::served::Served;
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
@@ -46,6 +48,10 @@ pub struct View {
     pub external_addresses: BTreeMap<Name, Option<IpAddr>>,
     /// The indices of the interfaces on which DHCP clients run or have yet to send a release.
     pub dhcp_interfaces: BTreeSet<u32>,
+    /// The local Pods of Services with egress.
+    pub egress_pods: Arc<EgressPods>,
+    /// The source ports that each node uses for egress.
+    pub egress_ports: Arc<EgressPorts>,
     /// The kernel keeps this host silent about a VIP that it does not own.
     pub fenced: bool,
     /// This host forwards as the others do, so routers may send it connections that began elsewhere.
@@ -81,6 +87,8 @@ impl View {
             held_leases: BTreeSet::new(),
             external_addresses: BTreeMap::new(),
             dhcp_interfaces: BTreeSet::new(),
+            egress_pods: Arc::default(),
+            egress_ports: Arc::default(),
             fenced: false,
             converged: false,
             cut_off: false,

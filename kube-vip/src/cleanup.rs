@@ -11,7 +11,9 @@ use serde::Serialize;
 use crate::address::Addresses;
 use crate::announce::table;
 use crate::dataplane;
+use crate::egress::Egress;
 use crate::host::netlink::delete_clsact;
+use crate::mirror::MirrorFilters;
 use crate::plan::HeldAddress;
 use crate::publish::{self, InstanceLock, LockError};
 use crate::source::links;
@@ -82,9 +84,18 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     cleaned
         .failed
         .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
-    match Sublinks::new(instance).clear().await {
-        Ok(found) => cleaned.removed.extend(found.then(|| "macvlan and VLAN links".to_owned())),
-        Err(error) => cleaned.failed.push(format!("{error:#}")),
+    for (what, result) in [
+        ("macvlan and VLAN links", Sublinks::new(instance).clear().await),
+        ("egress rules", Egress::new(instance).clear()),
+        (
+            "mirror filters",
+            MirrorFilters::new(instance).remove(links.values().map(|it| it.index).collect()).await,
+        ),
+    ] {
+        match result {
+            Ok(found) => cleaned.removed.extend(found.then(|| what.to_owned())),
+            Err(error) => cleaned.failed.push(format!("{what}: {error:#}")),
+        }
     }
     let tunnels = Tunnels::new(instance).clear(&links).await;
     match tunnels.and_then(|found| Ok(dataplane::remove_tunnel_fence(instance)? || found)) {

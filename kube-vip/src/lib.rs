@@ -14,12 +14,14 @@ pub mod cleanup;
 pub mod cli;
 pub mod dataplane;
 pub mod dhcp;
+pub mod egress;
 pub mod election;
 pub mod explain;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod host;
 pub mod logging;
+pub mod mirror;
 mod netfilter;
 pub mod observe;
 mod peer_annotation;

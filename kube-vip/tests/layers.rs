@@ -14,6 +14,8 @@ const LAYERS: [&[&str]; 8] = [
         "announce",
         "dataplane",
         "dhcp",
+        "egress",
+        "mirror",
         "proxy",
         "publish",
         "source",

@@ -3,6 +3,7 @@
 mod agent;
 mod changes;
 mod churn;
+mod egress;
 mod emulated;
 mod failover;
 mod figures;
@@ -75,7 +76,7 @@ struct Arguments {
 }
 
 /// Their names, in the order in which they are measured.
-const SECTIONS: [&str; 14] = [
+const SECTIONS: [&str; 15] = [
     "packets",
     "profile",
     "verifier",
@@ -89,11 +90,12 @@ const SECTIONS: [&str; 14] = [
     "services",
     "changes",
     "kubeProxy",
+    "egress",
     "routers",
 ];
 
 /// What takes long, and is left out unless it is named.
-const LONG: [&str; 5] = ["failover", "services", "changes", "kubeProxy", "routers"];
+const LONG: [&str; 6] = ["egress", "failover", "services", "changes", "kubeProxy", "routers"];
 
 fn main() -> ExitCode {
     if std::process::id() == 1 {
@@ -149,7 +151,7 @@ fn measure(arguments: &Arguments) {
     let traced =
         LazyCell::new(|| reason(profile::measure(arguments.kernel(), arguments.only.as_deref())));
     let counts = || if is_wanted("profile") { traced.as_deref().unwrap_or_default() } else { &[] };
-    let sections: [(&str, &dyn Fn() -> Section); 14] = [
+    let sections: [(&str, &dyn Fn() -> Section); 15] = [
         ("packets", &|| ways(&ways::Plan::new(quick), arguments.only.as_deref(), counts())),
         ("profile", &|| profile(arguments, traced.clone())),
         ("verifier", &verifier),
@@ -163,6 +165,11 @@ fn measure(arguments: &Arguments) {
         ("services", &|| services(arguments.only.as_deref(), arguments.peer.as_deref())),
         ("changes", &|| changes(quick)),
         ("kubeProxy", &|| beside_kube_proxy(quick)),
+        ("egress", &|| Section {
+            key: "egress",
+            title: "Egress, beside nftables SNAT".to_owned(),
+            rows: reason(egress::measure(&tcp::Plan::new(quick))),
+        }),
         ("routers", &|| behind_routers(arguments)),
     ];
     for (_, section) in sections.iter().filter(|(key, _)| is_wanted(key)) {

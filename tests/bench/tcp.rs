@@ -135,7 +135,7 @@ impl Line {
         }
     }
 
-    fn sample(&mut self, client: &Client, host: &Host, each: Duration) -> Result<()> {
+    pub(crate) fn sample(&mut self, client: &Client, host: &Host, each: Duration) -> Result<()> {
         self.connections.push(connections(client, self.target, each)?);
         let mut times = requests(host, self.target, each)?;
         self.requests.push(times.len() as f64 / each.as_secs_f64());
@@ -167,7 +167,7 @@ impl Line {
         self.ratios_as(other, &format!("VIP ÷ {name}"))
     }
 
-    fn ratios_as(&self, other: &Self, label: &str) -> [Row; 3] {
+    pub(crate) fn ratios_as(&self, other: &Self, label: &str) -> [Row; 3] {
         let each: [(&str, &[f64], &[f64]); 3] = [
             ("connections", &self.connections, &other.connections),
             ("requests", &self.requests, &other.requests),

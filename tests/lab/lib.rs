@@ -38,6 +38,7 @@ mod control_plane;
 mod controllers;
 mod credentials;
 mod dice;
+mod egress;
 mod election;
 mod etcd;
 mod fault;

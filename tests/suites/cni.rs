@@ -5,6 +5,7 @@
 mod canal;
 mod cases;
 mod cluster;
+mod egress;
 mod flannel;
 mod network;
 mod overlay;

@@ -21,7 +21,7 @@ fn flags_and_variables_do_without_a_file() -> Result<()> {
     let mut agent = Agent::start_as(node, "", &launch)?;
     let status = agent.wait_ready()?;
     let notices = status["notices"].to_string();
-    ensure!(notices.contains("--inCluster: comes later"), "{notices}");
+    ensure!(notices.contains("--inCluster: needs `kube-vip manager`"), "{notices}");
     ensure!(status["config"]["path"] == "the command line", "{}", status["config"]);
     for vip in VIPS {
         // Whether somebody has it is asked first.

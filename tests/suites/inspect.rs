@@ -80,7 +80,7 @@ const BARE: [&str; 10] = [
 
 /// Maps that nothing in this cluster fills: no backend is translated to, no client is
 /// limited or kept out, no packet is cut, no slot has moved, the uplink is plain.
-const UNFILLED: [&str; 10] = [
+const UNFILLED: [&str; 12] = [
     "AFFINITIES",
     "DEVICES",
     "FRAGS",
@@ -91,6 +91,8 @@ const UNFILLED: [&str; 10] = [
     "STRAYS4",
     "STRAYS6",
     "VIP_MACS",
+    "EGRESS_TUNNELS",
+    "MIRROR",
 ];
 
 #[test]

@@ -22,7 +22,7 @@ fn filter_port(lab: &Lab, host: &str, rules: &str) -> Result<()> {
 }
 
 /// Lets a host send only from its own addresses and from `vips`.
-fn secure_port(lab: &Lab, host: &str, vips: &[IpAddr]) -> Result<()> {
+pub(crate) fn secure_port(lab: &Lab, host: &str, vips: &[IpAddr]) -> Result<()> {
     let own = [lab.host(host).v4().into(), lab.host(host).v6().into()];
     let [v4, v6] = [true, false].map(|v4| {
         let allowed = own.iter().chain(vips).filter(|it| it.is_ipv4() == v4);

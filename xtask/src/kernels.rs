@@ -139,7 +139,7 @@ pub(crate) fn need_routers(arguments: &[String]) -> bool {
     are_needed(
         arguments,
         "suites",
-        &["bgp::", "handover::locality::", "routing_table::", "without_bpf::"],
+        &["bgp::", "egress::paths::", "handover::locality::", "routing_table::", "without_bpf::"],
     )
 }
 

@@ -110,3 +110,12 @@ mod tests {
         }
     }
 }
+
+/// `mirror_dest_interface`, by interface names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mirror {
+    /// The interface whose traffic is copied.
+    pub source: String,
+    /// The interface that sends the copies.
+    pub target: String,
+}

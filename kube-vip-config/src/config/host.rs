@@ -9,9 +9,9 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::{
-    Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, MssClamp, Network,
-    PortRange, ReplyDevices, Routing, ServicesByName, Tunnel, Vip, VipInterface, Vips, WireGuard,
-    XdpMode,
+    Egress, Election, HealthCheck, HttpBalancer, Limits, LoadBalancer, LocalClients, Mirror,
+    MssClamp, Network, PortRange, ReplyDevices, Routing, ServicesByName, Tunnel, Vip, VipInterface,
+    Vips, WireGuard, XdpMode,
 };
 
 /// Whoever restarts an agent has done so by then.
@@ -74,6 +74,10 @@ pub struct Config {
     pub http_balancers: Vec<HttpBalancer>,
     /// Where the kernel leads clients of the VIPs to a server of this host: how that is looked at.
     pub local_server: Option<(SocketAddr, HealthCheck)>,
+    /// The Services whose Pods connect from a VIP.
+    pub egress: Arc<Egress>,
+    /// Where traffic is copied.
+    pub mirror: Option<Mirror>,
     /// How arriving packets are to be handled.
     pub xdp_mode: XdpMode,
     /// Ports of the hosts' own addresses for connections that are translated to come from there.
@@ -127,6 +131,8 @@ impl Config {
             load_balancers: Vec::new(),
             http_balancers: Vec::new(),
             local_server: None,
+            egress: Arc::default(),
+            mirror: None,
             xdp_mode: XdpMode::default(),
             nat_ports: None,
             local_clients: LocalClients::default(),

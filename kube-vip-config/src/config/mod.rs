@@ -3,6 +3,7 @@
 pub(crate) mod balancer;
 mod check;
 mod dataplane;
+mod egress;
 mod election;
 mod error;
 mod health;
@@ -19,7 +20,8 @@ pub use balancer::{
     AllDown, Forwarding, HttpBackend, HttpBalancer, LoadBalancer, NatSource, NoBackend,
     TransportAddr,
 };
-pub use dataplane::{LocalClients, MssClamp, ReplyDevices, XdpMode};
+pub use dataplane::{LocalClients, Mirror, MssClamp, ReplyDevices, XdpMode};
+pub use egress::{Egress, EgressService, EgressSettings};
 pub use election::{Election, Quorum, SecretSource};
 pub use error::{ConfigError, Problem};
 pub use health::{HealthCheck, HttpProbe, Probe, Trust};

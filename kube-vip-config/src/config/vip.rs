@@ -37,6 +37,8 @@ pub struct Vip {
     pub guarded: bool,
     /// Its entries in connection tracking are deleted when this host takes it.
     pub flushed: bool,
+    /// Pods connect from it.
+    pub egress: bool,
 }
 
 impl Vip {

@@ -219,7 +219,7 @@ const VARIABLES: [(&str, Key); 34] = [
     ("prometheus_server", Key::Text("prometheusServer")),
     ("prometheus_details", Key::Flag("prometheusDetails")),
     ("health_check_port", Key::Text("healthCheckPort")),
-    ("vip_configmap", Key::Nothing("Kubernetes comes later")),
+    ("vip_configmap", Key::Nothing("only `kube-vip manager` uses Kubernetes")),
     ("vip_loglevel", Key::Nothing("has no effect; write --log-level, or RUST_LOG")),
 ];
 

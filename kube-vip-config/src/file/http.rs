@@ -99,7 +99,7 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
         }
         (None, None) => {
             let message = format!(
-                "{} names its host, and names come later; write where it is under `address` too",
+                "{} has a host name, which is not resolved; also set `address`",
                 quote(&text.value)
             );
             section.problem("url", message);

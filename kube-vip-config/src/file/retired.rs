@@ -3,8 +3,7 @@
 use super::reader::Section;
 use crate::text::yaml::{Node, Value};
 
-const LATER_LEASE: &str =
-    "election by a Kubernetes Lease comes later; hosts agree among themselves";
+const LATER_LEASE: &str = "Lease election needs `kube-vip manager`; plain hosts use a quorum";
 const NO_BGP: &str =
     "only `kube-vip manager` speaks BGP; the VIP is announced by ARP and neighbour discovery";
 const NEVER_PACKET: &str = "Equinix Metal is gone and its API with it; the key can be removed";

@@ -350,7 +350,7 @@ fn every_mistake_is_named_with_its_value_and_the_way_out() {
         (head("10.0.0.100", "::ffff:10.0.0.9"), r#"f, line 4: vip: "::ffff:10.0.0.9" is an IPv4 address in IPv6 clothes; write 10.0.0.9"#.into()),
         (head("10.0.0.100", "10.0.0.100,10.0.0.100"), "f, line 4: vip: 10.0.0.100 is there twice; write it once".into()),
         (head("10.0.0.100", "{a: b}"), "f, line 4: vip: a map is not a text".into()),
-        (head("vip: 10.0.0.100", "address: kube.example"), r#"f, line 4: address: "kube.example" is a DNS name, and names come later; write the virtual IP under `vip`"#.into()),
+        (head("vip: 10.0.0.100", "address: kube.example"), r#"f, line 4: address: "kube.example" is a DNS name, which only `kube-vip manager` resolves; set `vip`"#.into()),
         (head("10.0.0.100", "10.0.0.2"), "f, line 3: remotePeers[0].address: 10.0.0.2 is a VIP; write the host's own address, the VIP moves between hosts".into()),
         (head("vip: 10.0.0.100\n", ""), "f: vip: missing, and there are no loadBalancers; write the virtual IP".into()),
         (
@@ -403,7 +403,7 @@ fn every_mistake_is_named_with_its_value_and_the_way_out() {
         (http("{url: 'http://10.0.0.3:99999'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3:99999" has a port that is none; ports are 1 to 65535"#)),
         (http("{url: 'http://a:b@10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://a:b@10.0.0.3" holds a user's name or password, which is not sent; take it out"#)),
         (http("{url: 'http://10.0.0.3/?a'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3/?a" has a query, but requests bring their own; take it out"#)),
-        (http("{url: 'http://x.example'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://x.example" names its host, and names come later; write where it is under `address` too"#)),
+        (http("{url: 'http://x.example'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://x.example" has a host name, which is not resolved; also set `address`"#)),
         (http("{url: 'http://10.0.0.3', address: 10.0.0.4}"), format!("f, line 7: {web}.backends[0].address: 10.0.0.4 is not the address in the url; keep one of the two")),
         (http("{url: 'http://10.0.0.100'}"), format!("f, line 7: {web}.backends[0].url: 10.0.0.100 is a VIP; write the address of the host that serves")),
         (http("{url: 'https://10.0.0.3'}"), format!("f, line 7: {web}.caFile: missing; name the file with the certificates to trust, or write `insecureSkipVerify: true`")),

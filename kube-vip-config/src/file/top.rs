@@ -179,7 +179,7 @@ fn vips(section: &Section<'_>) -> Vec<IpAddr> {
         if words.is_empty() {
             if looks_like_a_name(&text.value) {
                 let message = format!(
-                    "{} is a DNS name, and names come later; write the virtual IP under `vip`",
+                    "{} is a DNS name, which only `kube-vip manager` resolves; set `vip`",
                     quote(&text.value)
                 );
                 section.problem("address", message);
@@ -187,9 +187,10 @@ fn vips(section: &Section<'_>) -> Vec<IpAddr> {
                 found.extend(address(&text, section.findings));
             }
         } else if looks_like_a_name(&text.value) {
-            section
-                .findings
-                .notice("address", "DNS names come later; the addresses under `vip` are used");
+            section.findings.notice(
+                "address",
+                "DNS names are not resolved; the addresses under `vip` are used",
+            );
         } else if !words.iter().any(|word| word.value == text.value) {
             section.findings.notice("address", "has no effect beside `vip`");
         }

@@ -85,6 +85,12 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         list.always(&["prometheus_server"]);
     }
     list.changed(&["enable_endpoints", "disable_service_updates", "mirror_dest_interface"]);
+    list.changed(&[
+        "egress_podcidr",
+        "egress_servicecidr",
+        "egress_enableinternalsnat",
+        "egress_clean",
+    ]);
     list.changed(&["prometheus_details", "health_check_port"]);
     list.changed(&["vip_preserve_on_leadership_loss", "debounce_time"]);
     list.changed(&["vip_cgrouproot", "vip_xdpmode"]);

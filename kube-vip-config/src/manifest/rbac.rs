@@ -28,6 +28,8 @@ pub enum Feature {
     Events,
     /// Give Services addresses from pools
     Pools,
+    /// Read Pods, for Services with kube-vip.io/egress
+    Egress,
     /// Take the secret of nodes that elect among themselves from a Kubernetes Secret
     Raft,
 }

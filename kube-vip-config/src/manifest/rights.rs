@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use kube_vip_kubernetes::ownership::REGISTRY;
+use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE};
 use serde_json::{Value, json};
 
 use super::rbac::Feature;
@@ -92,6 +93,7 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
             Feature::Events => {
                 rules.push(rule(&["events.k8s.io"], &["events"], &["create", "patch"]));
             }
+            Feature::Egress => rules.push(rule(&[""], &["pods"], &["list", "watch"])),
             Feature::Pools => {
                 let mut read = rule(&[""], &["configmaps"], &["list", "watch"]);
                 read["resourceNames"] = json!([settings.text("KUBEVIP_CONFIG_MAP")]);
@@ -127,6 +129,12 @@ pub(super) fn leases(settings: &Settings, features: &[Feature]) -> BTreeMap<Stri
         add(first);
         add(REGISTRY);
         (2..=number).for_each(|index| add(&format!("{first}-{index}-of-{number}")));
+    }
+    if duties.services || settings.is_on("vip_ddns") && !is_raft(settings) {
+        add(DHCP_STORE);
+    }
+    if features.contains(&Feature::Egress) {
+        add(EGRESS_STORE);
     }
     if features.contains(&Feature::Pools) {
         add(POOLS_LEASE);

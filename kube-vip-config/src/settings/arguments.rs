@@ -6,7 +6,7 @@
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::resolve::Words;
-use super::setting::{Kind, Setting, State};
+use super::setting::{Kind, Setting};
 use super::table::{self, GROUPS, NameKind, OLD};
 
 /// The flags that were written.
@@ -90,9 +90,6 @@ fn argument(setting: &Setting) -> Option<Arg> {
 /// What it does, what holds without it, and its variable.
 fn meaning(setting: &Setting) -> String {
     let mut text = setting.does.to_owned();
-    if let State::Stops(_) | State::Warns(_) = setting.state {
-        text += " (not yet)";
-    }
     if !matches!(setting.default, "" | "false") {
         text += &format!(" [default: {}]", setting.default);
     }

@@ -11,7 +11,8 @@ use kube_vip_kubernetes::services::{Families, Name};
 
 use super::OtherFamily;
 use crate::config::{
-    Announce, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker, VipInterface, XdpMode,
+    Announce, EgressSettings, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker,
+    VipInterface, XdpMode,
 };
 
 /// What `kube-vip manager` is to do.
@@ -273,6 +274,10 @@ pub struct Services {
     pub dhcp_limit: usize,
     /// Services may have the gateway forward their ports.
     pub upnp: bool,
+    /// How their Pods connect from their addresses.
+    pub egress: EgressSettings,
+    /// The interface that gets a copy of their interface's traffic.
+    pub mirror: Option<String>,
     /// The prefix lengths of IPv4 and IPv6 subnets on VLAN links.
     pub prefixes: [Option<u8>; 2],
 }

@@ -18,7 +18,6 @@ These are the flags, variables and file keys of the Go kube-vip, with the same n
 * A variable counts more than its flag, a flag more than the file (`--config-file`), the file more than the default. An empty variable is as if it were not there.
 * Switches are `--arp` or `--arp=true`, never `--arp true`. True and false are also `1`, `t`, `T`, `TRUE`, `True` and `0`, `f`, `F`, `FALSE`, `False`.
 * Names of variables are as they are written here; keys in the file may have any case.
-* What *comes later* is refused, by its name, when it is asked for. Only where it says *the rest is started* there is a line in the log instead.
 * What says more about another setting does nothing while that one is off.
 ";
 
@@ -69,11 +68,8 @@ fn row(setting: &Setting) -> String {
     }
     match setting.state {
         State::Works | State::Of(_) => {}
-        State::Stops(why) | State::Replaced(why) => {
+        State::Replaced(why) => {
             let _ = write!(meaning, ". *{why}*");
-        }
-        State::Warns(why) => {
-            let _ = write!(meaning, ". *{why}; the rest is started*");
         }
         State::Needless(why) => {
             let _ = write!(meaning, ". *No effect: {why}*");

@@ -454,6 +454,8 @@ impl Reader<'_> {
             },
             dhcp_limit: self.dhcp_limit(),
             upnp: s.is_on("enable_upnp"),
+            egress: self.egress(),
+            mirror: self.some("mirror_dest_interface"),
             prefixes: self.prefixes(),
             pools: s.is_on("pools_enable").then(|| Name {
                 namespace: s.text("KUBEVIP_NAMESPACE").into(),

@@ -59,12 +59,8 @@ pub enum State {
     Works,
     /// It says more about another setting, and is as far as that one; without it, it does nothing.
     Of(&'static str),
-    /// This does not exist yet. Whoever asks for it is told so, and nothing is started.
-    Stops(&'static str),
     /// This will not exist. Whoever asks for it is told what replaces it, and nothing is started.
     Replaced(&'static str),
-    /// This does not exist yet. Whoever asks for it is told so, and everything else is started.
-    Warns(&'static str),
     /// It is accepted and does nothing, now or ever, for this reason.
     Needless(&'static str),
 }

@@ -426,7 +426,7 @@ fn what_does_not_fit_together_is_refused() {
 }
 
 #[test]
-fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
+fn retired_settings_are_reported_unless_off() {
     for setting in all() {
         let [other, ..] = samples(setting);
         let gate = [("svc_enable", "true")];
@@ -441,7 +441,7 @@ fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
             resolve(&flags, &variables, None)
         };
         let name = given(&other).value(setting.name).place();
-        let stops = matches!(setting.state, State::Stops(_) | State::Replaced(_));
+        let stops = matches!(setting.state, State::Replaced(_));
         let stopped = given(&other).unfinished().iter().any(|it| it.place == name);
         assert_eq!(stopped, stops, "{setting:?}");
         if stops {
@@ -451,7 +451,7 @@ fn what_does_not_exist_yet_stops_the_start_by_its_name_unless_it_is_off() {
         let needs_dns_name = setting.name == "vip_ddns";
         assert_eq!(
             warned,
-            needs_dns_name || matches!(setting.state, State::Warns(_) | State::Needless(_)),
+            needs_dns_name || matches!(setting.state, State::Needless(_)),
             "{setting:?}"
         );
     }

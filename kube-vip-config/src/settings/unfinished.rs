@@ -1,4 +1,4 @@
-//! What is asked for and has no effect, or stops the start, because it does not exist.
+//! Settings that have no effect, and retired ones that prevent the start.
 
 use super::read::forwarding;
 use super::resolve::{Problem, Settings, Value};
@@ -10,7 +10,7 @@ impl Settings {
     pub fn without_effect(&self) -> Vec<String> {
         let changed = self.values().iter().filter(|value| value.is_changed());
         let line = |value: &Value| match value.setting.state {
-            State::Warns(why) | State::Needless(why) => Some(format!("{}: {why}", value.place())),
+            State::Needless(why) => Some(format!("{}: {why}", value.place())),
             _ => None,
         };
         let mut lines: Vec<String> = changed.filter_map(line).collect();
@@ -58,14 +58,10 @@ impl Settings {
         lines
     }
 
-    /// What was asked for and does not exist yet.
+    /// The retired settings that prevent the start.
     pub fn unfinished(&self) -> Vec<Problem> {
         let changed = self.values().iter().filter(|value| value.is_changed());
         let problem = |value: &Value| match value.setting.state {
-            State::Stops(why) => {
-                let message = format!("{why}; nothing is started without it");
-                Some(Problem { place: value.place(), message })
-            }
             State::Replaced(why) => Some(Problem { place: value.place(), message: why.to_owned() }),
             _ => None,
         };

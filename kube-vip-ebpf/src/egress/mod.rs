@@ -97,6 +97,15 @@ fn tagged(ctx: &TcContext) -> Action {
 /// Judges one packet.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Action {
+    let action = process(ctx);
+    if action == Action::Next {
+        device::mirror(ctx);
+    }
+    action
+}
+
+#[inline(always)]
+fn process(ctx: &TcContext) -> Action {
     if device::lacks_ethernet(ctx) {
         return match Tc(ctx.skb.skb).protocol() {
             ethertype::IPV4 => V4::unusual(ctx, 0),

@@ -8,9 +8,9 @@ use super::verdict::{
     STRAY, TUNNEL, UNBALANCED, UNUSUAL,
 };
 use super::{
-    Action, Verdict, begin, client_port, decapsulate, error, fragments, guarded, left, located,
-    nat, nat_begin, nat_error, nat_open, nat_reply, nat_seek, open, probe, recorded, refuse,
-    second, stray, tunnel, unbalanced, uncopied, unusual,
+    Action, Verdict, begin, client_port, decapsulate, egress_reply, error, fragments, guarded,
+    left, located, nat, nat_begin, nat_error, nat_open, nat_reply, nat_seek, open, probe, recorded,
+    refuse, second, stray, tunnel, unbalanced, uncopied, unusual,
 };
 use crate::family::Family;
 use crate::helpers;
@@ -150,6 +150,9 @@ fn lost<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
 /// No frontend's, and no reply to a translated flow unless `word` says so.
 #[inline(always)]
 fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+    if word & KIND == UNBALANCED {
+        word = egress_reply::run::<F>(packet, word);
+    }
     if word & KIND == UNBALANCED {
         word = unbalanced::run::<F>(packet, word);
     }

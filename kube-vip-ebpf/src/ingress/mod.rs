@@ -23,6 +23,7 @@
 //!                   ├─ second: no, to a host that may know
 //!                   ├─ tunnel: to a peer behind a router, out again
 //!                   ├─ nat_reply: to its client, out again
+//!                   ├─ egress_reply: up, or into a tunnel
 //!                   ├─ unbalanced: ours, no frontend ─┬─> echo, probe
 //!                   │                                 └─> up where held
 //!                   ├─ guarded: up only what was asked for
@@ -54,6 +55,7 @@ pub mod decapsulate;
 mod deliver;
 mod direct;
 mod echo;
+pub mod egress_reply;
 pub mod error;
 mod finish;
 mod forward;

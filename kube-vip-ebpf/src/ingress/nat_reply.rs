@@ -3,9 +3,11 @@
 //! All hosts that elect look for such replies, because after a failover neighbours may still send them to the
 //! previous owner.
 
+use kube_vip_common::egress;
 use kube_vip_common::nat::FIRST_PORT;
 use kube_vip_common::settings::TRANSLATES;
 use kube_vip_common::stats::Reason;
+use kube_vip_common::vip::EGRESS;
 
 use super::{Action, Verdict, is_anothers, locate, nat};
 use crate::family::{Family, Rewriting as _};
@@ -32,6 +34,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let Some(to) = F::translation(&flow).filter(|to| to.is_reply()) else {
         let vip = maps::vip(&F::address(F::destination(ip)));
+        // nftables drops unknown packets to egress ports, so no RST can follow.
+        if vip.is_some_and(|it| it.flags & EGRESS != 0)
+            && egress::is_usable(egress::block(transport.ports.destination))
+        {
+            return None;
+        }
         let untold = maps::takes_over() || vip.is_some_and(ownership::may_be_told);
         if !untold || transport.ports.destination < FIRST_PORT || is_anothers(ctx, ethernet) {
             return None;

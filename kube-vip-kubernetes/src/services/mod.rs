@@ -85,7 +85,7 @@ pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option
     kept::follow::<Arc<Service>, _>(server, "Services", api(namespace), Config::default())
 }
 
-fn api<K>(namespace: Option<&str>) -> impl Fn(Client) -> Api<K> + Send + Sync + 'static
+pub(crate) fn api<K>(namespace: Option<&str>) -> impl Fn(Client) -> Api<K> + Send + Sync + use<K>
 where
     K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope> + DeserializeOwned,
 {

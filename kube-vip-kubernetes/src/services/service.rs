@@ -16,7 +16,7 @@ use crate::objects::{self, LoadBalancerIngress, Service as Object};
 const PREFIX: &str = "kube-vip.io/";
 
 /// How the names go on of those that mean something here.
-const ANNOTATIONS: [&str; 25] = [
+const ANNOTATIONS: [&str; 34] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
     "bgp-communities",
@@ -24,6 +24,15 @@ const ANNOTATIONS: [&str; 25] = [
     "bgp-med",
     "ddns",
     "dhcp-broadcast",
+    "egress",
+    "egress-allowed-networks",
+    "egress-denied-networks",
+    "egress-destination-ports",
+    "egress-detect-api-server",
+    "egress-internal",
+    "egress-ipv6",
+    "egress-no-internal-traffic",
+    "egress-source-ports",
     "flush-conntrack",
     "forcePerServiceElection",
     "forwardUPNP",
@@ -87,6 +96,15 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// Its `ipFamilies`.
     pub families: Families,
+    /// Its Pod selector, kept only if it has the annotation `egress`.
+    pub selector: Box<[(String, String)]>,
+}
+
+impl Service {
+    /// Whether its addresses are held without a ready Pod. Pods may need egress to become ready.
+    pub fn is_served_without_endpoints(&self) -> bool {
+        ["allow-reconcile-without-endpoints", "egress"].iter().any(|it| self.annotations.is_on(it))
+    }
 }
 
 /// A set of IP versions.
@@ -239,7 +257,13 @@ impl Kept for Service {
         let unknown = annotations().map(|(name, _)| name).filter(|name| !is_known(name));
         let has_family = |name| spec.ip_families.iter().any(|it| it == name);
         let policy = spec.external_traffic_policy.as_deref();
+        let has_egress = annotations().any(|(name, _)| name == "egress");
         Some(Self {
+            selector: if has_egress {
+                spec.selector.clone().into_iter().collect()
+            } else {
+                Box::default()
+            },
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
             annotations: annotations().collect(),

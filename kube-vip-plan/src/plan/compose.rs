@@ -6,8 +6,8 @@ use super::changes::Changes;
 use super::ownership::Ownership;
 use super::places::Places;
 use super::{
-    BackendNetworks, Clients, DataPlane, Desired, Last, detours, frontends, mss, network, nodes,
-    ownership, proxies, routes, seed, uplinks, wireguard,
+    BackendNetworks, Clients, DataPlane, Desired, Last, detours, egress, frontends, mss, network,
+    nodes, ownership, proxies, routes, seed, uplinks, wireguard,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -53,10 +53,13 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
         statuses,
         news,
         network: network::plan(view, &vips),
+        egress: egress::plan(view, &vips),
         networks,
         dataplane: DataPlane {
             uplinks: uplinks::plan(view),
             reply_devices: uplinks::reply_devices(view),
+            egress_tunnels: egress::tunnels(view, &nodes),
+            mirror: uplinks::mirror(view),
             senders: nodes::senders(view),
             service_proxy_ports: frontends::service_proxy_ports(view, &vips),
             vips,

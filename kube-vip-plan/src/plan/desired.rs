@@ -18,7 +18,7 @@ use super::{Announcements, BackendNetworks, Status};
 use crate::config::{
     self, HttpBackend, LoadBalancer, LocalClients, Service, TransportAddr, Trust, XdpMode,
 };
-use crate::view::{Health, Mac};
+use crate::view::{Blocks, Health, Mac};
 
 /// The output of the plan; each driver reads its own part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub struct Desired {
     pub news: CowMap<Name, Arc<Service>>,
     /// For the drivers of sublinks, DHCP and UPnP.
     pub network: super::NetworkPlan,
+    /// For the egress driver.
+    pub egress: super::egress::EgressPlan,
     /// For the next plan.
     pub networks: BackendNetworks,
 }
@@ -113,6 +115,10 @@ pub struct DataPlane {
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
     /// Without eBPF programs: the ports of guarded VIPs that stay open for the service proxy.
     pub service_proxy_ports: BTreeSet<TransportAddr>,
+    /// The nodes that egress replies reach only by tunnel, with their port blocks, by VIP.
+    pub egress_tunnels: BTreeMap<IpAddr, Vec<(String, Blocks)>>,
+    /// The interfaces of `mirror_dest_interface`, if both exist.
+    pub mirror: Option<kube_vip_common::device::Mirror>,
     /// How processes of this host reach the VIPs.
     pub clients: Clients,
     /// Rare paths write log lines.
@@ -219,6 +225,8 @@ pub struct Vip {
     pub routed: bool,
     /// It has its own MAC address, which moves with it.
     pub has_virtual_mac: bool,
+    /// Pods connect from it.
+    pub egress: bool,
     /// The grant of the election, where this host owns it.
     pub grant: Option<Grant>,
     /// The owner's id where it is known.

@@ -9,6 +9,7 @@ mod checks;
 mod compose;
 mod desired;
 mod detours;
+pub mod egress;
 mod frontends;
 mod hooks;
 mod labels;

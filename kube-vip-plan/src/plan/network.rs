@@ -203,7 +203,7 @@ fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
     ((has_address || mac.starts_with(&Macvlan::PREFIX)) && !is_uplink).then_some(link)
 }
 
-fn find<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
+pub(super) fn find<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
     view.links.get(name).or_else(|| view.links.values().find(|it| it.other_names.contains(name)))
 }
 

@@ -145,9 +145,10 @@ fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let here = Some(view.config.local_peer.id.as_str());
     let ports = view.ports.starting_at(&(lowest, 0, Protocol::Tcp)).take(MAX_PORTS);
-    let local = ports.filter(|(_, it)| {
+    let local = ports.filter(|((vip, ..), it)| {
+        let has_egress = || view.config.vips.get(vip).is_some_and(|it| it.egress);
         let has_pod = || it.backends.iter().any(|backend| backend.node.as_deref() == here);
-        uses_peers(it) && (!nat::shows_clients(it) || has_pod())
+        uses_peers(it) && (!nat::shows_clients(it) || has_pod() || has_egress())
     });
     sample(local.map(|(port, _)| port.0), v4)
 }

@@ -131,6 +131,10 @@ fn obstacle(view: &View, vips: &Vips, address: &IpAddr, vip: &config::Vip) -> Op
 
 /// What a port lacks here. A terminating Pod counts while it serves, so a rolling update always leaves a path.
 fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
+    // Pods may need egress to become ready.
+    if balancer.backends.is_empty() && view.config.vips.get(vip).is_some_and(|it| it.egress) {
+        return None;
+    }
     let own = Some(view.config.local_peer.id.as_str());
     let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == vip.is_ipv4());
     if nat::shows_clients(balancer) {

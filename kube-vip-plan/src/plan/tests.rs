@@ -67,6 +67,8 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
         held_leases: BTreeSet::new(),
         external_addresses: BTreeMap::new(),
         dhcp_interfaces: BTreeSet::new(),
+        egress_pods: Arc::default(),
+        egress_ports: Arc::default(),
         config: Arc::new(config),
         ports: Default::default(),
         links: BTreeMap::from([("eth0".into(), link)]),

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Uplink, choose_hooks, wireguard};
+use kube_vip_common::device::Mirror;
+
+use super::{Uplink, choose_hooks, network, wireguard};
 use crate::config::{Config, LinkGroups, XdpMode};
 use crate::view::{Link, Mac, View};
 
@@ -25,6 +27,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
         uplink.macvlan_vips = vips.copied().collect();
     }
     add_virtual_macs(config, &mut uplinks);
+    if config.mirror.is_some() {
+        require_tc(&mut uplinks, "XDP cannot copy packets for mirror_dest_interface");
+    }
     uplinks
 }
 
@@ -34,13 +39,7 @@ fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
     if clients().next().is_none() {
         return;
     }
-    for uplink in uplinks.values_mut().filter(|it| it.xdp != XdpMode::None) {
-        if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
-            uplink.reason =
-                Some("DHCP Services have their own MAC addresses, which need TC".to_owned());
-        }
-        (uplink.xdp, uplink.keeps_native) = (XdpMode::Tc, false);
-    }
+    require_tc(uplinks, "DHCP Services have their own MAC addresses, which need TC");
     for vip in clients().filter_map(|client| client.address) {
         if let Some(macvlan) = config.vips.macvlan(&vip)
             && let Some(uplink) = config.interface_of(&vip).and_then(|name| uplinks.get_mut(name))
@@ -48,6 +47,21 @@ fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
             uplink.virtual_macs.insert(vip, Mac(macvlan.mac));
         }
     }
+}
+
+fn require_tc(uplinks: &mut BTreeMap<String, Uplink>, reason: &str) {
+    for uplink in uplinks.values_mut().filter(|it| it.xdp != XdpMode::None) {
+        if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+            uplink.reason = Some(reason.to_owned());
+        }
+        (uplink.xdp, uplink.keeps_native) = (XdpMode::Tc, false);
+    }
+}
+
+pub(super) fn mirror(view: &View) -> Option<Mirror> {
+    let (names, index) =
+        (view.config.mirror.as_ref()?, |name| Some(network::find(view, name)?.index));
+    Some(Mirror { source: index(&names.source)?, target: index(&names.target)? })
 }
 
 /// Whether packets arrive there.

@@ -57,6 +57,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
         None => (None, None),
     };
     let record = config.vips.get(address);
+    let egress = record.is_some_and(|vip| vip.egress);
     let guarded = record.is_some_and(|vip| vip.guarded);
     if let Some(record) = record.filter(|vip| vip.is_routed()) {
         let device = routes::device(view, address, record, grant.is_some());
@@ -68,6 +69,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
             guarded,
             routed: true,
             has_virtual_mac,
+            egress,
             grant,
             owner,
         };
@@ -80,7 +82,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     let its_link = link(view, address).map(|link| link.index);
     // Only what the kernel really has may be left to it.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
-    Vip { host_address: false, held, guarded, routed: false, has_virtual_mac, grant, owner }
+    Vip { host_address: false, held, guarded, routed: false, has_virtual_mac, egress, grant, owner }
 }
 
 pub(super) type Vips = CowMap<IpAddr, Vip>;

@@ -53,6 +53,8 @@ pub struct Paths {
     pub other_links: PathState,
     /// Encapsulated packets; probed only where there is no direct path.
     pub tunnel: PathState,
+    /// Packets that this host sends from a VIP.
+    pub from_vip: PathState,
     /// The results of the peer's own probes.
     pub report: Option<PathReport>,
 }

@@ -131,8 +131,8 @@ impl Inner {
     fn why_outside(&self, known: Option<ClusterId>, problems: &[String]) -> String {
         let state = match (self.store.cluster(), known) {
             (Some(_), _) if self.is_voter() => "no leader: too few hosts reach each other",
-            (Some(_), _) => "this host is not yet, or no longer, one of its cluster's voters",
-            (None, Some(_)) => "not yet taken in by the cluster",
+            (Some(_), _) => "this host is not one of its cluster's voters",
+            (None, Some(_)) => "waiting to be admitted to the cluster",
             (None, None) if self.bootstrap() != Bootstrap::Never => {
                 "no cluster yet: not all peers have said that they know of none"
             }

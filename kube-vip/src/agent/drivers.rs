@@ -3,6 +3,7 @@
 mod kernel;
 mod wireguard;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,8 +20,10 @@ use crate::announce::link::LinkAnnouncer;
 use crate::announce::table::TableAnnouncer;
 use crate::config::{Config, Routing, ServicePorts};
 use crate::dataplane::{self, World};
+use crate::egress::Egress;
 use crate::election::PATIENCE;
 use crate::host::{PacketSocket, run_dir};
+use crate::mirror::MirrorFilters;
 use crate::peers::Peers;
 use crate::plan::{Desired, HeldAddress};
 use crate::proxy::Proxies;
@@ -31,6 +34,8 @@ use crate::wireguard::Tunnels;
 pub(super) struct Drivers {
     pub(super) addresses: Addresses,
     pub(super) sublinks: Sublinks,
+    pub(super) egress: Egress,
+    pub(super) mirror: MirrorFilters,
     pub(super) proxies: Proxies,
     pub(super) tunnels: Tunnels,
     pub(super) dataplane: dataplane::Driver,
@@ -101,12 +106,20 @@ fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use
 
 impl Drivers {
     /// In the order of each step. Addresses go before the data plane: without its fence the kernel would answer for them.
-    fn kernel(&mut self) -> [&mut dyn KernelDriver; 4] {
-        [&mut self.addresses, &mut self.proxies, &mut self.dataplane, &mut self.sublinks]
+    fn kernel(&mut self) -> [&mut dyn KernelDriver; 5] {
+        [
+            &mut self.addresses,
+            &mut self.proxies,
+            &mut self.dataplane,
+            &mut self.sublinks,
+            &mut self.egress,
+        ]
     }
 
     /// Makes what packets will need, before any are led there.
     pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        // Before the addresses, or the kernel would reset the egress connections of other nodes.
+        self.egress.apply(&transition.to.egress, transition.is_audit);
         if !transition.to.addresses.is_empty() {
             self.dataplane.refresh_rules();
         }
@@ -156,6 +169,25 @@ impl Drivers {
             driver.retire(transition, outcome).await;
         }
         self.connect_tunnels(transition, outcome).await;
+        self.apply_mirror(transition).await;
+    }
+
+    /// Filters mirror an interface only where the eBPF programs do not.
+    async fn apply_mirror(&mut self, transition: &Transition<'_>) {
+        let desired = &transition.to.dataplane;
+        let has_programs = |index| {
+            self.dataplane
+                .attachments()
+                .any(|(_, it)| it.uplink.index == index && it.has_tc_ingress())
+        };
+        let mirror = desired.mirror.filter(|it| !has_programs(it.source));
+        self.mirror
+            .apply(
+                mirror,
+                desired.uplinks.values().map(|it| it.index).collect(),
+                transition.is_audit,
+            )
+            .await;
     }
 
     /// Takes back everything that the drivers have done to the host; after [`Self::stop_announcing`].
@@ -164,6 +196,7 @@ impl Drivers {
         if let Err(error) = fence.give_up_all() {
             warn!("{error}");
         }
+        self.mirror.apply(None, BTreeSet::new(), false).await;
         for driver in self.kernel() {
             driver.close().await;
         }

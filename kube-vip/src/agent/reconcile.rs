@@ -35,6 +35,7 @@ impl Agent {
         let mut outcome = Outcome::default();
         outcome.failures.extend(self.ipv6_upgrade.refused.clone());
         let forwards = self.set_parameters(state, &mut outcome);
+        self.sources.select_egress_pods(&state.config);
         self.sources.mark_seen();
         let elected = self.elect(state);
 
@@ -71,6 +72,7 @@ impl Agent {
         if let Some(cluster) = &mut state.cluster {
             let fence = state.drivers.dataplane.fence();
             cluster.dhcp.apply(&state.config, &desired.network, move |vip| fence.lets_speak(vip));
+            cluster.reporter.egress(&state.config, &desired.egress, state.drivers.egress.error());
             cluster.upnp.apply(&desired.network);
             for (link, error) in &outcome.link_errors {
                 cluster.reporter.link_error(&state.config.network, link, error);
@@ -155,6 +157,8 @@ impl Agent {
                 .filter(|it| is_serving && self.election.holds(it.as_ref()))
                 .cloned()
                 .collect(),
+            egress_pods: Arc::clone(&self.sources.egress_pods.borrow()),
+            egress_ports: Arc::clone(&self.sources.egress_ports.borrow()),
             dhcp_interfaces: self.sources.dhcp_interfaces.borrow().clone(),
             external_addresses: self.sources.external_addresses.borrow().clone(),
             config,

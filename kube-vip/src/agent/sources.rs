@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::pods::NodePods;
 use kube_vip_kubernetes::services::Name;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::config::{Config, Peer, ServicePorts};
+use crate::config::{Config, Egress, Peer, ServicePorts};
 use crate::peers::Said;
 use crate::plan;
 use crate::source::arp_flux::{self, Question};
@@ -18,8 +20,8 @@ use crate::source::health::{self, Healths};
 use crate::source::links::{self, Links};
 use crate::source::neighbours::{self, Hops};
 use crate::source::probes::{self, Notifier};
-use crate::source::service_proxy;
-use crate::view::{Check, Hop, Probes, Targets, View};
+use crate::source::{egress, service_proxy};
+use crate::view::{Check, EgressPods, EgressPorts, Hop, Probes, Targets, View};
 
 /// The kernel resolves the peers that are there within this time.
 const RESOLUTION: Duration = Duration::from_millis(100);
@@ -43,6 +45,9 @@ pub(super) struct Sources {
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
     pub(super) has_service_proxy: watch::Receiver<bool>,
+    pub(super) egress_pods: watch::Receiver<Arc<EgressPods>>,
+    pub(super) egress_ports: watch::Receiver<Arc<EgressPorts>>,
+    egress: watch::Sender<Arc<Egress>>,
     pub(super) dhcp_interfaces: watch::Receiver<BTreeSet<u32>>,
     /// What UPnP gateways have reported.
     pub(super) external_addresses: watch::Receiver<BTreeMap<Name, Option<IpAddr>>>,
@@ -71,6 +76,9 @@ impl Sources {
             arp_question,
             firewall: firewall::follow(balanced.subscribe()),
             balanced,
+            egress_pods: watch::Sender::default().subscribe(),
+            egress_ports: watch::Sender::default().subscribe(),
+            egress: watch::Sender::new(Arc::clone(&config.egress)),
             dhcp_interfaces: watch::Sender::default().subscribe(),
             external_addresses: watch::Sender::default().subscribe(),
             has_service_proxy: watch::Sender::default().subscribe(),
@@ -80,6 +88,14 @@ impl Sources {
     /// Has the next hops found to all hosts and backends that need one.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
         update(&self.destinations, plan::wanted(config, ports));
+    }
+
+    pub(super) fn follow_egress_pods(&mut self, api: NodePods) {
+        self.egress_pods = egress::follow(api, self.egress.subscribe());
+    }
+
+    pub(super) fn select_egress_pods(&self, config: &Config) {
+        update(&self.egress, Arc::clone(&config.egress));
     }
 
     /// Has a service proxy looked for from now on.
@@ -133,6 +149,8 @@ impl Sources {
             Ok(()) = self.health.changed() => {}
             Ok(()) = self.arp_flux.changed() => {}
             Ok(()) = self.has_service_proxy.changed() => {}
+            Ok(()) = self.egress_pods.changed() => {}
+            Ok(()) = self.egress_ports.changed() => {}
             Ok(()) = self.dhcp_interfaces.changed() => {}
             Ok(()) = self.external_addresses.changed() => {}
             Ok(()) = self.firewall.changed() => {}

@@ -27,14 +27,16 @@ use super::{clock, requests, returns, sessions};
 use crate::address::Addresses;
 use crate::config::{self, Config};
 use crate::dataplane::{Driver, Ipv6Upgrade, Parameters, hidden};
+use crate::egress::Egress;
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::{By, Candidacy, Candidates};
 use crate::election::quorum::{self, Member};
 use crate::election::{Election, PATIENCE, Turn};
 use crate::host::{capabilities, descriptors, memory, run_dir};
+use crate::mirror::MirrorFilters;
 use crate::observe::conflicts::Claim;
 use crate::peers::{Discovery, Peers};
-use crate::preflight::{check_host, check_host_ports};
+use crate::preflight::{check_host, check_host_ports, mirror_error};
 use crate::proxy::Proxies;
 use crate::publish::{AgentSocket, Pages, Question, VipLocks};
 use crate::settings::Unlinked;
@@ -131,7 +133,9 @@ pub(super) async fn run(
     {
         sources.look_for_service_proxy(cluster.server.clone());
     }
+    let egress = Egress::new(&config.instance);
     if let Some(cluster) = &cluster {
+        cluster.connect_egress(&mut sources, &egress)?;
         sources.dhcp_interfaces = cluster.dhcp.interfaces();
         sources.external_addresses = cluster.upnp.external_addresses();
     }
@@ -151,6 +155,8 @@ pub(super) async fn run(
     );
     let drivers = Drivers {
         addresses,
+        egress,
+        mirror: MirrorFilters::new(&config.instance),
         sublinks: Sublinks::new(&config.instance),
         proxies: Proxies::default(),
         tunnels: Tunnels::new(&config.instance),
@@ -207,6 +213,9 @@ pub(super) async fn run(
 fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     check_host(config, links)?;
     check_host_ports(config)?;
+    if let Some(error) = mirror_error(config, links) {
+        anyhow::bail!(error);
+    }
     if let config::Election::Quorum(quorum) = &config.election {
         quorum::check(quorum)?;
     }

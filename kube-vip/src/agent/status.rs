@@ -1,5 +1,6 @@
 //! The agent's state as people and programs read it.
 
+mod egress;
 mod network;
 mod parts;
 mod peers;
@@ -81,6 +82,7 @@ fn head(state: &State) -> Status {
         frontends: Vec::new(),
         proxies: proxies(state),
         wireguard: wireguard::tunnels(state),
+        egress: egress::egress(state),
         dhcp: network::dhcp(state),
         upnp: network::upnp(state),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
@@ -96,12 +98,14 @@ fn head(state: &State) -> Status {
             .chain(&state.drivers.dataplane.unavailable)
             .chain(&state.failures)
             .chain(state.drivers.sublinks.errors())
+            .chain(state.drivers.mirror.error())
             .chain(&state.foreign)
             .chain(&state.unserved)
             .chain(&state.election_notice)
             .cloned()
             .chain(state.drivers.announcers.iter().filter_map(|announcer| announcer.trouble()))
             .chain(stale)
+            .chain(crate::preflight::mirror_error(config, &state.view.links))
             .chain(unfenced(state))
             .chain(unguarded(state))
             .chain(left_to_host(state))

@@ -209,14 +209,14 @@ impl ClusterFlags {
     }
 
     pub(super) fn add_to(&self, given: &mut Given) {
-        let later = Key::Nothing("comes later, with Kubernetes; hosts agree among themselves");
+        let ignored = Key::Nothing("needs `kube-vip manager`; plain hosts use a quorum");
         for (name, text) in [
             ("--kubeConfig", &self.kube_config),
             ("--inCluster", &self.in_cluster),
             ("--leaderElection", &self.leader_election),
         ] {
             let text = text.as_deref().filter(|text| !matches!(*text, "false" | "0" | "f"));
-            given.add(name, later, text.unwrap_or_default());
+            given.add(name, ignored, text.unwrap_or_default());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Writes `UPLINKS`, `DEVICES` and `VIP_MACS`, which describe the interfaces to the programs.
+//! Writes `UPLINKS`, `DEVICES`, `MIRROR` and `VIP_MACS`, which describe the interfaces to the programs.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,7 +6,7 @@ use std::hash::Hash;
 use aya::Pod;
 use aya::maps::{self, MapData};
 use kube_vip_common::address::{Address, MacAddress};
-use kube_vip_common::device::{Device, HAS_UPPER_UPLINK, NO_ETHERNET};
+use kube_vip_common::device::{Device, HAS_UPPER_UPLINK, Mirror, NO_ETHERNET};
 use kube_vip_common::node::Uplink;
 
 use super::maps::Maps;
@@ -22,11 +22,12 @@ pub(super) struct Devices {
     uplinks: HashMap<u32, Uplink>,
     devices: HashMap<u32, Device>,
     vip_macs: HashMap<Address, Uplink>,
+    mirror: Mirror,
 }
 
 impl Devices {
     pub(super) fn of(desired: &DataPlane) -> Self {
-        let mut all = Self::default();
+        let mut all = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
         // There may be hundreds of tunnels. The programs need no entry for them, only `kube-vip explain` does.
         let (tunnels, ethernet): (Vec<_>, Vec<_>) =
             desired.uplinks.values().partition(|it| it.lacks_ethernet);
@@ -57,13 +58,16 @@ impl Devices {
     }
 
     pub(super) fn write(&self, maps: &mut Maps) -> Result<(), SyncError> {
+        maps.mirror
+            .set(0, self.mirror, 0)
+            .map_err(|source| SyncError::Map { map: "MIRROR", source })?;
         replace(&mut maps.uplinks, "UPLINKS", &self.uplinks)?;
         replace(&mut maps.vip_macs, "VIP_MACS", &self.vip_macs)?;
         replace(&mut maps.devices, "DEVICES", &self.devices)
     }
 }
 
-fn replace<K: Pod + Eq + Hash, V: Pod>(
+pub(super) fn replace<K: Pod + Eq + Hash, V: Pod>(
     map: &mut maps::HashMap<MapData, K, V>,
     name: &'static str,
     entries: &HashMap<K, V>,

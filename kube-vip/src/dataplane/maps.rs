@@ -10,7 +10,8 @@ use aya::maps::{Array, HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, Ri
 use kube_vip_common::address::Address;
 use kube_vip_common::backend::Backend;
 use kube_vip_common::clock::Clock;
-use kube_vip_common::device::Device;
+use kube_vip_common::device::{Device, Mirror};
+use kube_vip_common::egress::Tunnels;
 use kube_vip_common::filter::Filter;
 use kube_vip_common::frontend::{Frontend, FrontendKey};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
@@ -70,6 +71,10 @@ pub struct Maps {
     pub devices: HashMap<MapData, u32, Device>,
     /// `VIP_MACS`.
     pub vip_macs: HashMap<MapData, Address, Uplink>,
+    /// `EGRESS_TUNNELS`.
+    pub egress_tunnels: HashMap<MapData, Address, Tunnels>,
+    /// `MIRROR`.
+    pub mirror: Array<MapData, Mirror>,
     /// `SETTINGS`.
     pub settings: Array<MapData, Settings>,
     /// `CLOCK`; taken by the hand that moves it.
@@ -114,6 +119,8 @@ pub(super) const MAP_NAMES: &[&str] = &[
     "UPLINKS",
     "DEVICES",
     "VIP_MACS",
+    "EGRESS_TUNNELS",
+    "MIRROR",
     "NEXT",
     "SETTINGS",
     "CLOCK",
@@ -189,6 +196,8 @@ impl Maps {
             peer_ips: typed(programs, "PEER_IPS")?,
             uplinks: typed(programs, "UPLINKS")?,
             devices: typed(programs, "DEVICES")?,
+            egress_tunnels: typed(programs, "EGRESS_TUNNELS")?,
+            mirror: typed(programs, "MIRROR")?,
             vip_macs: typed(programs, "VIP_MACS")?,
             settings: typed(programs, "SETTINGS")?,
             clock: Some(duplicate(programs, "CLOCK")?),

@@ -65,6 +65,8 @@ pub(crate) enum Hook<'n> {
     PreroutingLast,
     /// Local packets, which are routed again if their mark changes.
     Reroute,
+    /// Like [`Prerouting`](Self::Prerouting), but ahead of it.
+    AfterConntrack,
     /// Translates where connections go that arrive (`NF_INET_PRE_ROUTING`) …
     TranslateArriving,
     /// … and those that begin on this host.
@@ -164,6 +166,19 @@ impl Batch {
     pub(crate) fn empty_chain(&mut self, table: Table<'_>, chain: &str) {
         self.message(8, table.family, 0, |it| {
             it.text(1, table.name).text(2, chain);
+        });
+    }
+
+    /// Deletes a chain that no rule refers to.
+    pub(crate) fn delete_chain(&mut self, table: Table<'_>, chain: &str) {
+        self.message(5, table.family, 0, |it| {
+            it.text(1, table.name).text(3, chain);
+        });
+    }
+
+    pub(crate) fn delete_rule(&mut self, table: Table<'_>, chain: &str, handle: u64) {
+        self.message(8, table.family, 0, |it| {
+            it.text(1, table.name).text(2, chain).u64(3, handle);
         });
     }
 
@@ -323,6 +338,7 @@ impl Hook<'_> {
             Self::PreroutingFirst => (0, -310),
             Self::PreroutingLast => (0, 310),
             Self::Reroute => (3, -140),
+            Self::AfterConntrack => (0, -190),
             Self::TranslateArriving => (0, -101),
             Self::TranslateOwn => (3, -101),
             Self::TranslateLeaving => (4, 99),
@@ -349,6 +365,7 @@ impl Hook<'_> {
             | Self::Input
             | Self::PreroutingFirst
             | Self::PreroutingLast
+            | Self::AfterConntrack
             | Self::Prerouting => "filter",
             Self::Reroute => "route",
         }

@@ -33,18 +33,22 @@ pub(crate) struct Connection {
     pub(crate) server: SocketAddr,
     /// Whom its packets come from and go to, then those of the replies.
     pub(crate) addresses: [IpAddr; 4],
+    /// The source port after NAT.
+    pub(crate) source_port: u16,
     /// A reply has been seen.
     pub(crate) is_replied: bool,
     /// What the kernel calls it.
     name: Vec<u8>,
 }
 
-/// Has the kernel forget all connections from and to these addresses.
-pub(crate) fn forget(addresses: &[IpAddr]) {
+/// Has the kernel forget the connections from and to these addresses that `only` selects.
+pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
     if addresses.is_empty() {
         return;
     }
-    let is_meant = |it: &Connection| it.addresses.iter().any(|address| addresses.contains(address));
+    let is_meant = |it: &Connection| {
+        it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
+    };
     match tokio::task::block_in_place(|| Filter::open()?.forget(is_meant)) {
         Ok(count) => info!("{count} tracked connections to and from {addresses:?} are forgotten"),
         Err(error) => warn!("tracked connections to and from {addresses:?} stay: {error}"),
@@ -52,12 +56,17 @@ pub(crate) fn forget(addresses: &[IpAddr]) {
 }
 
 impl Filter {
+    /// Visits all tracked connections.
+    pub(crate) fn connections(&self, mut each: impl FnMut(Connection)) -> Result<(), FilterError> {
+        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), PART, |message| {
+            Connection::read(message).into_iter().for_each(&mut each);
+        })
+    }
+
     /// Has the kernel forget these connections; how many there were. Their next packet is a new one.
     pub(crate) fn forget(&self, these: impl Fn(&Connection) -> bool) -> Result<usize, FilterError> {
         let mut found = Vec::new();
-        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), PART, |message| {
-            found.extend(Connection::read(message).filter(&these));
-        })?;
+        self.connections(|it| found.extend(Some(it).filter(&these)))?;
         for connection in &found {
             match self.send(&connection.deletion()) {
                 // It has ended by itself.
@@ -78,7 +87,15 @@ impl Connection {
         let addresses = [client, target, server, answered].map(|end| end.ip());
         let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
         let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
-        Some(Self { protocol, target, server, addresses, is_replied, name: name.to_owned() })
+        Some(Self {
+            protocol,
+            target,
+            server,
+            addresses,
+            source_port: answered.port(),
+            is_replied,
+            name: name.to_owned(),
+        })
     }
 
     /// Has the kernel forget it.

@@ -43,6 +43,8 @@ pub(crate) enum Meta {
     Mark = 3,
     /// The index of the interface that received it: four bytes in the host's order.
     InputInterface = 4,
+    /// Its `ARPHRD_*` type: two bytes in host order.
+    InputType = 8,
     /// The protocol in its IP header, behind extension headers too: one byte.
     Transport = 16,
     /// The device group of the receiving interface: four bytes in the host's order.
@@ -91,6 +93,10 @@ pub(crate) enum Comparison {
     Different = 1,
     /// Less than it.
     Less = 2,
+    /// Less or equal.
+    AtMost = 3,
+    /// Greater or equal.
+    AtLeast = 5,
 }
 
 /// What becomes of a packet.
@@ -102,6 +108,10 @@ pub(crate) enum Verdict<'r> {
     Drop,
     /// Another chain decides; nothing comes back from there.
     Goto(&'r str),
+    /// Calls another chain, and continues if that does not decide.
+    Jump(&'r str),
+    /// Continues after the last jump.
+    Return,
 }
 
 /// A part of a rule.
@@ -172,6 +182,19 @@ pub(crate) enum Expression<'r> {
     SetConnectionMark(Register),
     /// Lowers its TCP MSS option.
     ClampMss(Register),
+    /// Source NAT, with its arguments in registers.
+    SourceNat {
+        /// The IP version.
+        v4: bool,
+        /// The new source address.
+        address: Register,
+        /// The lowest and highest source port.
+        ports: [Register; 2],
+    },
+    /// Sends an untracked copy to the neighbour whose address is in the register.
+    Duplicate(Register),
+    /// Loads the source MAC address with which the packet arrived.
+    SourceMac(Register),
     /// Refuses the packet.
     Refuse(Refusal),
     /// Counts it, for whoever reads the rules.
@@ -246,6 +269,16 @@ impl Expression<'_> {
                 it.u32(1, DESTINATION).u32(2, if v4 { IPV4 } else { IPV6 });
                 it.u32(3, address.number()).u32(5, port.number());
             }),
+            Self::SourceNat { v4, address, ports: [first, last] } => put("nat", &|it| {
+                it.u32(1, 0).u32(2, if v4 { IPV4 } else { IPV6 });
+                it.u32(3, address.number()).u32(5, first.number()).u32(6, last.number());
+            }),
+            Self::Duplicate(to) => put("dup", &|it| {
+                it.u32(1, to.number());
+            }),
+            Self::SourceMac(to) => put("payload", &|it| {
+                it.u32(1, to.number()).u32(2, 0).u32(3, 6).u32(4, 6);
+            }),
             Self::Masquerade => put("masq", &|it| {
                 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: two that begin at once do not choose the same.
                 const RANDOM: u32 = 0x10;
@@ -283,11 +316,13 @@ pub(super) fn value(out: &mut Attributes<'_>, bytes: &[u8]) {
 }
 
 pub(super) fn verdict(out: &mut Attributes<'_>, verdict: Verdict<'_>) {
-    /// `NF_DROP`, `NF_ACCEPT` and `NFT_GOTO`.
-    const CODES: [i32; 3] = [0, 1, -4];
+    /// `NF_DROP`, `NF_ACCEPT`, `NFT_GOTO`, `NFT_JUMP` and `NFT_RETURN`.
+    const CODES: [i32; 5] = [0, 1, -4, -3, -5];
     let (code, chain) = match verdict {
         Verdict::Drop => (CODES[0], None),
         Verdict::Accept => (CODES[1], None),
+        Verdict::Jump(chain) => (CODES[3], Some(chain)),
+        Verdict::Return => (CODES[4], None),
         Verdict::Goto(chain) => (CODES[2], Some(chain)),
     };
     out.nest(VERDICT, |it| {

@@ -15,7 +15,7 @@ mod ruleset;
 
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
 pub use connections::conntrack;
-pub(crate) use connections::forget;
+pub(crate) use connections::{Connection, forget};
 pub use destinations::rule;
 pub(crate) use destinations::{Action, Destinations};
 pub(crate) use expression::{

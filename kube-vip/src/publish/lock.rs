@@ -67,7 +67,7 @@ pub struct Holder {
 impl std::fmt::Display for Holder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.instance.as_str(), self.pid) {
-            ("", _) => f.write_str("not yet named"),
+            ("", _) => f.write_str("unnamed"),
             (instance, Some(pid)) => write!(f, "instance {instance:?}, pid {pid}"),
             (instance, None) => write!(f, "instance {instance:?}"),
         }

@@ -6,6 +6,7 @@
 pub(crate) mod columns;
 mod connections;
 mod dump;
+mod egress;
 mod kubernetes;
 mod left;
 mod lock;
@@ -24,6 +25,7 @@ mod wireguard;
 
 pub use columns::Style;
 pub use dump::dump;
+pub use egress::EgressStatus;
 pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
 pub use left::{left_instances, remove_left};
 pub(crate) use lock::holder_of;

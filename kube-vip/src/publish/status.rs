@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::egress::EgressStatus;
 use super::kubernetes::KubernetesStatus;
 use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
@@ -73,6 +74,9 @@ pub struct Status {
     /// The DHCP clients of all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dhcp: Vec<DhcpStatus>,
+    /// The Services with egress.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub egress: Vec<EgressStatus>,
     /// This node's UPnP mappings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upnp: Vec<UpnpStatus>,

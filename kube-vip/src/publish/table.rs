@@ -28,6 +28,7 @@ pub fn render(status: &Status, style: Style) -> String {
     wireguard::render(&mut out, &status.wireguard, style);
     peers(&mut out, status, style);
     services(&mut out, status, style);
+    super::egress::render(&mut out, &status.egress, style);
     network::render(&mut out, &status.dhcp, &status.upnp, style);
     frontends(&mut out, status, style);
     proxies(&mut out, &status.proxies, style);

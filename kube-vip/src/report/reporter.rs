@@ -11,11 +11,13 @@ use kube_vip_kubernetes::services::{Services, Statuses};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::egress::EgressEvents;
 use super::events::Chronicle;
 use super::sessions::SessionEvents;
 use crate::announce::bgp::SessionReport;
-use crate::config::Network;
+use crate::config::{Config, Network};
 use crate::observe::conflicts::Claim;
+use crate::plan::egress::EgressPlan;
 use crate::plan::{self, Desired, Status};
 use crate::settings::Manager;
 use crate::view::View;
@@ -28,6 +30,7 @@ pub struct Reporter {
     statuses: Option<Statuses<Status>>,
     chronicle: Chronicle,
     sessions: SessionEvents,
+    egress: EgressEvents,
 }
 
 impl Reporter {
@@ -51,6 +54,7 @@ impl Reporter {
             statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
             chronicle: Chronicle::new(node),
             sessions: SessionEvents::default(),
+            egress: EgressEvents::default(),
         }
     }
 
@@ -94,6 +98,18 @@ impl Reporter {
                 action: "CreateLink",
                 note,
             });
+        }
+    }
+
+    /// Reports what prevents egress on this node.
+    pub(crate) fn egress(
+        &mut self,
+        config: &Config,
+        plan: &EgressPlan,
+        driver_error: Option<&String>,
+    ) {
+        for event in self.egress.follow(config, plan, driver_error) {
+            self.event(event);
         }
     }
 

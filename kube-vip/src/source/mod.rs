@@ -4,6 +4,7 @@ pub mod arp_flux;
 mod change;
 pub mod default_route;
 pub mod duplicates;
+pub mod egress;
 pub mod file;
 pub mod firewall;
 pub mod health;

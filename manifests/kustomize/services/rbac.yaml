@@ -99,6 +99,7 @@ rules:
   resourceNames:
   - plndr-svcs-lock
   - kube-vip-addresses
+  - kube-vip-dhcp
   resources:
   - leases
   verbs:

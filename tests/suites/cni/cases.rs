@@ -14,7 +14,7 @@ const CLUSTER: &str = "externalTrafficPolicy: Cluster";
 const LOCAL: &str = "externalTrafficPolicy: Local";
 
 /// The last three cases change the agents' settings.
-pub(super) const ALL: [Case; 11] = [
+pub(super) const ALL: [Case; 12] = [
     ("Pods on nodes with agents", pods_beside_agents),
     ("a worker behind a router", worker_behind_router),
     ("policy Local on a worker", local_policy_on_worker),
@@ -23,6 +23,7 @@ pub(super) const ALL: [Case; 11] = [
     ("connections while the balancer changes", changing_balancer),
     ("the announce-only annotation", announce_only_annotation),
     ("failover", failover),
+    ("egress", super::egress::egress),
     ("agents that disagree", disagreement),
     ("the announce-only setting with service security", announce_only_setting),
     ("no ingress hook", no_ingress_hook),

@@ -45,6 +45,16 @@ pub(super) trait Network {
         services.admin.apply(&policy.to_string())
     }
 
+    /// Lets the running Pods, all of one app, connect to one port only.
+    fn restrict_egress(&self, services: &Services, app: &str, port: u16) -> Result<()> {
+        services.admin.apply(&format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+             metadata: {{name: {app}, namespace: default}}, \
+             spec: {{podSelector: {{matchLabels: {{app: {app}}}}}, policyTypes: [Egress], \
+             egress: [{{ports: [{{port: {port}}}, {{port: {port}, protocol: UDP}}]}}]}}}}"
+        ))
+    }
+
     /// Makes the plugin inspect the nodes again, after the agents have attached their programs.
     fn resync(&mut self, _: &Services) -> Result<()> {
         Ok(())

@@ -50,6 +50,17 @@ impl Network for Overlay {
         true
     }
 
+    fn restrict_egress(&self, services: &Services, _: &str, port: u16) -> Result<()> {
+        services.pods().iter().try_for_each(|pod| {
+            pod.node()
+                .shell(&format!(
+                    "iptables -I FORWARD -s {} -p tcp ! --dport {port} -j DROP",
+                    pod.host().v4()
+                ))
+                .map(drop)
+        })
+    }
+
     fn restrict(&self, services: &Services, app: &str, sources: &[String]) -> Result<()> {
         let sources = sources.join(", ");
         for pod in services.pods() {

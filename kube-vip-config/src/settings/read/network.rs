@@ -1,8 +1,9 @@
-//! Reads the settings for DHCP and VLAN links.
+//! Reads the settings for DHCP, egress and VLAN links.
 
 use kube_vip_kubernetes::services::Families;
 
 use super::Reader;
+use crate::config::EgressSettings;
 use crate::settings::{Dhcp, Mode, Origin};
 use crate::text::{is_dns_name, quote, words};
 
@@ -42,6 +43,16 @@ impl Reader<'_> {
             TENANT_LEASES
         } else {
             self.settings.number("svc_dhcp_limit")
+        }
+    }
+
+    pub(super) fn egress(&mut self) -> EgressSettings {
+        EgressSettings {
+            pod_networks: self.networks("egress_podcidr"),
+            service_networks: self.networks("egress_servicecidr"),
+            // Go kube-vip gives this setting the opposite of the meaning that its name suggests.
+            forbids_internal: self.settings.is_on("egress_enableinternalsnat"),
+            clean: self.settings.is_on("egress_clean"),
         }
     }
 

@@ -1,6 +1,6 @@
 //! This node, the way to the API, and what shows how it goes.
 
-use crate::settings::setting::{Empty, Group, Kind, State, setting, switch, text};
+use crate::settings::setting::{Empty, Group, Kind, setting, switch, text};
 
 pub(super) const HOST: Group = Group {
     title: "This node",
@@ -69,6 +69,6 @@ pub(super) const HOST: Group = Group {
             .flag("mirrorDestInterface")
             .key("mirrorDestInterface")
             .does("Copy the traffic of the Services' interface to this one")
-            .state(State::Stops("mirroring comes later")),
+            .of("svc_enable"),
     ],
 };

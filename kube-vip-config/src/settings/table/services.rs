@@ -123,30 +123,30 @@ pub(super) const SERVICES: Group = Group {
 
 pub(super) const EGRESS: Group = Group {
     title: "Egress",
-    about: "Pods of Services annotated so reach other networks by the Service's address.",
+    about: "See [Egress](egress.md).",
     settings: &[
         switch("egress_withnftables")
             .default("true")
             .flag("egressWithNftables")
             .key("egressWithNftables")
-            .does("Write nftables rules; false: by iptables")
+            .does("Use nftables instead of iptables")
             .history("false before v1.2")
-            .state(State::Warns("egress comes later")),
+            .state(State::Needless("nftables rules work beside iptables")),
         setting("egress_podcidr", Kind::List, "")
             .key("egressPodCidr")
-            .does("Networks of Pods, which are reached without it; looked up unless said")
-            .state(State::Warns("egress comes later")),
+            .does("Pod networks to exclude from egress NAT; discovered by default")
+            .of("svc_enable"),
         setting("egress_servicecidr", Kind::List, "")
             .key("egressServiceCidr")
-            .does("Networks of Services, which are reached without it; looked up unless said")
-            .state(State::Warns("egress comes later")),
+            .does("Service networks to exclude from egress NAT; discovered by default")
+            .of("svc_enable"),
         switch("egress_enableinternalsnat")
-            .does("Use the Service's address inside the cluster too")
-            .state(State::Warns("egress comes later")),
+            .does("Despite its name, ignore kube-vip.io/egress-no-internal-traffic")
+            .of("svc_enable"),
         switch("egress_clean")
             .also(&["EGRESS_CLEAN"])
             .key("egressClean")
-            .does("Remove rules that an earlier kube-vip has left")
-            .state(State::Warns("egress comes later")),
+            .does("Remove Go kube-vip's egress rules at startup")
+            .of("svc_enable"),
     ],
 };

@@ -10,6 +10,7 @@ use super::{Outcome, Transition};
 use crate::address::{Addresses, Report};
 use crate::config::{Holding, Routing};
 use crate::dataplane::{self, Changes};
+use crate::egress::Egress;
 use crate::host::netlink;
 use crate::netfilter;
 use crate::plan;
@@ -105,7 +106,12 @@ impl KernelDriver for Addresses {
 fn take_in(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
     let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
     let flushed: Vec<_> = report.added.iter().map(|held| held.address).filter(is_flushed).collect();
-    netfilter::forget(&flushed);
+    netfilter::forget(&flushed, |it| {
+        let mut services = transition.config.egress.services.values();
+        let egress =
+            services.find(|egress| egress.vips.iter().any(|vip| it.addresses.contains(vip)));
+        egress.is_none_or(|egress| egress.flushes(it.protocol, it.addresses[0], it.target))
+    });
     outcome.foreign = report.foreign;
     outcome.failures.extend(report.errors.into_iter().map(describe));
 }
@@ -140,6 +146,15 @@ impl KernelDriver for Sublinks {
                 warn!("{error:#}");
             }
         })
+    }
+}
+
+impl KernelDriver for Egress {
+    fn close(&mut self) -> Step<'_> {
+        if let Err(error) = self.clear() {
+            warn!("failed to remove egress rules: {error}");
+        }
+        Box::pin(async {})
     }
 }
 

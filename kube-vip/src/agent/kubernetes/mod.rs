@@ -2,6 +2,7 @@
 
 mod candidacy;
 mod cluster;
+mod egress;
 mod network;
 mod pools;
 mod raft;

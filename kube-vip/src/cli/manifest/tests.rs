@@ -233,10 +233,11 @@ fn an_agent_may_do_what_its_settings_need_and_no_more() {
     let of_services = texts(&[&services[..], &[nodes], &cluster, &["leases list"]].concat());
     assert_eq!(
         rights("--services"),
-        [&of_services[..], &own("plndr-svcs-lock,kube-vip-addresses")].concat()
+        [&of_services[..], &own("plndr-svcs-lock,kube-vip-addresses,kube-vip-dhcp")].concat()
     );
-    let spread =
-        own("plndr-svcs-lock,kube-vip-addresses,plndr-svcs-lock-2-of-3,plndr-svcs-lock-3-of-3");
+    let spread = own(
+        "plndr-svcs-lock,kube-vip-addresses,plndr-svcs-lock-2-of-3,plndr-svcs-lock-3-of-3,kube-vip-dhcp",
+    );
     assert_eq!(rights("--services --servicesLeases 3"), [&of_services[..], &spread].concat());
     assert_eq!(rights("--controlplane --address 10.0.0.1"), own("plndr-cp-lock"));
     let balanced = [&texts(&[nodes])[..], &own("plndr-cp-lock")].concat();

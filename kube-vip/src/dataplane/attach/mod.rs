@@ -104,6 +104,11 @@ pub struct Attachment {
 }
 
 impl Attachment {
+    /// Whether the balancer runs at TC ingress.
+    pub fn has_tc_ingress(&self) -> bool {
+        self.tc_ingress.is_some()
+    }
+
     /// Attaches to that interface. What fails is left out, with the reason.
     pub(super) fn new(
         object: &mut Object,

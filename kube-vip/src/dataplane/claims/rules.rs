@@ -246,8 +246,10 @@ fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
     let is = |value| Compare(Register::One, Comparison::Equal, value);
     let protocol = |ethertype| [Load(Meta::Protocol, Register::One), is(ethertype)];
     let arp = [at(14, 4)];
-    let icmp = [at(9, 1), is(ICMP), at(12, 4)];
-    let icmpv6 = [at(6, 1), is(ICMPV6), at(8, 16)];
+    // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+    let not = |value| Compare(Register::One, Comparison::Different, value);
+    let icmp = [at(9, 1), is(ICMP), at(20, 2), not(&[8, 0]), at(20, 2), not(&[3, 4]), at(12, 4)];
+    let icmpv6 = [at(6, 1), is(ICMPV6), at(40, 1), not(&[128]), at(40, 1), not(&[2]), at(8, 16)];
     // Who speaks is in the register by then.
     let speakers = match family {
         Family::Arp => vec![(true, arp.to_vec())],

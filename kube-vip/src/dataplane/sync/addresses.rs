@@ -8,7 +8,9 @@ use kube_vip_base::{CowMap, Symbol};
 use kube_vip_common::address::Address;
 use kube_vip_common::filter::{self, Bit, Filter};
 use kube_vip_common::frontend::Protocol;
-use kube_vip_common::vip::{ANYONE, GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC, Vip};
+use kube_vip_common::vip::{
+    ANYONE, EGRESS, GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, VIRTUAL_MAC, Vip,
+};
 
 use super::super::maps::Maps;
 use super::super::sys;
@@ -149,6 +151,7 @@ impl Mirror {
             flags |= if vip.held { HELD } else { 0 };
             flags |= if vip.guarded { GUARDED } else { 0 };
             flags |= if vip.has_virtual_mac { VIRTUAL_MAC } else { 0 };
+            flags |= if vip.egress { EGRESS } else { 0 };
             let owner = match vip.owner {
                 _ if vip.host_address => 0,
                 _ if vip.routed || vip.has_virtual_mac && vip.grant.is_none() => ANYONE,

@@ -9,6 +9,7 @@ mod affinities;
 mod backends;
 mod delta;
 mod drains;
+mod egress;
 mod frontends;
 mod leases;
 mod nodes;
@@ -360,6 +361,7 @@ impl Mirror {
         let settings = self.settings(desired, closed);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
         self.add_nodes(maps, desired)?;
+        self.write_egress_tunnels(maps, desired)?;
         let delta = self.delta(desired, sure);
         let recipes = self.add_backends(maps, desired, &delta.changed)?;
         let here = local_backends(&delta.changed);

@@ -39,7 +39,7 @@ use super::sys::{self, Bytes, SysError, update_link};
 use crate::config::Limits;
 
 /// What only agents write. None runs.
-const SETTLED: [&str; 15] = [
+const SETTLED: [&str; 17] = [
     "SETTINGS",
     "CLOCK",
     "NODES",
@@ -51,6 +51,8 @@ const SETTLED: [&str; 15] = [
     "UPLINKS",
     "DEVICES",
     "VIP_MACS",
+    "EGRESS_TUNNELS",
+    "MIRROR",
     "FRONTENDS",
     "AFFINITIES",
     "SOURCE_RANGES",

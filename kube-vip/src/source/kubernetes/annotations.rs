@@ -6,11 +6,13 @@ use crate::config::Trouble;
 use crate::text::{nearest, quote};
 
 /// Those that say yes or no.
-const SWITCHES: [&str; 9] = [
+const SWITCHES: [&str; 11] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
     "ddns",
     "dhcp-broadcast",
+    "egress",
+    "egress-ipv6",
     "flush-conntrack",
     "forcePerServiceElection",
     "forwardUPNP",
@@ -18,26 +20,10 @@ const SWITCHES: [&str; 9] = [
     "ignore-service-security",
 ];
 
-/// What the Go program does by these is not done here.
-const GO: [&str; 11] = [
-    "egress",
-    "egress-allowed-networks",
-    "egress-denied-networks",
-    "egress-destination-ports",
-    "egress-detect-api-server",
-    "egress-internal",
-    "egress-ipv6",
-    "egress-no-internal-traffic",
-    "egress-source-ports",
-    "vip-address",
-    "wireguard",
-];
-
 /// What is wrong with them.
 pub(super) fn odd(service: &Service) -> impl Iterator<Item = Trouble> {
     let unknown = service.unknown.iter().map(|name| {
         let why = match nearest(name, Annotations::NAMES) {
-            _ if GO.contains(&&**name) => "has no effect yet".to_owned(),
             Some(meant) => format!("is not known; did you mean kube-vip.io/{meant}?"),
             None => "is not known".to_owned(),
         };
@@ -70,7 +56,6 @@ mod tests {
         assert_eq!(of(&[], &[("ignore", "True"), ("flush-conntrack", "0")]), [] as [&str; 0]);
         for (name, expected) in [
             ("loadBalancerIPs", "is not known; did you mean kube-vip.io/loadbalancerIPs?"),
-            ("egress", "has no effect yet"),
             ("colour", "is not known"),
         ] {
             assert_eq!(of(&[name], &[]), [format!("the annotation kube-vip.io/{name} {expected}")]);

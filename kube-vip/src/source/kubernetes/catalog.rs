@@ -16,7 +16,7 @@ use super::claims::{Claims, Grounds};
 use super::known::{Since, Snapshot};
 use super::memory::Memory;
 use super::shares::{self, Amounts, BACKENDS};
-use super::{addresses, network, services};
+use super::{addresses, egress, network, services};
 use crate::config::{Config, Holding, LoadBalancer, Protocol, ServicePorts, TransportAddr};
 use crate::source::names::Names;
 
@@ -132,7 +132,9 @@ impl Catalog {
         let members: Services = members.collect();
         let more = demand(&members, slices, names);
         index.add(more);
-        if !index.has_room() || members.values().any(|it| network::is_involved(it)) {
+        if !index.has_room()
+            || members.values().any(|it| network::is_involved(it) || egress::is_requested(it))
+        {
             return None;
         }
 
@@ -212,6 +214,7 @@ fn concerns_all(service: &Service) -> bool {
     addresses::names(service).next().is_some()
         || service.annotations.get("leaseName").is_some()
         || network::is_involved(service)
+        || egress::is_requested(service)
 }
 
 fn wishes(service: &Service, names: &Names) -> Vec<IpAddr> {

@@ -6,6 +6,7 @@ mod annotations;
 mod catalog;
 mod claims;
 mod control_plane;
+mod egress;
 pub(crate) mod fuzzing;
 mod known;
 mod lease_name;

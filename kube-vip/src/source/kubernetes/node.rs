@@ -22,9 +22,9 @@ use super::pace::Pace;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
 use super::uplink::{self, Uplinks};
-use super::{network, own_links, room, services, wireguard};
+use super::{egress, network, own_links, room, services, wireguard};
 use crate::config::{
-    Config, ConfigError, DhcpBindings, Limits, ServicePorts, VipInterface, is_link_local,
+    Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
 };
 use crate::preflight;
 use crate::settings::{Manager, Mode};
@@ -357,6 +357,7 @@ impl Node {
         let told = link_addresses::told(nodes, told);
         if let Some(terms) = self.terms(known, (links, &told), &vips) {
             services::prepare(&mut config);
+            config.mirror = self.mirror();
             let room = || room::of(&config.limits, known.services);
             config.limits = self.room.get_or_init(room).clone();
             if let Some((services, slices)) = known.services {
@@ -372,6 +373,16 @@ impl Node {
                 self.claims.set_leased(resolved.leased());
                 ports = self.catalog().add_all(&mut config, &terms, (&resolved.services, slices));
                 resolved.apply(&mut config, context);
+                let control_planes = self
+                    .claims
+                    .facts()
+                    .borrow()
+                    .control_planes
+                    .keys()
+                    .chain(&vips)
+                    .copied()
+                    .collect();
+                egress::add(&mut config, services, context.rules, control_planes);
             }
         } else {
             config.limits = room::of_api_servers(&config.limits);
@@ -387,6 +398,15 @@ impl Node {
         // Known before there is a Service on such a link: its owner is to be no stranger there.
         config.link_addresses = link_addresses::of_others(&config, links, &told);
         Ok((config, ports))
+    }
+
+    fn mirror(&self) -> Option<Mirror> {
+        let services = self.manager.services.as_ref()?;
+        let source = match &services.interface {
+            Some(VipInterface::Named(name)) => name,
+            _ => &self.interface,
+        };
+        Some(Mirror { source: source.clone(), target: services.mirror.clone()? })
     }
 
     /// The interface on which the other nodes are, where it is not the one that virtual IPs are on.

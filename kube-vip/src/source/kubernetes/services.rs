@@ -321,7 +321,7 @@ impl<'a> Adding<'a, '_> {
             return Err(Trouble { reason: "NoAddress", text: text.to_owned(), waits: true });
         }
         // As long as nobody serves it, nobody answers for its address.
-        let waits = service.annotations.is_on("allow-reconcile-without-endpoints");
+        let waits = service.is_served_without_endpoints();
         if !waits && !slices.iter().any(|it| it.serves()) {
             let all: Vec<String> = vips.iter().map(ToString::to_string).collect();
             let text = format!(

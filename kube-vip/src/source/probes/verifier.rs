@@ -206,7 +206,13 @@ impl Verifier {
         // A peer that was downgraded refuses tunnels from its own link.
         let is_refused = direct == PathState::Blocked && !self.responsive && report.is_none();
         let tunnel = if is_refused { PathState::Blocked } else { self.tunnel.state() };
-        Paths { direct, other_links: self.other_links.state(), tunnel, report }
+        Paths {
+            direct,
+            other_links: self.other_links.state(),
+            tunnel,
+            from_vip: self.replies.state(),
+            report,
+        }
     }
 }
 

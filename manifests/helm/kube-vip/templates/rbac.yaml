@@ -34,7 +34,7 @@ rules:
   resources: [endpointslices]
   verbs: [list, watch]
 - apiGroups: [""]
-  resources: [namespaces]
+  resources: [namespaces, pods]
   verbs: [list, watch]
 - apiGroups: [networking.k8s.io]
   resources: [servicecidrs]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::services::{Name, Service};
-use kube_vip_kubernetes::store::DHCP_STORE;
+use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE};
 
 use crate::config::Trouble;
 use crate::settings::Services;
@@ -28,6 +28,7 @@ pub(super) fn check(
         _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
         _ if lease.name == REGISTRY => Some("the address registry".to_owned()),
         _ if lease.name == DHCP_STORE => Some("the record of DHCP leases".to_owned()),
+        _ if lease.name == EGRESS_STORE => Some("the record of egress ports".to_owned()),
         Some(whose) => whose.clone(),
         None => {
             let text = format!("whose Lease {lease} is, is being asked");

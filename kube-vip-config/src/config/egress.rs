@@ -1,0 +1,80 @@
+//! Egress: connections that a Service's Pods open leave from the Service's address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use kube_vip_kubernetes::services::{Name, Time};
+
+use super::Protocol;
+
+/// The `egress_*` settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressSettings {
+    /// `egress_podcidr`; discovered if `None`.
+    pub pod_networks: Option<Vec<IpNet>>,
+    /// `egress_servicecidr`; discovered if `None`.
+    pub service_networks: Option<Vec<IpNet>>,
+    /// No annotation can have traffic inside the cluster translated.
+    pub forbids_internal: bool,
+    /// Go kube-vip's rules are removed at startup.
+    pub clean: bool,
+}
+
+/// The egress requests of all Services.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Egress {
+    /// Only those with valid annotations.
+    pub services: BTreeMap<Name, Arc<EgressService>>,
+    /// The agent's settings.
+    pub settings: EgressSettings,
+    /// The VIPs of control planes, which count as part of the cluster.
+    pub control_planes: Vec<IpAddr>,
+}
+
+/// The egress annotations of one Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressService {
+    /// The oldest matching Service translates a connection.
+    pub created: Option<Time>,
+    /// If empty, its EndpointSlices choose among the Pods of its namespace.
+    pub selector: Box<[(String, String)]>,
+    /// The source addresses, at most one per IP version.
+    pub vips: Vec<IpAddr>,
+    /// Destination ports to translate; all if empty.
+    pub ports: BTreeSet<(Protocol, u16)>,
+    /// The ports of the VIP that `flush-conntrack` applies to; all if empty.
+    pub flushed_ports: BTreeSet<(Protocol, u16)>,
+    /// Destinations to translate; all if empty.
+    pub allowed: Vec<IpNet>,
+    /// Destinations to exclude.
+    pub denied: Vec<IpNet>,
+    /// The API server's cluster IP, if connections to it are excluded.
+    pub api_server: Option<IpAddr>,
+    /// The owner also translates connections to Pods and nodes.
+    pub internal: bool,
+}
+
+impl EgressService {
+    /// Whether the port and network annotations select a destination.
+    pub fn selects(&self, protocol: u8, destination: SocketAddr) -> bool {
+        let is_in = |networks: &[IpNet]| networks.iter().any(|it| it.contains(&destination.ip()));
+        includes(&self.ports, protocol, destination.port())
+            && (self.allowed.is_empty() || is_in(&self.allowed))
+            && !is_in(&self.denied)
+    }
+
+    /// Whether `flush-conntrack` deletes a connection, given the addresses of its first packet. Connections of Pods stay.
+    pub fn flushes(&self, protocol: u8, source: IpAddr, destination: SocketAddr) -> bool {
+        [(source, &self.ports), (destination.ip(), &self.flushed_ports)].iter().any(
+            |(address, ports)| {
+                self.vips.contains(address) && includes(ports, protocol, destination.port())
+            },
+        )
+    }
+}
+
+fn includes(ports: &BTreeSet<(Protocol, u16)>, protocol: u8, port: u16) -> bool {
+    ports.is_empty() || ports.iter().any(|it| (it.0 as u8, it.1) == (protocol, port))
+}

@@ -1,0 +1,63 @@
+//! Replies to connections that Pods have opened from a VIP. nftables translates or relays them, but cannot tunnel.
+
+use kube_vip_common::stats::Reason;
+use kube_vip_common::table::Slot;
+use kube_vip_common::vip::EGRESS;
+use kube_vip_common::{egress, mark, node};
+use network_types::eth::EthHdr;
+
+use super::{Action, Onward, Verdict, error, is_anothers, transport};
+use crate::family::{Family, protocol};
+use crate::frame::Cursor;
+use crate::hook::Hook;
+use crate::packet::Packet;
+use crate::{count, maps};
+
+stage!(run[egress_reply4, egress_reply6, tc_egress_reply4, tc_egress_reply6] = raw(stage));
+
+#[inline(always)]
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
+    handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
+}
+
+/// `None` if the packet cannot be such a reply.
+#[inline(always)]
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
+    let ctx = packet.context();
+    let mut cursor = Cursor::new(packet);
+    let (ethernet, ip) = (cursor.take::<EthHdr>()?, cursor.take::<F::Header>()?);
+    let address = F::address(F::destination(ip));
+    if maps::vip(&address)?.flags & EGRESS == 0 || is_anothers(ctx, ethernet) {
+        return None;
+    }
+    let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
+    let block = block::<F>(&mut cursor, protocol).filter(|it| egress::is_usable(*it))?;
+    // One tunnel at most, even while hosts disagree about a block.
+    if !node::is_tunnelled(&ethernet.src_addr)
+        && let Some(node) = maps::egress_tunnel(&address, block)
+    {
+        let (slot, position) = (Slot::new(0, node.into()), mark::entry(F::ttl(ip)));
+        return Some(Verdict::Tunnel(Onward { slot, position }));
+    }
+    count::reason(Reason::PassedUp);
+    Some(Verdict::Done(Action::Pass))
+}
+
+/// The block of the destination port, of an echo reply's identifier, or of the source port that an error quotes.
+#[inline(always)]
+fn block<F: Family>(cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
+    if matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
+        let transport = transport::parse(cursor, protocol)?;
+        return (!transport.opens).then_some(egress::block(transport.ports.destination));
+    }
+    if protocol != F::ICMP {
+        return None;
+    }
+    if error::is_one::<F>(cursor) {
+        cursor.skip(8 + size_of::<F::Header>());
+        return cursor.peek();
+    }
+    let [kind, _, _, _, identifier, ..] = cursor.take::<[u8; 8]>()?;
+    let echo_reply = if F::IS_V4 { 0 } else { 129 };
+    (*kind == echo_reply).then_some(*identifier)
+}

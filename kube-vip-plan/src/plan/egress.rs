@@ -1,0 +1,166 @@
+//! Plans egress. Each node translates its own Pods, from its own blocks of the VIP's ports. The node that receives a
+//! reply relays it by destination port and keeps no state, so connections do not depend on the owner.
+
+mod allocation;
+mod relay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use kube_vip_common::egress::{block, is_usable};
+use kube_vip_kubernetes::services::Name;
+
+pub use self::allocation::{Demand, allocate};
+pub use self::relay::Relay;
+pub(super) use self::relay::tunnels;
+use super::vips::{Vips, is_owned};
+use crate::config::EgressService;
+use crate::view::{Blocks, EgressPod, Mac, View};
+
+/// Go kube-vip's assumption where it finds no Pod network.
+const DEFAULT_POD_NETWORK: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 16);
+
+/// The plan for the egress driver.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressPlan {
+    /// Pods or claims have not been read, so an earlier agent's rules are better than these.
+    pub is_partial: bool,
+    /// The source NAT of local Pods.
+    pub nat: Nat,
+    /// How replies are relayed, by VIP.
+    pub relays: BTreeMap<IpAddr, Relay>,
+    /// The ports to claim.
+    pub demand: Demand,
+    /// What prevents a Service's egress on this node.
+    pub errors: BTreeMap<Name, String>,
+}
+
+/// The source NAT of local Pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Nat {
+    /// By Pod address.
+    pub pods: BTreeMap<IpAddr, PodNat>,
+    /// The source ports of each VIP. Connections wait while it has none.
+    pub blocks: BTreeMap<IpAddr, Blocks>,
+    /// The networks of Pods, Services and nodes.
+    pub cluster: Vec<IpNet>,
+}
+
+/// The source NAT of one Pod address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodNat {
+    /// The Pod's UID.
+    pub uid: String,
+    /// Frames from another MAC address belong to a later user of the address.
+    pub mac: Option<Mac>,
+    /// The first one that selects a connection applies.
+    pub rules: Vec<Rule>,
+}
+
+/// One Service's source NAT in one IP version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// The Service's name.
+    pub name: Name,
+    /// Its annotations.
+    pub service: Arc<EgressService>,
+    /// The source address.
+    pub vip: IpAddr,
+    /// It applies to [`Nat::cluster`] too.
+    pub internal: bool,
+}
+
+pub(super) fn plan(view: &View, vips: &Vips) -> EgressPlan {
+    let (config, mut plan) = (&view.config, EgressPlan::default());
+    let services = &config.egress.services;
+    plan.demand.tunnels = relay::has_tunnels(view);
+    if services.is_empty() {
+        return plan;
+    }
+    plan.is_partial = view.egress_pods.pods.is_none() || view.egress_ports.claims.is_none();
+    plan.relays = services
+        .values()
+        .flat_map(|it| &it.vips)
+        .map(|vip| (*vip, relay::plan(view, vip)))
+        .collect();
+    plan.demand.nodes = config.peers().map(|it| it.id.clone()).collect();
+    plan.nat.cluster = cluster_networks(view);
+    for pod in view.egress_pods.pods.iter().flatten() {
+        for (name, service) in pod.services.iter().filter_map(|it| services.get_key_value(it)) {
+            for vip in &service.vips {
+                // The owner's kernel would drop a packet that another node sent from the VIP.
+                let internal = service.internal && is_owned(vips, vip);
+                let rule =
+                    Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
+                if let Err(error) = plan.add(view, vips, pod, rule) {
+                    plan.errors.insert(name.clone(), error);
+                }
+            }
+        }
+    }
+    if let Some(error) = view.egress_pods.error.as_ref().or(view.egress_ports.error.as_ref()) {
+        plan.errors.extend(services.keys().map(|name| (name.clone(), error.clone())));
+    }
+    plan
+}
+
+impl EgressPlan {
+    fn add(&mut self, view: &View, vips: &Vips, pod: &EgressPod, rule: Rule) -> Result<(), String> {
+        let vip = rule.vip;
+        // Ports are claimed while the Pod still waits for its address.
+        self.demand.vips.entry(vip).or_insert_with(|| usable_blocks(&self.relays[&vip].open_ports));
+        let Some((address, link)) = pod.addresses.iter().find(|it| it.0.is_ipv4() == vip.is_ipv4())
+        else {
+            return Ok(());
+        };
+        if let Some(cause) = relay::obstacle(view, vips, &vip) {
+            return Err(format!("Pods do not connect from {vip}, because {cause}"));
+        }
+        let new = || PodNat {
+            uid: pod.sandbox.0.clone(),
+            mac: link.and_then(|it| source_mac(view, it)),
+            rules: Vec::new(),
+        };
+        self.nat.pods.entry(*address).or_insert_with(new).rules.push(rule);
+        let claim =
+            view.egress_ports.claims.as_ref().and_then(|it| it.get(&view.config.local_peer.id));
+        let active = || claim.and_then(|it| it.active.get(&vip)).cloned().unwrap_or_default();
+        if self.nat.blocks.entry(vip).or_insert_with(active).is_empty() {
+            return Err(format!(
+                "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
+            ));
+        }
+        if !self.nat.cluster.iter().any(|it| it.contains(address)) {
+            return Err("Pods are outside the known Pod networks, so traffic between Pods is translated too; set egress_podcidr".to_owned());
+        }
+        Ok(())
+    }
+}
+
+fn usable_blocks(open_ports: &BTreeSet<u16>) -> Blocks {
+    let open: Blocks = open_ports.iter().copied().map(block).collect();
+    (0..=u8::MAX).filter(|it| is_usable(*it) && !open.contains(it)).collect()
+}
+
+/// Other devices, such as Open vSwitch ports, may rewrite the source of a Pod's frames.
+fn source_mac(view: &View, (mac, interface): (Mac, u32)) -> Option<Mac> {
+    let link = view.links.values().find(|it| it.index == interface)?;
+    (["bridge", "veth"].contains(&&*link.kind) && link.mac != mac).then_some(mac)
+}
+
+fn cluster_networks(view: &View) -> Vec<IpNet> {
+    let (config, found) = (&view.config, &view.egress_pods.networks);
+    let settings = &config.egress.settings;
+    let discovered =
+        || config.peers().flat_map(|it| &it.pods).chain(&found.pods).copied().collect();
+    let mut all = settings.pod_networks.clone().unwrap_or_else(discovered);
+    if all.is_empty() {
+        all.push(DEFAULT_POD_NETWORK);
+    }
+    all.extend(settings.service_networks.as_ref().unwrap_or(&found.services));
+    let nodes = config.peers().map(|it| &it.addresses).chain(config.link_addresses.values());
+    all.extend(nodes.flatten().chain(&config.egress.control_planes).copied().map(IpNet::from));
+    IpNet::aggregate(&all)
+}

@@ -1,0 +1,111 @@
+//! Divides a VIP's port blocks evenly among the nodes with its Pods.
+//!
+//! A node takes only free blocks and releases only idle ones, so scaling breaks no connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::view::{Blocks, PortClaim};
+
+/// One block in this many stays free, so that a Pod on another node need not wait.
+const RESERVE: usize = 8;
+
+/// What this node needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Demand {
+    /// The VIPs of its Pods, each with the blocks that egress may use.
+    pub vips: BTreeMap<IpAddr, Blocks>,
+    /// All nodes of the cluster; empty if no Service has egress.
+    pub nodes: BTreeSet<String>,
+    /// See [`PortClaim::tunnels`].
+    pub tunnels: bool,
+}
+
+/// The next claim of a node. `idle` are draining blocks without connections.
+pub fn allocate(
+    demand: &Demand,
+    own: &PortClaim,
+    others: &[PortClaim],
+    idle: &BTreeMap<IpAddr, Blocks>,
+) -> PortClaim {
+    let mut next = PortClaim { tunnels: demand.tunnels, ..PortClaim::default() };
+    let vips: BTreeSet<_> =
+        demand.vips.keys().chain(own.active.keys()).chain(own.draining.keys()).collect();
+    for vip in vips {
+        let taken: Blocks = others.iter().flat_map(|it| it.blocks(vip)).collect();
+        let mut held = &own.blocks(vip) - &taken;
+        if let Some(usable) = demand.vips.get(vip) {
+            let users = 1 + others.iter().filter(|it| it.active.contains_key(vip)).count();
+            let active = share(usable, &held, &taken, users);
+            held = &held - &active;
+            // Even an empty entry makes the other nodes shrink.
+            next.active.insert(*vip, active);
+        }
+        if let Some((idle, draining)) = idle.get(vip).zip(own.draining.get(vip)) {
+            held = &held - &(idle & draining);
+        }
+        next.draining.extend((!held.is_empty()).then_some((*vip, held)));
+    }
+    next
+}
+
+fn share(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
+    let (reserve, free) = (usable.len() / RESERVE, &(usable - taken) - held);
+    let target = ((usable.len() - reserve) / users).max(1);
+    let mut available = free.len().saturating_sub(reserve);
+    if held.is_disjoint(usable) {
+        available = available.max(free.len().div_ceil(RESERVE));
+    }
+    held.intersection(usable).chain(free.iter().take(available)).take(target).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+    fn step(claims: &mut Vec<PortClaim>, node: usize, has_pods: bool, is_idle: bool) {
+        let demand = Demand {
+            vips: has_pods.then(|| (VIP, (0..240).collect())).into_iter().collect(),
+            ..Demand::default()
+        };
+        let own = claims.remove(node);
+        let idle = is_idle.then(|| (VIP, (0..240).collect())).into_iter().collect();
+        let next = allocate(&demand, &own, claims, &idle);
+        let in_use = if is_idle {
+            own.active.get(&VIP).cloned().unwrap_or_default()
+        } else {
+            own.blocks(&VIP)
+        };
+        assert!(in_use.is_subset(&next.blocks(&VIP)));
+        assert!(claims.iter().all(|it| it.blocks(&VIP).is_disjoint(&next.blocks(&VIP))));
+        claims.insert(node, next);
+    }
+
+    #[test]
+    fn sixteen_nodes_start_without_waiting_for_a_busy_one() {
+        let mut claims = vec![PortClaim::default(); 17];
+        (0..34).for_each(|it| step(&mut claims, it / 2, true, false));
+        assert!(claims.iter().all(|it| !it.active[&VIP].is_empty()));
+    }
+
+    proptest! {
+        #[test]
+        fn claims_stay_disjoint_and_become_even(
+            steps in prop::collection::vec((0..7_usize, any::<bool>(), any::<bool>()), 0..40),
+        ) {
+            let mut claims = vec![PortClaim::default(); 7];
+            for (node, has_pods, is_idle) in steps {
+                step(&mut claims, node, has_pods, is_idle);
+            }
+            (0..28).for_each(|it| step(&mut claims, it % 7, it % 7 < 5, true));
+            let sizes: Vec<_> = claims.iter().map(|it| it.blocks(&VIP).len()).collect();
+            prop_assert_eq!(sizes, [42, 42, 42, 42, 42, 0, 0]);
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The observations that egress needs: this node's selected Pods, and the source ports of all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::pods::ClusterNetworks;
+use kube_vip_kubernetes::services::Name;
+
+use super::Mac;
+
+/// The local Pods of Services with egress.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressPods {
+    /// `None` until they have been listed.
+    pub pods: Option<Vec<EgressPod>>,
+    /// The discovered Pod and Service networks.
+    pub networks: ClusterNetworks,
+    /// Why the list is missing or outdated.
+    pub error: Option<String>,
+}
+
+/// A selected Pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EgressPod {
+    /// Its UID and restart count, which change whenever it gets a new network namespace.
+    pub sandbox: (String, i64),
+    /// The Services that select it, oldest first.
+    pub services: Vec<Name>,
+    /// Its addresses, each with its MAC address and the host's interface index once they are confirmed.
+    pub addresses: BTreeMap<IpAddr, Option<(Mac, u32)>>,
+}
+
+/// A set of [port blocks](kube_vip_common::egress).
+pub type Blocks = BTreeSet<u8>;
+
+/// The port blocks of all nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EgressPorts {
+    /// By node name; `None` until they have been read. Every agent that relays replies has an entry.
+    pub claims: Option<BTreeMap<String, PortClaim>>,
+    /// Why this node's claim is not up to date.
+    pub error: Option<String>,
+}
+
+/// The port blocks of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortClaim {
+    /// Its eBPF programs can send and receive replies through a tunnel.
+    pub tunnels: bool,
+    /// The blocks for new connections, by VIP.
+    pub active: BTreeMap<IpAddr, Blocks>,
+    /// The blocks that are released when their last connection has ended.
+    pub draining: BTreeMap<IpAddr, Blocks>,
+}
+
+impl PortClaim {
+    /// The active and draining blocks of a VIP.
+    pub fn blocks(&self, vip: &IpAddr) -> Blocks {
+        self.active.get(vip).into_iter().chain(self.draining.get(vip)).flatten().copied().collect()
+    }
+}

@@ -1,0 +1,68 @@
+//! A node's port claim as an annotation of the Lease object `kube-vip-egress`. Format 1:
+//!
+//! ```text
+//! egress.kube-vip.io/HASH: {"node":"n1","tunnels":true,"active":{"192.0.2.7":[[4,108]]},"draining":{}}
+//! ```
+//!
+//! Each pair is the first and last block of a run. Unknown fields are ignored.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::table::runs;
+use crate::instance::tag;
+use crate::view::{Blocks, PortClaim};
+
+type Runs = BTreeMap<IpAddr, Vec<(u8, u8)>>;
+
+#[derive(Deserialize, Serialize)]
+struct Record {
+    node: String,
+    tunnels: bool,
+    active: Runs,
+    draining: Runs,
+}
+
+/// Node names can be longer than annotation keys.
+pub(super) fn key(node: &str, instance: &str) -> String {
+    format!("egress.kube-vip.io/{:08x}{:08x}", tag(node), tag(&format!("{instance}/{node}")))
+}
+
+/// The node's name and claim.
+pub(super) fn parse(text: &str) -> Option<(String, PortClaim)> {
+    let Record { node, tunnels, active, draining } = serde_json::from_str(text).ok()?;
+    let blocks = |runs: Vec<(u8, u8)>| {
+        runs.into_iter().flat_map(|(first, last)| first..=last).take(256).collect()
+    };
+    let [active, draining] =
+        [active, draining].map(|all| all.into_iter().map(|(vip, it)| (vip, blocks(it))).collect());
+    Some((node, PortClaim { tunnels, active, draining }))
+}
+
+pub(super) fn format(node: &str, claim: &PortClaim) -> String {
+    let pack =
+        |all: &BTreeMap<IpAddr, Blocks>| all.iter().map(|(vip, it)| (*vip, runs(it))).collect();
+    let record = Record {
+        node: node.to_owned(),
+        tunnels: claim.tunnels,
+        active: pack(&claim.active),
+        draining: pack(&claim.draining),
+    };
+    serde_json::to_string(&record).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_is_stable() {
+        let text = r#"{"node":"n1","tunnels":true,"active":{"192.0.2.7":[[4,6],[255,255]]},"draining":{}}"#;
+        let (node, claim) = parse(text).unwrap();
+        assert_eq!(claim.blocks(&[192, 0, 2, 7].into()), [4, 5, 6, 255].into());
+        assert_eq!(format(&node, &claim), text);
+        assert_eq!(parse(&text.replace("255]", "256]")), None);
+    }
+}

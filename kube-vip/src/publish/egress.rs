@@ -1,0 +1,41 @@
+//! Egress in the status.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::columns::{Cell, Style, Table, not_ready, ready};
+
+/// One source address of a Service, as this node handles it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EgressStatus {
+    /// `NAMESPACE/NAME`.
+    pub service: String,
+    /// The VIP.
+    pub address: IpAddr,
+    /// The local Pods that connect from it.
+    pub pods: Vec<IpAddr>,
+    /// The number of source ports that they share for each destination.
+    pub ports: usize,
+    /// What prevents egress on this node.
+    pub error: Option<String>,
+}
+
+pub(super) fn render(out: &mut String, all: &[EgressStatus], style: Style) {
+    let mut table = Table::new(&["EGRESS", "SOURCE", "LOCAL PODS", "PORTS", "STATE"]);
+    for it in all {
+        let state = match &it.error {
+            Some(error) => not_ready(error),
+            None if it.pods.is_empty() => Cell::plain("idle"),
+            None => ready("active"),
+        };
+        table.row([
+            Cell::plain(&it.service),
+            Cell::plain(it.address.to_string()),
+            Cell::plain(it.pods.len().to_string()),
+            Cell::plain(it.ports.to_string()),
+            state,
+        ]);
+    }
+    table.print(out, style);
+}

@@ -1,0 +1,125 @@
+//! Source: the local Pods of Services with egress.
+//!
+//! Addresses come from Pod objects, whose status only the kubelet writes. Go kube-vip's RBAC rules allow no watch of
+//! Pods; the agent then lists them whenever an EndpointSlice changes for this node.
+
+mod macs;
+mod selection;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube_vip_kubernetes::pods::{ClusterNetworks, Endpoints, NodePods, Pods};
+use kube_vip_kubernetes::services::Name;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use self::macs::Macs;
+use crate::config::Egress;
+use crate::view::EgressPods;
+
+/// The shortest and longest time between two lists, where Pods cannot be watched. A Pod that was never ready can end
+/// without a change of its slice.
+const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_LIST_INTERVAL: Duration = Duration::from_secs(10);
+
+const RETRY: Duration = Duration::from_secs(3);
+
+type Watch<T> = Option<watch::Receiver<Option<T>>>;
+
+/// Uses the API server only while a Service has egress.
+pub fn follow(
+    mut api: NodePods,
+    mut requests: watch::Receiver<Arc<Egress>>,
+) -> watch::Receiver<Arc<EgressPods>> {
+    let (sender, receiver) = watch::channel(Arc::default());
+    tokio::spawn(async move {
+        while requests.wait_for(|it| !it.services.is_empty()).await.is_ok() {
+            Follower::default().run(&mut api, &mut requests, &sender).await;
+            sender.send_replace(Arc::default());
+        }
+    });
+    receiver
+}
+
+#[derive(Default)]
+struct Follower {
+    pod_watch: Watch<Pods>,
+    pods: Option<Pods>,
+    /// The Services that `slice_watch` covers.
+    services: BTreeSet<Name>,
+    slice_watch: Watch<BTreeMap<Name, Endpoints>>,
+    slices: Option<BTreeMap<Name, Endpoints>>,
+    networks: Option<ClusterNetworks>,
+    error: Option<String>,
+}
+
+impl Follower {
+    /// Returns when no Service has egress.
+    async fn run(
+        mut self,
+        api: &mut NodePods,
+        requests: &mut watch::Receiver<Arc<Egress>>,
+        sender: &watch::Sender<Arc<EgressPods>>,
+    ) {
+        let (mut macs, mut listed_at, mut list_at) =
+            (Macs::start().await, Instant::now(), Instant::now());
+        loop {
+            let egress = Arc::clone(&requests.borrow_and_update());
+            if egress.services.is_empty() {
+                return;
+            }
+            if !egress.services.keys().eq(&self.services) {
+                self.services = egress.services.keys().cloned().collect();
+                self.slice_watch = Some(api.endpoints(self.services.clone()));
+            }
+            if self.pod_watch.is_none() && list_at <= Instant::now() {
+                self.error = self.list(api).await.err();
+                listed_at = Instant::now();
+                list_at = listed_at + if self.error.is_some() { RETRY } else { MAX_LIST_INTERVAL };
+            }
+            let mut pods = self
+                .pods
+                .as_ref()
+                .zip(self.slices.as_ref())
+                .map(|(pods, slices)| selection::select(&egress, pods, slices));
+            macs.update(pods.as_deref_mut().unwrap_or_default());
+            let new = Arc::new(EgressPods {
+                pods,
+                networks: self.networks.clone().unwrap_or_default(),
+                error: self.error.clone(),
+            });
+            sender.send_if_modified(|old| std::mem::replace(old, new) != *old);
+            let has_pods = sender.borrow().pods.as_ref().is_none_or(|it| !it.is_empty());
+            let polls =
+                self.pod_watch.is_none() && (has_pods || list_at < listed_at + MAX_LIST_INTERVAL);
+            tokio::select! {
+                Ok(()) = requests.changed() => {}
+                Some(pods) = next(&mut self.pod_watch) => self.pods = Some(pods),
+                Some(slices) = next(&mut self.slice_watch) => {
+                    self.slices = Some(slices);
+                    list_at = listed_at + MIN_LIST_INTERVAL;
+                }
+                () = sleep_until(list_at), if polls => {}
+                () = macs.due() => {}
+            }
+        }
+    }
+
+    async fn list(&mut self, api: &mut NodePods) -> Result<(), String> {
+        let pods = api.list().await?;
+        if self.networks.is_none() {
+            let networks = api.cluster_networks().await?;
+            (self.pod_watch, self.networks) = (api.watch().await?, Some(networks));
+        }
+        self.pods = Some(pods);
+        Ok(())
+    }
+}
+
+async fn next<T: Clone>(watch: &mut Watch<T>) -> Option<T> {
+    let watch = watch.as_mut()?;
+    watch.changed().await.ok()?;
+    watch.borrow_and_update().clone()
+}

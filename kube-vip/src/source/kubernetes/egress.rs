@@ -1,0 +1,160 @@
+//! Reads the egress annotations of Services. An invalid one turns off that Service's egress, and nothing else.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_common::egress::MAX_SERVICES;
+use kube_vip_kubernetes::services::{Service, Services, boolean};
+
+use crate::config::{Config, Egress, EgressService, Protocol, Trouble};
+use crate::settings;
+use crate::text::{quote, words};
+
+const MAX_PER_NAMESPACE: usize = 256;
+
+/// Each entry of a list becomes a rule.
+const MAX_ENTRIES: usize = 256;
+
+pub(super) fn is_requested(service: &Service) -> bool {
+    service.annotations.is_on("egress")
+}
+
+/// Adds egress for the Services that have their addresses in `config`.
+pub(super) fn add(
+    config: &mut Config,
+    all: &Services,
+    rules: &settings::Services,
+    control_planes: Vec<IpAddr>,
+) {
+    let mut requests: Vec<_> = all.iter().filter(|(_, it)| is_requested(it)).collect();
+    if requests.is_empty() {
+        return;
+    }
+    requests.sort_by_key(|(_, service)| &service.created);
+    let (mut services, mut counts) = (BTreeMap::new(), BTreeMap::<_, usize>::new());
+    for (name, service) in requests {
+        let Some(served) = config.services.get_mut(name).filter(|it| !it.vips.is_empty()) else {
+            continue;
+        };
+        let count = counts.entry(&name.namespace).or_default();
+        let result = if *count < MAX_PER_NAMESPACE && services.len() < MAX_SERVICES {
+            parse(service, &served.vips)
+        } else {
+            let text = format!(
+                "egress is off: the limit is {MAX_PER_NAMESPACE} Services per namespace and {MAX_SERVICES} in all"
+            );
+            Err(Trouble::new("TooMany", text))
+        };
+        match result {
+            Ok(mut egress) => {
+                egress.internal &= !rules.egress.forbids_internal;
+                egress.vips.iter().for_each(|vip| config.vips.update(vip, |it| it.egress = true));
+                services.insert(name.clone(), Arc::new(egress));
+                *count += 1;
+            }
+            Err(error) => Arc::make_mut(served).troubles.push(error),
+        }
+    }
+    config.egress = Arc::new(Egress { services, settings: rules.egress.clone(), control_planes });
+}
+
+fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, Trouble> {
+    let networks = |key| list(service, key, "networks like 192.0.2.0/24", words::network);
+    let ports = |key| list(service, key, "ports like tcp:443,udp:53,sctp:3868", port);
+    // Go kube-vip takes any text for true here.
+    let is_set = |key| {
+        service.annotations.get(key).is_some_and(|it| boolean(it).unwrap_or(!it.trim().is_empty()))
+    };
+    let v4 = addresses.iter().find(|it| it.is_ipv4());
+    let v6 = addresses
+        .iter()
+        .find(|it| it.is_ipv6())
+        .filter(|_| v4.is_none() || service.annotations.is_on("egress-ipv6"));
+    let api_server = std::env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|it| it.parse().ok());
+    Ok(EgressService {
+        created: service.created.clone(),
+        selector: service.selector.clone(),
+        vips: v4.into_iter().chain(v6).copied().collect(),
+        ports: ports("egress-destination-ports")?,
+        flushed_ports: ports("egress-source-ports")?,
+        allowed: networks("egress-allowed-networks")?,
+        denied: networks("egress-denied-networks")?,
+        api_server: api_server.filter(|_| is_set("egress-detect-api-server")),
+        internal: is_set("egress-no-internal-traffic"),
+    })
+}
+
+fn list<T, C: FromIterator<T>>(
+    service: &Service,
+    key: &str,
+    expected: &str,
+    read: fn(&str) -> Option<T>,
+) -> Result<C, Trouble> {
+    let invalid = |cause| {
+        Trouble::new(
+            "InvalidAnnotation",
+            format!("egress is off: invalid kube-vip.io/{key}: {cause}"),
+        )
+    };
+    let entries = || service.annotations.get(key).unwrap_or_default().lines().flat_map(words::list);
+    if entries().nth(MAX_ENTRIES).is_some() {
+        return Err(invalid(format!("more than {MAX_ENTRIES} entries")));
+    }
+    entries()
+        .map(|it| {
+            read(it).ok_or_else(|| invalid(format!("expected {expected}, found {}", quote(it))))
+        })
+        .collect()
+}
+
+fn port(text: &str) -> Option<(Protocol, u16)> {
+    let (name, number) = text.split_once(':').unwrap_or(("tcp", text));
+    let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
+    Some((protocol, number.trim().parse().ok().filter(|it| *it != 0)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(key: &str, text: &str, addresses: &[&str]) -> Result<EgressService, Trouble> {
+        let addresses: Vec<_> = addresses.iter().map(|it| it.parse().unwrap()).collect();
+        parse(&Service { annotations: [(key, text)].into(), ..Service::default() }, &addresses)
+    }
+
+    #[test]
+    fn ports_are_read_as_people_write_them() {
+        let ports = |text| read("egress-destination-ports", text, &[]).map(|it| it.ports);
+        for text in ["tcp:80,udp:53", " UDP : 53 , 80,", "Tcp:80\r\nudp:53\r\n"] {
+            assert_eq!(ports(text), Ok([(Protocol::Tcp, 80), (Protocol::Udp, 53)].into()));
+        }
+        for text in ["tcp", "tcp:", "tcp:0", "65536", "icmp:1", "80-90", "tcp:1:2"] {
+            assert!(ports(text).unwrap_err().text.contains(text));
+        }
+        let long = "80,".repeat(257);
+        assert!(ports(&long).unwrap_err().text.contains("more than 256"));
+    }
+
+    #[test]
+    fn dual_stack_needs_egress_ipv6() {
+        let both = ["fd00::1", "192.0.2.1", "192.0.2.2"];
+        let vips =
+            |text, addresses| format!("{:?}", read("egress-ipv6", text, addresses).unwrap().vips);
+        assert_eq!(vips("", &both), "[192.0.2.1]");
+        assert_eq!(vips("true", &both), "[192.0.2.1, fd00::1]");
+        assert_eq!(vips("", &both[..1]), "[fd00::1]");
+    }
+
+    #[test]
+    fn source_ports_limit_the_conntrack_flush() {
+        let service = read("egress-source-ports", "udp:5060", &["192.0.2.1"]).unwrap();
+        let flushes = |to: &str| service.flushes(17, [10, 0, 0, 1].into(), to.parse().unwrap());
+        assert_eq!(
+            ["192.0.2.1:5060", "192.0.2.1:53", "192.0.2.9:5060"].map(flushes),
+            [true, false, false]
+        );
+    }
+}

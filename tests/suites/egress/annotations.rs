@@ -1,0 +1,58 @@
+//! The annotations that choose which connections are translated.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result};
+use lab::{Server, Services};
+
+use super::{OTHER_PORT, PORT, by_role, run_pod, serve, server, vips};
+
+pub(super) fn filters(cluster: &mut Services) -> Result<()> {
+    let vips = vips(112);
+    serve(cluster, "some", vips, "Cluster")?;
+    let [owner, other, _] = by_role(cluster, vips[0])?;
+    let pod = run_pod(cluster, owner, "some")?;
+    let [node, c1, c2, other] = [owner, "c1", "c2", other].map(|it| cluster.lab.host(it));
+    let _servers = [Server::on_port(c2, PORT)?, Server::on_port(other, PORT)?];
+    let targets = [(c1, PORT), (c1, OTHER_PORT), (c2, PORT), (other, PORT)];
+    let only_c2 = &*format!("{}/32, {}/128", c2.v4(), c2.v6());
+    // Whether each target sees the VIP, for IPv4 and IPv6.
+    for (annotation, expected) in [
+        (("egress-internal", "true"), ["yyyn", "yyyn"]),
+        (("egress-destination-ports", "tcp:9001, UDP:9001,sctp:1"), ["nynn", "nynn"]),
+        (("egress-allowed-networks", only_c2), ["nnyn", "nnyn"]),
+        (("egress-denied-networks", only_c2), ["yynn", "yynn"]),
+        (("egress-no-internal-traffic", "true"), ["yyyy", "yyyy"]),
+        (("egress-detect-api-server", "true"), ["yynn", "yyyn"]),
+        (("egress-ipv6", "false"), ["yyyn", "nnnn"]),
+    ] {
+        cluster.annotate("some", &[annotation])?;
+        for (vip, expected) in vips.into_iter().zip(expected) {
+            for ((host, port), sees_vip) in targets.into_iter().zip(expected.chars()) {
+                let source = if sees_vip == 'y' { vip } else { node.address_like(vip) };
+                pod.expect_source(SocketAddr::new(host.address_like(vip), port), source)
+                    .context(annotation.0)?;
+            }
+        }
+        cluster.annotate("some", &[(annotation.0, "")])?;
+    }
+    cluster.annotate("some", &[("egress-denied-networks", "10.0.0.0/33")])?;
+    cluster.expect_event("some", "InvalidAnnotation", "10.0.0.0/33")?;
+    pod.expect_source(server(cluster, vips[0]), node.v4().into())?;
+    cluster.expect_all_pods(vips[0])
+}
+
+pub(super) fn documented(cluster: &mut Services) -> Result<()> {
+    let page = include_str!("../../../docs/egress.md");
+    let manifest =
+        page.split("```").find_map(|it| it.strip_prefix("yaml")).context("no example")?;
+    let [vip, _] = vips(113);
+    cluster.admin.apply(&manifest.replace("192.168.0.60", &vip.to_string()))?;
+    let pod = run_pod(cluster, "n2", "billing")?;
+    pod.expect_source(server(cluster, vip), vip)?;
+    cluster
+        .lab
+        .host("n2")
+        .shell("nft list tables | grep -E 'egress|relay' | xargs -L1 nft delete")?;
+    pod.expect_source(server(cluster, vip), vip).map(drop)
+}

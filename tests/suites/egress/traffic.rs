@@ -1,0 +1,131 @@
+//! What egress carries, and what its connections survive.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{io, thread};
+
+use anyhow::{Result, anyhow, ensure};
+use lab::{Connection, Host, Services, eventually};
+
+use super::{NODES, TIMEOUT, by_role, run_pod, serve, server, vips};
+
+const CLAIMS: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-vip-egress";
+
+pub(super) fn protocols(cluster: &mut Services) -> Result<()> {
+    let pods =
+        NODES.iter().map(|node| run_pod(cluster, node, "all")).collect::<Result<Vec<_>>>()?;
+    pods.iter().try_for_each(|it| cluster.set_ready(it.name(), false))?;
+    let early = udp(&pods[0], server(cluster, vips(110)[0]))?;
+    ensure!(exchange(&early, b"who")?.contains("10.77.0.11:"));
+    serve(cluster, "all", vips(110), "Cluster")?;
+    for vip in vips(110) {
+        for (pod, neighbour) in pods.iter().zip(pods.iter().cycle().skip(1)) {
+            expect_all_protocols(pod, server(cluster, vip), vip)?;
+            pod.expect_source((neighbour.address_like(vip), 8080).into(), pod.address_like(vip))?;
+        }
+    }
+    ensure!(
+        exchange(&early, b"who")?.contains("10.77.0.110:"),
+        "an early UDP flow kept the node's address"
+    );
+    pods.iter().try_for_each(|it| cluster.set_ready(it.name(), true))?;
+    cluster.expect_all_pods(vips(110)[0])?;
+    println!("{}", cluster.agent("n1").cli(&["status"])?);
+    Ok(())
+}
+
+/// TCP in both directions, UDP with fragments, an ICMP error, and ping.
+pub(super) fn expect_all_protocols(pod: &Host, target: SocketAddr, vip: IpAddr) -> Result<()> {
+    let mut connection = pod.expect_source(target, vip)?;
+    connection.download(2_000_000)?;
+    connection.upload(2_000_000)?;
+    let large = format!("echo {}", "x".repeat(4000));
+    ensure!(exchange(&udp(pod, target)?, large.as_bytes())? == large);
+    let refusal = exchange(&udp(pod, (target.ip(), 9).into())?, b"who").map_err(|it| it.kind());
+    ensure!(
+        refusal == Err(io::ErrorKind::ConnectionRefused),
+        "{} to {target}: {refusal:?}",
+        pod.name()
+    );
+    pod.shell(&format!("ping -c1 -W5 {}", target.ip())).map(drop)
+}
+
+fn udp(pod: &Host, target: SocketAddr) -> Result<UdpSocket> {
+    let socket = pod.in_net(|| Ok(UdpSocket::bind((pod.address_like(target.ip()), 0))?))?;
+    socket.connect(target)?;
+    socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    Ok(socket)
+}
+
+fn exchange(socket: &UdpSocket, request: &[u8]) -> io::Result<String> {
+    let mut reply = [0; 5000];
+    socket.send(request)?;
+    let length = socket.recv(&mut reply)?;
+    Ok(String::from_utf8_lossy(&reply[..length]).into_owned())
+}
+
+pub(super) fn survival(cluster: &mut Services) -> Result<()> {
+    let vips = vips(111);
+    serve(cluster, "long", vips, "Cluster")?;
+    let [owner, second, third] = by_role(cluster, vips[0])?;
+    let (mut idle, mut downloads) = (Vec::new(), Vec::new());
+    for node in [second, third] {
+        let pod = run_pod(cluster, node, "long")?;
+        for vip in vips {
+            downloads.push(pod.expect_source(server(cluster, vip), vip)?);
+            for _ in 0..10 {
+                idle.push(Connection::open(&pod, server(cluster, vip))?);
+            }
+        }
+    }
+    eventually(TIMEOUT, "a fair share of ports for the later node", || {
+        let egress = cluster.status_of(third)?["egress"].take();
+        ensure!(egress[0]["ports"].as_u64() > Some(20_000), "{egress}");
+        Ok(())
+    })?;
+    while_downloading(downloads, || {
+        cluster.admin.delete(CLAIMS)?;
+        eventually(TIMEOUT, "restored claims", || {
+            let lease = cluster.admin.get(CLAIMS)?;
+            ensure!(lease["metadata"]["annotations"].as_object().is_some_and(|it| it.len() == 3));
+            Ok(())
+        })?;
+        cluster.agent(second).restart()?;
+        cluster.agent(second).wait_ready()?;
+        cluster.lab.unplug(owner)?;
+        cluster.expect_owner(&vips[0].to_string())
+    })?;
+    idle.iter_mut().try_for_each(|it| it.echo("still open"))?;
+    cluster.agent(third).process().kill()?;
+    cluster.agent(third).cli(&["cleanup"])?;
+    let tables = cluster.lab.host(third).shell("nft list tables")?;
+    ensure!(!tables.contains("kube-vip"), "{tables}");
+    Ok(())
+}
+
+/// Fails unless each connection keeps downloading until after `disturb`.
+pub(crate) fn while_downloading(
+    connections: Vec<Connection>,
+    disturb: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let done = AtomicBool::new(false);
+    let download = |mut connection: Connection| {
+        while !done.load(Ordering::Relaxed) {
+            connection.download(200_000)?;
+            thread::sleep(Duration::from_millis(20));
+        }
+        connection.download(200_000)
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            connections.into_iter().map(|it| scope.spawn(move || download(it))).collect();
+        let result = disturb();
+        done.store(true, Ordering::Relaxed);
+        result.and(
+            threads
+                .into_iter()
+                .try_for_each(|it| it.join().map_err(|_| anyhow!("a download panicked"))?),
+        )
+    })
+}
