@@ -77,10 +77,12 @@ pub(super) fn plan(view: &View, vips: &Vips) -> NetworkPlan {
         plan.node_macs = own.chain(peers).collect();
     }
     let is_stale = |(name, link): &(&String, &Link)| {
-        groups.all().contains(&link.group)
-            && !plan.links.contains_key(*name)
-            && !view.dhcp_interfaces.contains(&link.index)
-            && !(link.group == groups.vlan && view.config.interfaces().any(|it| it == *name))
+        let is_used = || {
+            plan.links.contains_key(*name)
+                || view.dhcp_interfaces.contains(&link.index)
+                || link.group == groups.vlan && view.config.interfaces().any(|it| it == *name)
+        };
+        groups.all().contains(&link.group) && !is_used()
     };
     plan.stale_links.extend(view.links.iter().filter(is_stale).map(|(_, link)| link.index));
     plan
