@@ -265,7 +265,7 @@ prop_compose! {
             prometheus_details: flags[1],
             health_check_port: flags[1].then_some(2113),
             limits: Limits { half_open: 65536, frontends: 1024, backends: 8192, flows: 65536, nat: 65536, ipv6: true },
-egress: Arc::default(), mirror: None,
+egress: std::sync::Arc::default(), mirror: None,
             notices: Vec::new(),
         }
     }
