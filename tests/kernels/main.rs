@@ -11,4 +11,5 @@ mod kernels {
     mod stacked;
     mod verifier;
     mod vlan;
+    mod wireguard;
 }

@@ -38,7 +38,8 @@ fn vlan_links_are_created_balanced_and_removed() -> Result<()> {
     lab.host("n2").shell("ip route add 10.7.0.0/24 via 10.77.0.202")?;
     Services::without_agents(lab)?.explain(|cluster| {
         cluster.run_pod("n2", "web")?;
-        let guest = boot(cluster)?;
+        let guest = boot_node(cluster, &["8021q", "macvlan", "vxlan"])?;
+        guest.shell(&SWITCH.replace("ip link", "/full/ip link"))?;
         let logs = || {
             guest
                 .shell("tail -n 60 /agent.log; ip addr; ip route; kube-vip status -o wide")
@@ -121,8 +122,9 @@ fn clear(cluster: &mut Services, guest: &Guest) -> Result<()> {
     })
 }
 
-fn boot(cluster: &Services) -> Result<Guest> {
-    let modules = [&MODULES[..], &["8021q", "macvlan", "vxlan"]].concat();
+/// Boots n1 with the agent, the cluster's credentials and these further modules.
+pub(super) fn boot_node(cluster: &Services, modules: &[&str]) -> Result<Guest> {
+    let modules = [&MODULES[..], modules].concat();
     let mut machine = Machine::without_program(&Kernel::named("6.12")?, &modules)?;
     machine.memory(2048);
     machine.program(&lab::program()?, Path::new("/bin/kube-vip"))?;
@@ -138,7 +140,5 @@ fn boot(cluster: &Services) -> Result<Guest> {
         }
     }
     let busybox = fetched("busybox-amd64")?.join("usr/bin/busybox");
-    let guest = Guest::boot(machine, &busybox, &cluster.lab, cluster.lab.host("n1"))?;
-    guest.shell(&SWITCH.replace("ip link", "/full/ip link"))?;
-    Ok(guest)
+    Guest::boot(machine, &busybox, &cluster.lab, cluster.lab.host("n1"))
 }

@@ -82,6 +82,7 @@ pub mod verifier;
 mod visits;
 mod wait;
 mod web;
+mod wireguard;
 mod worker;
 
 pub use admin::Admin;
@@ -137,4 +138,5 @@ pub use topology::Topology;
 pub use visits::{LongWatch, Visit, Visits};
 pub use wait::eventually;
 pub use web::{Authority, Web};
+pub use wireguard::Hub;
 pub use worker::Worker;

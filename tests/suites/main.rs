@@ -79,6 +79,7 @@ mod upgrade;
 mod uplinks;
 mod upnp;
 mod watching;
+mod wireguard;
 mod without_bpf;
 
 /// Not a test: the servers of a host, as a process of their own.

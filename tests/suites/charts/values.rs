@@ -14,6 +14,7 @@ fn profiles_and_values_survive_upgrades() -> Result<()> {
     reused_go_values(&helm).context("reused values")?;
     value_types(&helm).context("value types")?;
     app_armor(&helm).context("AppArmor")?;
+    wireguard_secret(&helm).context("vip_wireguard")?;
     routers_secret(&helm).context("bgp_secretname")
 }
 
@@ -128,6 +129,24 @@ fn app_armor(helm: &Helm) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn wireguard_secret(helm: &Helm) -> Result<()> {
+    let node = helm.lab.host("n1");
+    helm.admin.set_tunnels(&serde_json::json!({ "wg0": {} }))?;
+    let release =
+        helm.deploy(CHART, "env: {vip_arp: false, vip_wireguard: true, vip_interface: eth0}")?;
+    ensure!(
+        !release.permissions().iter().any(|it| it.ends_with("/secrets")),
+        "all Secrets are readable"
+    );
+    let launch = container(&release.daemon_set.to_string(), node, &helm.server, &helm.admin)?;
+    let mut agent = Agent::start_as(node, "", &launch)?;
+    agent.wait_until("the Secret's error", |it| {
+        it["ready"] == false && it["warnings"].to_string().contains("missing vip")
+    })?;
+    ensure!(agent.stop()?.success());
+    helm.uninstall()
 }
 
 fn routers_secret(helm: &Helm) -> Result<()> {
