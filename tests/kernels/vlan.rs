@@ -38,7 +38,7 @@ fn vlan_links_are_created_balanced_and_removed() -> Result<()> {
     lab.host("n2").shell("ip route add 10.7.0.0/24 via 10.77.0.202")?;
     Services::without_agents(lab)?.explain(|cluster| {
         cluster.run_pod("n2", "web")?;
-        let guest = boot_node(cluster, &["8021q", "macvlan", "vxlan"])?;
+        let guest = boot_node(cluster, &["8021q", "macvlan", "vxlan"], &[])?;
         guest.shell(&SWITCH.replace("ip link", "/full/ip link"))?;
         let logs = || {
             guest
@@ -122,8 +122,12 @@ fn clear(cluster: &mut Services, guest: &Guest) -> Result<()> {
     })
 }
 
-/// Boots n1 with the agent, the cluster's credentials and these further modules.
-pub(super) fn boot_node(cluster: &Services, modules: &[&str]) -> Result<Guest> {
+/// Boots n1 with the agent, the cluster's credentials and these further modules and files.
+pub(super) fn boot_node(
+    cluster: &Services,
+    modules: &[&str],
+    files: &[(&str, Vec<u8>)],
+) -> Result<Guest> {
     let modules = [&MODULES[..], modules].concat();
     let mut machine = Machine::without_program(&Kernel::named("6.12")?, &modules)?;
     machine.memory(2048);
@@ -138,6 +142,9 @@ pub(super) fn boot_node(cluster: &Services, modules: &[&str]) -> Result<Guest> {
         if path.is_file() {
             machine.file(&path.to_string_lossy(), &fs::read(&path)?);
         }
+    }
+    for (path, content) in files {
+        machine.file(path, content);
     }
     let busybox = fetched("busybox-amd64")?.join("usr/bin/busybox");
     Guest::boot(machine, &busybox, &cluster.lab, cluster.lab.host("n1"))

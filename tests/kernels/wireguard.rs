@@ -19,6 +19,8 @@ const NODE: &str = "sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding
     ip route add 10.244.12.0/24 via 10.77.0.12 && ip route add fd00:10:244:c::/64 via fd77::12 && \
     mkdir /www && seq 30000 >/www/large && httpd -p 6443 -h /www";
 
+const WITHOUT_BPF: &str = "/full/setpriv --bounding-set -all,+net_admin,+net_raw";
+
 /// What a killed Go kube-vip leaves.
 const LEFTOVERS: &str =
     "/full/ip link add wg0 up type wireguard && ip addr add 10.200.0.80/24 dev wg0";
@@ -30,38 +32,81 @@ fn kernel_tunnels_are_balanced_fenced_and_removed() -> Result<()> {
 
 #[test]
 fn kernel_tunnels_work_without_bpf() -> Result<()> {
-    scenario("/full/setpriv --bounding-set -all,+net_admin,+net_raw", "nftables")
+    scenario(WITHOUT_BPF, "nftables")
+}
+
+/// Each agent is killed, and the Pod replaced, so that its successor meets a live device and stale rules.
+#[test]
+#[ignore = "needs Go kube-vip in KUBE_VIP_GO"]
+fn go_is_replaced_and_rolled_back() -> Result<()> {
+    let go = std::fs::read(std::env::var_os("KUBE_VIP_GO").context("KUBE_VIP_GO is not set")?)?;
+    let (mut cluster, hub, guest) = start(&[("/bin/go", go)])?;
+    cluster.serve_with("web", "web", "", &format!("loadBalancerIP: {}", VIPS[0]))?;
+    guest.shell("chmod +x /bin/go")?;
+    for program in
+        ["/bin/go", "/bin/kube-vip", "/bin/go", &format!("{WITHOUT_BPF} /bin/kube-vip"), "/bin/go"]
+    {
+        cluster.end_pods("n2")?;
+        let pod = cluster.run_pod("n2", "web")?;
+        launch(&cluster, &guest, program, "--servicesElection")?;
+        let target = (VIPS[0].parse::<IpAddr>()?, 80).into();
+        eventually(TIMEOUT, program, || {
+            ensure!(Connection::open(&hub.host, target)?.who()?.host == pod);
+            Ok(())
+        })
+        .with_context(|| logs(&guest))?;
+        guest.shell("kill -KILL $(cat /agent.pid)")?;
+        println!("{program}: ok");
+    }
+    Ok(())
 }
 
 fn scenario(wrapper: &str, data_plane: &str) -> Result<()> {
-    let lab = Lab::new(&Topology::bridge(2, 1)?.and("x1")?)?;
-    lab.pod_network()?;
-    let mut cluster = Services::without_agents(lab)?;
-    cluster.run_pod("n2", "web")?;
+    let (cluster, hub, guest) = start(&[])?;
     cluster.serve(
         "web",
         "web",
         &format!("annotations: {{kube-vip.io/loadbalancerIPs: '{}'}}", VIPS.join(",")),
     )?;
+    guest.shell(LEFTOVERS)?;
+    launch(
+        &cluster,
+        &guest,
+        &format!("{wrapper} /bin/kube-vip"),
+        "--controlplane --address 10.200.0.100",
+    )?;
+    exercise(&cluster, &hub, &guest, data_plane).with_context(|| logs(&guest))
+}
+
+fn start(files: &[(&str, Vec<u8>)]) -> Result<(Services, Hub, Guest)> {
+    let lab = Lab::new(&Topology::bridge(2, 1)?.and("x1")?)?;
+    lab.pod_network()?;
+    let mut cluster = Services::without_agents(lab)?;
+    cluster.run_pod("n2", "web")?;
     cluster.admin.apply(
         "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: kubernetes, namespace: default}, \
          addressType: IPv4, endpoints: [{addresses: [10.77.0.11]}], ports: [{name: https, port: 6443}]}",
     )?;
     let hub = Hub::start(cluster.lab.host("c1"), ["10.200.0.1/24", "fd02::1/64"])?;
     set_new_keys(&cluster, &hub)?;
-    let guest = boot_node(&cluster, &["wireguard"])?;
+    let guest = boot_node(&cluster, &["wireguard"], files)?;
     guest.shell(NODE)?;
-    guest.shell(LEFTOVERS)?;
+    Ok((cluster, hub, guest))
+}
+
+fn launch(cluster: &Services, guest: &Guest, program: &str, flags: &str) -> Result<()> {
     guest.shell(&format!(
-        "vip_leaseduration=15 vip_renewdeadline=10 {wrapper} /bin/kube-vip manager --wireguard --services --controlplane \
-         --address 10.200.0.100 --interface eth0 --k8sConfigPath {} >/agent.log 2>&1 & echo $! >/agent.pid",
+        "vip_leaseduration=15 vip_renewdeadline=10 {program} manager --wireguard --services {flags} \
+         --interface eth0 --k8sConfigPath {} >/agent.log 2>&1 & echo $! >/agent.pid",
         cluster.server.kubeconfig().display()
     ))?;
-    exercise(&cluster, &hub, &guest, data_plane).with_context(|| {
-        guest
-            .shell("tail -n 60 /agent.log; ip addr; kube-vip status -o wide; true")
-            .unwrap_or_default()
-    })
+    Ok(())
+}
+
+fn logs(guest: &Guest) -> String {
+    guest
+        .shell("tail -n 60 /agent.log; ip addr; kube-vip status -o wide || true")
+        .unwrap_or_default()
 }
 
 fn set_new_keys(cluster: &Services, hub: &Hub) -> Result<()> {
@@ -74,7 +119,7 @@ fn set_new_keys(cluster: &Services, hub: &Hub) -> Result<()> {
 
 fn exercise(cluster: &Services, hub: &Hub, guest: &Guest, data_plane: &str) -> Result<()> {
     expect_served(hub, guest, data_plane)?;
-    println!("{}", guest.shell("kube-vip status; cat /agent.log")?);
+    println!("{}", guest.shell("kube-vip status")?);
     set_new_keys(cluster, hub)?;
     expect_served(hub, guest, data_plane).context("with new keys")?;
 

@@ -37,9 +37,10 @@ const NAT: &str = "table inet router {
     chain nat { type nat hook postrouting priority 100; udp dport 51000 masquerade; }
 }";
 
-/// A strict reverse path check, as firewalld and NixOS have.
+/// A strict reverse path check, as firewalld and NixOS have, and a mark on local packets, as Cilium sets.
 const FIREWALL: &str = "table inet firewall {
     chain rpfilter { type filter hook prerouting priority 10; meta l4proto { tcp, udp } fib saddr . mark . iif oif missing drop; }
+    chain host { type filter hook output priority -150; udp dport 51000 meta mark set 0xc00; }
 }";
 
 /// What users of Go kube-vip add to its permissions.
@@ -85,6 +86,11 @@ fn two_clusters_share_a_hub_without_bpf() -> Result<()> {
 #[test]
 fn changes_apply_and_errors_keep_the_tunnels() -> Result<()> {
     run(&[("errors", secret::errors), ("changes", secret::changes)])
+}
+
+#[test]
+fn more_tunnels_than_uplinks_move_together() -> Result<()> {
+    run(&[("many", failover::many)])
 }
 
 #[test]

@@ -49,6 +49,14 @@ pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<St
 fn entries(bytes: &[u8]) -> Result<Vec<Entry>, String> {
     let text = decode(bytes).ok_or("invalid text encoding; use UTF-8")?;
     let root = yaml::parse(&text).map_err(|error| {
+        if let Some(index) =
+            text.lines().position(|it| it.contains('\u{a0}') || it.starts_with("```"))
+        {
+            return format!(
+                "invalid YAML: line {} has a no-break space or a Markdown fence",
+                index + 1
+            );
+        }
         let place = error.line.map(|line| format!(" at line {line}")).unwrap_or_default();
         format!("invalid YAML{place}; check for tabs, repeated keys and an unquoted [IPv6]:PORT")
     })?;

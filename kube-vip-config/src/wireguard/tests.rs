@@ -54,6 +54,9 @@ fn each_mistake_gives_one_error_and_spares_the_other_tunnel() {
         assert_eq!((tunnels.len(), errors.len()), (1, 1), "{to}: {errors:?}");
         assert!(errors[0].contains(expected), "{errors:?}");
     }
+    assert!(
+        read(&SAMPLE.replace("vip: ", "vip:\u{a0}")).1[0].contains("line 2 has a no-break space")
+    );
     for text in ["", "{}", "- wg0", "vip: 10.0.0.1\nlistenPort: 1", "wg0: ["] {
         assert_eq!(read(text).1.len(), 1, "{text}");
     }

@@ -53,7 +53,7 @@ pub(crate) enum Hook<'n> {
     Egress(&'n [&'n str]),
     /// When the kernel's own ARP leaves (`NF_ARP_OUT`).
     ArpOutput,
-    /// When what this host sends by IP leaves (`NF_INET_LOCAL_OUT`).
+    /// When what this host sends by IPv6 leaves (`NF_INET_LOCAL_OUT`).
     Ipv6Output,
     /// When something has arrived that is for this host itself (`NF_INET_LOCAL_IN`).
     Input,
@@ -63,6 +63,8 @@ pub(crate) enum Hook<'n> {
     PreroutingFirst,
     /// Arriving packets, after all usual chains and just before routing.
     PreroutingLast,
+    /// Local packets, before other chains can change their mark.
+    OutputFirst,
     /// Local packets, which are routed again if their mark changes.
     Reroute,
     /// Like [`Prerouting`](Self::Prerouting), but ahead of it.
@@ -337,6 +339,7 @@ impl Hook<'_> {
             Self::Prerouting => (0, -150),
             Self::PreroutingFirst => (0, -310),
             Self::PreroutingLast => (0, 310),
+            Self::OutputFirst => (3, -410),
             Self::Reroute => (3, -140),
             Self::AfterConntrack => (0, -190),
             Self::TranslateArriving => (0, -101),
@@ -363,6 +366,7 @@ impl Hook<'_> {
             | Self::ArpOutput
             | Self::Ipv6Output
             | Self::Input
+            | Self::OutputFirst
             | Self::PreroutingFirst
             | Self::PreroutingLast
             | Self::AfterConntrack

@@ -30,9 +30,9 @@ use crate::view::Link;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reject-After-Time in the WireGuard paper.
 const SESSION_LIFETIME: Duration = Duration::from_secs(180);
-/// A host that fails to set up a tunnel for this long leaves its VIP to others …
+/// A host that fails to set up a tunnel for this long abandons its VIP.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// … until this long after the first failure.
+/// An abandoned VIP is left to other hosts until this long after the first failure.
 const BACKOFF: Duration = Duration::from_secs(30);
 
 /// The tunnels of one instance.
@@ -40,10 +40,16 @@ pub struct Tunnels {
     group: u32,
     rules: rules::Rules,
     sessions: BTreeMap<String, Session>,
-    /// The time of the first failure and the last error, by VIP.
-    failures: BTreeMap<IpAddr, (Instant, String)>,
+    failures: BTreeMap<IpAddr, Failure>,
     /// A routing table may have lost its routes.
     has_stale_rules: bool,
+}
+
+/// Consecutive failures to set up a tunnel.
+struct Failure {
+    since: Instant,
+    error: String,
+    is_abandoned: bool,
 }
 
 /// A device that has its peer.
@@ -72,8 +78,10 @@ impl Tunnels {
 
     /// Disconnects outdated devices, creates missing ones and writes the nftables rules.
     pub async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
-        self.failures
-            .retain(|vip, (since, _)| plan.ports.contains_key(vip) && since.elapsed() < BACKOFF);
+        self.failures.retain(|vip, failure| match failure.is_abandoned {
+            true => plan.ports.contains_key(vip) && failure.since.elapsed() < BACKOFF,
+            false => plan.owned.values().any(|it| it.config.vip.addr() == *vip),
+        });
         let is_outdated = |name: &String, session: &mut Session| {
             let wanted = plan.owned.get(name).filter(|it| it.has_address);
             wanted.map(|it| (&it.config, it.device, it.epoch))
@@ -143,16 +151,21 @@ impl Tunnels {
     }
 
     fn fail(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
-        let failure =
-            self.failures.entry(tunnel.vip.addr()).or_insert((Instant::now(), String::new()));
-        failure.1 = format!("failed to set up WireGuard tunnel {}: {error:#}", tunnel.name);
+        let vip = tunnel.vip.addr();
+        let since = self.failures.get(&vip).map_or_else(Instant::now, |it| it.since);
+        let error = format!("failed to set up WireGuard tunnel {}: {error:#}", tunnel.name);
+        self.failures
+            .insert(vip, Failure { since, error, is_abandoned: since.elapsed() > SETUP_TIMEOUT });
     }
 
     /// Removes these devices, and the routing rules of all former tunnels.
     ///
     /// # Errors
     /// The kernel refused.
-    pub async fn retire(&mut self, stale: &BTreeMap<String, TunnelDevice>) -> anyhow::Result<()> {
+    pub async fn retire(
+        &mut self,
+        stale: impl IntoIterator<Item = (&String, &TunnelDevice)>,
+    ) -> anyhow::Result<()> {
         for (name, device) in stale {
             link::remove(name, *device).await?;
         }
@@ -189,12 +202,12 @@ impl Tunnels {
 
     /// Recent setup errors, by VIP.
     pub fn errors(&self) -> impl Iterator<Item = (&IpAddr, &String)> {
-        self.failures.iter().map(|(vip, (_, error))| (vip, error))
+        self.failures.iter().map(|(vip, it)| (vip, &it.error))
     }
 
     /// The VIPs that another host should try.
     pub fn abandoned(&self) -> impl Iterator<Item = &IpAddr> {
-        self.failures.iter().filter(|(_, it)| it.0.elapsed() > SETUP_TIMEOUT).map(|(vip, _)| vip)
+        self.failures.iter().filter(|(_, it)| it.is_abandoned).map(|(vip, _)| vip)
     }
 }
 

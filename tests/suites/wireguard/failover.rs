@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use lab::{Host, Hub, eventually};
 
-use super::{Site, TIMEOUT};
+use super::{NODES, SETTINGS, Site, TIMEOUT};
 
 pub(super) fn frozen(site: &mut Site) -> Result<()> {
     let [owner, other] = site.expect_served()?;
@@ -48,6 +48,29 @@ pub(super) fn exit(site: &mut Site) -> Result<()> {
     expect_clean(node)
 }
 
+pub(super) fn many(site: &mut Site) -> Result<()> {
+    let (numbers, mut devices) = (101..=170_u8, Vec::new());
+    for number in numbers.clone() {
+        let (name, vip) = (format!("wg{number}"), format!("10.77.0.{number}"));
+        for node in site.cluster.lab.nodes() {
+            devices.push(node.wireguard_go(&name)?);
+        }
+        site.tunnels[&name] = site.hub.add_peer(&vip, 20000 + u16::from(number))?;
+        site.cluster.serve_with(&name, "web", "", &format!("loadBalancerIP: {vip}"))?;
+    }
+    site.cluster.admin.set_tunnels(&site.tunnels)?;
+    for node in NODES {
+        let start = Instant::now();
+        eventually(TIMEOUT, "all tunnels", || {
+            numbers.clone().try_for_each(|it| site.connect([10, 77, 0, it].into())?.echo("hello"))
+        })?;
+        println!("all served after {:.1?}", start.elapsed());
+        ensure!(site.cluster.agent(node).stop()?.success());
+        expect_clean(site.cluster.lab.host(node))?;
+    }
+    Ok(())
+}
+
 fn expect_clean(node: &Host) -> Result<()> {
     let state =
         node.shell("ip rule; ip -6 rule; ip route show table all; ip -o addr; nft list tables")?;
@@ -65,7 +88,7 @@ pub(super) fn interference(site: &mut Site) -> Result<()> {
 /// First the agent is killed, then wireguard-go.
 pub(super) fn crashes(site: &mut Site) -> Result<()> {
     let [owner, _] = site.expect_served()?;
-    site.cluster.start_agent(owner, &super::SETTINGS)?;
+    site.cluster.start_agent(owner, &SETTINGS)?;
     let [owner, other] = site.expect_served()?;
     site.cluster.agent(owner).process().freeze()?;
     site.devices.remove(owner);

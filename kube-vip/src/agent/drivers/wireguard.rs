@@ -8,6 +8,9 @@ use super::{Drivers, Outcome, Transition};
 use crate::dataplane::Fence;
 use crate::source::links;
 
+/// Devices removed per turn, since each waits for RCU. Their link events start the next turn.
+const MAX_REMOVALS: usize = 16;
+
 impl Drivers {
     /// Fences and connects tunnels, after the data plane has switched. Outdated ones have been disconnected.
     pub(super) async fn connect_tunnels(
@@ -25,7 +28,8 @@ impl Drivers {
         }
         self.tunnels.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
         outcome.failures.extend(self.tunnels.errors().map(|(_, error)| error.clone()));
-        outcome.failures.extend(self.tunnels.retire(&to.wireguard.stale).await.err().map(describe));
+        let stale = to.wireguard.stale.iter().take(MAX_REMOVALS);
+        outcome.failures.extend(self.tunnels.retire(stale).await.err().map(describe));
     }
 
     /// Removes the tunnels, and only then their fence.

@@ -137,6 +137,7 @@ pub(super) fn whole(
     for part in parts(name, judged, way) {
         let devices: Vec<&str> = judged.interfaces.keys().map(String::as_str).collect();
         let hook = match part.table.family {
+            _ if judged.tunnels => Hook::OutputFirst,
             Family::Device => Hook::Egress(&devices),
             Family::Arp => Hook::ArpOutput,
             Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,

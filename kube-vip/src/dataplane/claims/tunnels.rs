@@ -75,7 +75,7 @@ fn name(instance: &str) -> String {
 }
 
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, judged: &Judged) {
-    use Expression::{Compare, Do, Load, Map, Mask, Put, Segment};
+    use Expression::{Compare, Do, Load, Map, Put, Segment};
     const UDP: [u8; 1] = [17];
     let (one, mark) = (Register::One, Tunnel::MARK.to_ne_bytes());
     for (vip, port) in &judged.vips {
@@ -83,7 +83,6 @@ pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, judged
         let is = |value| Compare(one, Comparison::Equal, value);
         let encrypted = [
             Load(Meta::Mark, one),
-            Mask(one, &mark),
             is(&mark),
             Load(Meta::Transport, one),
             is(&UDP),

@@ -360,7 +360,9 @@ impl Node {
             config.mirror = self.mirror();
             let room = || room::of(&config.limits, known.services);
             config.limits = self.room.get_or_init(room).clone();
-            if let Some((services, slices)) = known.services {
+            if let Some((services, slices)) =
+                known.services.filter(|_| !self.wireguard.is_pending())
+            {
                 let context = network::Context {
                     rules: terms.grounds.rules,
                     dhcp: self.manager.dhcp,

@@ -38,7 +38,7 @@ pub(super) struct Networks {
     pub(super) facts: watch::Receiver<Facts>,
 }
 
-/// Returns after the first attempt, so that a restart does not withdraw any Service's address.
+/// Returns after the first attempt, so that the first configuration usually has the tunnels.
 pub(super) async fn follow(
     server: &Access,
     manager: &Manager,
@@ -67,6 +67,11 @@ pub(super) async fn follow(
 }
 
 impl Input {
+    /// Whether no tunnel is known yet. Refusing all Services then would clear the statuses that other nodes serve.
+    pub(super) fn is_pending(&self) -> bool {
+        self.wireguard.as_ref().is_some_and(|it| it.tunnels.is_empty())
+    }
+
     /// Completes a configuration that has no Services yet.
     pub(super) fn apply(&self, config: &mut Config) {
         let Some(mut wireguard) = self.wireguard.clone() else { return };
