@@ -42,6 +42,9 @@ fn go_is_replaced_and_rolled_back() -> Result<()> {
     let go = std::fs::read(std::env::var_os("KUBE_VIP_GO").context("KUBE_VIP_GO is not set")?)?;
     let (mut cluster, hub, guest) = start(&[("/bin/go", go)])?;
     cluster.serve_with("web", "web", "", &format!("loadBalancerIP: {}", VIPS[0]))?;
+    // Go kube-vip cannot serve one port number by both TCP and UDP.
+    let tcp = json!({ "spec": { "ports": [{ "port": 80, "targetPort": 8080 }] } });
+    cluster.admin.merge("/api/v1/namespaces/default/services/web", &tcp)?;
     guest.shell("chmod +x /bin/go")?;
     for program in
         ["/bin/go", "/bin/kube-vip", "/bin/go", &format!("{WITHOUT_BPF} /bin/kube-vip"), "/bin/go"]
