@@ -51,6 +51,12 @@ fn go_is_replaced_and_rolled_back() -> Result<()> {
     {
         cluster.end_pods("n2")?;
         let pod = cluster.run_pod("n2", "web")?;
+        // Go kube-vip loses its rules if the endpoints change while it starts.
+        eventually(TIMEOUT, "the new endpoint", || {
+            let slices = cluster.admin.get("/apis/discovery.k8s.io/v1/endpointslices")?;
+            ensure!(slices.to_string().contains(&pod));
+            Ok(())
+        })?;
         launch(&cluster, &guest, program, "--servicesElection")?;
         let target = (VIPS[0].parse::<IpAddr>()?, 80).into();
         eventually(TIMEOUT, program, || {

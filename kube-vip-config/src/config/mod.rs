@@ -40,4 +40,4 @@ pub use routing::{
 pub use rules::{is_link_local, is_network, unfit_as_vip};
 pub use service::{ChangedPorts, Service, ServicePorts, ServicesByName, Trouble};
 pub use vip::{Announce, Holding, Owner, Vip, VipInterface, Vips};
-pub use wireguard::{Key, Tunnel, WireGuard};
+pub use wireguard::{Tunnel, TunnelKey, WireGuard};

@@ -24,9 +24,9 @@ pub struct Tunnel {
     /// The VIP, with the prefix length of its network.
     pub vip: IpNet,
     /// All nodes share it, so the hub sees one roaming peer.
-    pub private_key: Key,
+    pub private_key: TunnelKey,
     /// The hub's key.
-    pub peer_public_key: Key,
+    pub peer_public_key: TunnelKey,
     /// The hub's name or address, and its port.
     pub peer: (String, u16),
     /// `None` until the name has been resolved.
@@ -47,10 +47,10 @@ impl Tunnel {
 
 /// A Curve25519 key, which `Debug` does not reveal.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Key(pub [u8; 32]);
+pub struct TunnelKey(pub [u8; 32]);
 
-impl fmt::Debug for Key {
+impl fmt::Debug for TunnelKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key(..)")
+        f.write_str("TunnelKey(..)")
     }
 }

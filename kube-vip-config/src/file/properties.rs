@@ -228,7 +228,7 @@ prop_compose! {
         let vips = if load_balancers.is_empty() { vips.max(1) } else { vips };
         Config {
             network: std::sync::Arc::default(),
-            routing: None,
+            routing: None, wireguard: None,
             instance,
             interface,
             uplinks: uplinks.into_iter().collect(),

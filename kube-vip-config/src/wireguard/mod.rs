@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::IpNet;
 
-use crate::config::{Key, Tunnel, unfit_as_vip};
+use crate::config::{Tunnel, TunnelKey, unfit_as_vip};
 use crate::text::yaml::{self, Entry, Value};
 use crate::text::{decode, is_dns_name, words};
 
@@ -120,9 +120,9 @@ fn vip(value: &Value) -> Option<IpNet> {
 }
 
 /// WireGuard takes zeros to mean "no key".
-fn key(value: &Value) -> Option<Key> {
+fn key(value: &Value) -> Option<TunnelKey> {
     let bytes = STANDARD.decode(text(value)?).ok()?.try_into().ok()?;
-    (bytes != [0; 32]).then_some(Key(bytes))
+    (bytes != [0; 32]).then_some(TunnelKey(bytes))
 }
 
 fn peer(value: &Value) -> Option<(String, u16)> {

@@ -14,7 +14,7 @@ fn encoded(byte: u8) -> String {
 fn equivalent_spellings_give_the_same_tunnels() {
     let expected = read(SAMPLE);
     let ([v4, v6], []) = (&expected.0[..], &expected.1[..]) else { panic!("{expected:?}") };
-    assert_eq!((v4.vip.to_string(), v4.private_key), ("10.0.0.100/24".into(), Key([1; 32])));
+    assert_eq!((v4.vip.to_string(), v4.private_key), ("10.0.0.100/24".into(), TunnelKey([1; 32])));
     assert_eq!((v4.endpoint, v6.endpoint), ("203.0.113.1:51820".parse().ok(), None));
     assert_eq!((v4.allowed_ips.len(), v6.allowed_ips.len(), v6.listen_port), (2, 1, 51821));
     assert!(!format!("{v4:?}").contains("1, 1"));

@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::device::{KEEPALIVE, PeerStats};
-use crate::config::{Key, Tunnel};
+use crate::config::{Tunnel, TunnelKey};
 
 /// The main loop waits for the reply.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -19,11 +19,11 @@ pub(super) fn socket(name: &str) -> String {
 }
 
 pub(super) async fn configure(name: &str, tunnel: Option<&Tunnel>) -> io::Result<()> {
-    let hex = |key: Key| key.0.map(|byte| format!("{byte:02x}")).concat();
+    let hex = |key: TunnelKey| key.0.map(|byte| format!("{byte:02x}")).concat();
     let mut lines = vec![
         "set=1\nreplace_peers=true".to_owned(),
         format!("fwmark={}", Tunnel::MARK),
-        format!("private_key={}", hex(tunnel.map_or(Key([0; 32]), |it| it.private_key))),
+        format!("private_key={}", hex(tunnel.map_or(TunnelKey([0; 32]), |it| it.private_key))),
         format!("listen_port={}", tunnel.map_or(0, |it| it.listen_port)),
     ];
     if let Some(tunnel) = tunnel {
