@@ -6,7 +6,7 @@
 
 mod attributes;
 pub mod bfd;
-#[doc(hidden)]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod message;
 mod notification;

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod client;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod lease;
 mod message;

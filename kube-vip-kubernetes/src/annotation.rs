@@ -11,9 +11,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::client::{Access, Occasional};
+use crate::error;
 use crate::nodes::Nodes;
 use crate::objects::Node;
-use crate::trouble;
 
 /// The key of agents that hold a virtual IP for the control plane.
 pub const PEER: &str = "kube-vip.io/peer";
@@ -113,7 +113,7 @@ impl Writer {
             let text = self.text.borrow().clone();
             let result = self.write(Some(&text)).await;
             let failed = result.is_err();
-            self.log(result.err().map(|error| trouble::of_request(&error)));
+            self.log(result.err().map(|error| error::of_request(&error)));
             if failed {
                 self.server.renew();
                 sleep(pause).await;

@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::client::{Access, Occasional};
+use crate::error::LastError;
 use crate::objects::Node;
-use crate::trouble::LastError;
 
 /// Its key.
 pub const HAS_IP: &str = "kube-vip.io/has-ip";

@@ -4,18 +4,17 @@
 
 #![forbid(unsafe_code)]
 
-mod allowance;
 pub mod annotation;
+mod cache;
 mod campaign;
 pub mod client;
-mod contest;
 mod elector;
+mod error;
 pub mod etcd;
 pub mod events;
 pub mod freshness;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
-mod kept;
 pub mod label;
 pub mod lease;
 mod metadata;
@@ -26,13 +25,14 @@ pub mod ownership;
 pub mod pods;
 pub mod polled;
 pub mod pools;
+mod rate_limit;
+mod relist;
 pub mod requests;
 pub mod secrets;
 pub mod service_labels;
 pub mod services;
 pub mod store;
-mod trouble;
-mod watching;
+mod write_conflict;
 
 pub use campaign::Action;
 pub use elector::{Elector, Fence, Part};

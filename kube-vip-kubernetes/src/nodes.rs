@@ -9,8 +9,8 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
+use crate::cache::{self, Kept};
 use crate::client::Access;
-use crate::kept::{self, Kept};
 use crate::objects::Node as Object;
 use crate::{Symbol, annotation};
 
@@ -65,7 +65,7 @@ pub fn follow(server: Access, which: Which) -> watch::Receiver<Option<Nodes>> {
         Which::All => Config::default(),
         Which::ControlPlane => Config::default().labels(CONTROL_PLANE),
     };
-    kept::follow::<Node, _>(server, "nodes", Api::all, config)
+    cache::follow::<Node, _>(server, "nodes", Api::all, config)
 }
 
 impl Kept for Node {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
+use crate::cache::{self, Kept};
 use crate::client::Access;
-use crate::kept::{self, Kept};
 use crate::objects::Node;
 
 /// What administrators and providers have written on a Node.
@@ -21,7 +21,7 @@ pub struct OwnNode {
 /// Follows one Node until nobody listens any more: nothing until it has been listed, and nothing inside while there is
 /// no such object.
 pub fn follow(server: Access, name: &str) -> watch::Receiver<Option<Option<OwnNode>>> {
-    kept::follow::<OwnNode, _>(server, "this node", Api::all, kept::named(name))
+    cache::follow::<OwnNode, _>(server, "this node", Api::all, cache::named(name))
 }
 
 impl Kept for OwnNode {

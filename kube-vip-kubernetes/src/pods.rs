@@ -10,11 +10,11 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
+use crate::cache::{self, Kept};
 use crate::client::{Access, Occasional};
-use crate::kept::{self, Kept};
+use crate::error::{is_forbidden, of_request};
 use crate::objects;
 use crate::services::{Name, api};
-use crate::trouble::{is_forbidden, of_request};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
@@ -74,7 +74,7 @@ impl NodePods {
     /// The request failed.
     pub async fn list(&mut self) -> Result<Pods, String> {
         let (mut pods, mut params) =
-            (Pods::new(), ListParams::default().fields(&self.fields()).limit(kept::SMALL_PAGE));
+            (Pods::new(), ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE));
         loop {
             let page = self.api().await?.list(&params).await.map_err(|it| self.describe(&it))?;
             pods.extend(page.iter().filter_map(|it| Some((Name::of(it), Pod::read(it)?))));
@@ -98,7 +98,7 @@ impl NodePods {
             Ok(_) => {
                 let (api, config) =
                     (api(self.namespace.as_deref()), Config::default().fields(&fields));
-                Ok(Some(kept::follow::<Pod, _>(self.access.clone(), "Pods", api, config)))
+                Ok(Some(cache::follow::<Pod, _>(self.access.clone(), "Pods", api, config)))
             }
             Err(error) if is_forbidden(&error) => Ok(None),
             Err(error) => Err(self.describe(&error)),
@@ -117,8 +117,8 @@ impl NodePods {
             let is_wanted = service_of(slice).is_some_and(|it| services.contains(&it));
             slice.endpoints.get_or_insert_default().retain(|it| is_wanted && it.node_name == node);
         };
-        let events = kept::events(self.access.clone(), api(self.namespace.as_deref()), config);
-        kept::keep::<Endpoints, _>(
+        let events = cache::events(self.access.clone(), api(self.namespace.as_deref()), config);
+        cache::keep::<Endpoints, _>(
             "egress EndpointSlices",
             events.map_ok(move |it| it.modify(&trim)),
         )

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::client::{Access, Occasional};
-use crate::trouble;
+use crate::error;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -57,10 +57,10 @@ impl Poller {
         let get = async { Api::namespaced(self.0.client().await?, namespace).get_opt(name).await };
         let error = match timeout(TIMEOUT, get).await {
             Ok(Ok(object)) => return Ok(object),
-            Ok(Err(error)) if trouble::is_forbidden(&error) => {
+            Ok(Err(error)) if error::is_forbidden(&error) => {
                 return Err("permission denied; apply `kube-vip manifest rbac --wireguard`".into());
             }
-            Ok(Err(error)) => trouble::of_request(&error),
+            Ok(Err(error)) => error::of_request(&error),
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
         self.0.renew();

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use tokio::sync::watch;
 
+use crate::cache::{self, Kept};
 use crate::client::Access;
-use crate::kept::{self, Kept};
 
 /// A value could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub fn follow(
 ) -> watch::Receiver<Option<Option<Values>>> {
     let namespace = namespace.to_owned();
     let api = move |client| Api::namespaced(client, &namespace);
-    kept::follow::<Values, _>(server, "a Secret", api, kept::named(name))
+    cache::follow::<Values, _>(server, "a Secret", api, cache::named(name))
 }
 
 impl Kept for Values {

@@ -13,10 +13,10 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::client::{Access, Occasional};
+use crate::error::{self, LastError};
 use crate::label;
 use crate::objects::Node;
 use crate::services::{Name, Services};
-use crate::trouble::{self, LastError};
 
 const PREFIX: &str = "service-provided.kube-vip.io/";
 /// Kubernetes' limit for the rest of a key.
@@ -97,7 +97,7 @@ impl Writer {
             let managed = self.updates.borrow_and_update().clone().unwrap_or_default();
             let error = self.write(&managed).await.err();
             last_error.note(
-                error.as_ref().map(trouble::of_request),
+                error.as_ref().map(error::of_request),
                 |error| warn!("failed to update the {PREFIX} node labels: {error}"),
                 || info!("updated the {PREFIX} node labels"),
             );

@@ -10,11 +10,11 @@ use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::cache::{self, Kept};
 use crate::client::{Access, Occasional};
-use crate::kept::{self, Kept};
+use crate::error;
 use crate::lease::LeaseName;
 use crate::objects::Lease;
-use crate::trouble;
 
 /// The object that records DHCP leases.
 pub const DHCP_STORE: &str = "kube-vip-dhcp";
@@ -45,11 +45,11 @@ impl Store {
     pub fn follow(&self) -> watch::Receiver<Option<Option<Entries>>> {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
-        kept::follow::<Entries, _>(
+        cache::follow::<Entries, _>(
             self.access.clone(),
             "shared records",
             api,
-            kept::named(&self.name.name),
+            cache::named(&self.name.name),
         )
     }
 
@@ -63,7 +63,7 @@ impl Store {
     ) -> Result<(), String> {
         let error = match timeout(TIMEOUT, self.swap(change)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => trouble::of_request(&error),
+            Ok(Err(error)) => error::of_request(&error),
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
         self.server.renew();

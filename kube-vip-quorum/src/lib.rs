@@ -17,14 +17,19 @@
 
 pub mod assign;
 pub mod cluster;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod grant;
 pub mod mesh;
+pub mod messaging;
 pub mod node;
-pub mod post;
 pub mod raft;
 pub mod readiness;
 pub mod store;
 pub mod time;
 pub mod transport;
+
+#[deprecated = "renamed to `messaging`"]
+pub mod post {
+    pub use super::messaging::*;
+}

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::cluster::NodeId;
-use crate::post::{Directory, Post, Receiver};
+use crate::messaging::{Directory, Post, Receiver};
 use crate::transport::{
     Answering, Client, Handler, Hello, Keys, Limits, Protection, PublicKey, Server, VERSIONS,
 };

@@ -6,7 +6,7 @@
 
 mod description;
 mod error;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod gateway;
 mod http;

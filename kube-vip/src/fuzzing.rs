@@ -14,7 +14,7 @@ use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
 use crate::config::Config;
-use crate::dataplane::cgroup::root::mounts;
+use crate::dataplane::ebpf::cgroup::root::mounts;
 use crate::host::frames;
 pub use crate::netfilter::{conntrack, rule};
 pub use crate::peers::fuzzing::peer;

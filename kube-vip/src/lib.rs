@@ -17,7 +17,7 @@ pub mod dhcp;
 pub mod egress;
 pub mod election;
 pub mod explain;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod host;
 pub mod logging;

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Agent, Launch, program};
+use crate::api_proxy::{Answers, Gate};
 use crate::apiserver::{ApiServer, PORT, kubernetes_program};
 use crate::build::{Lab, VIPS};
 use crate::credentials::{Credentials, User};
 use crate::etcd::Etcd;
-use crate::gate::{Answers, Gate};
 use crate::host::Host;
 use crate::inspect::Snapshot;
+use crate::owner_poll::{Questions, expect_one_answer, outage};
 use crate::profile::{self, GO_RBAC, has_bpf};
-use crate::questions::{Questions, expect_one_answer, outage};
 use crate::topology::Topology;
 use crate::wait::eventually;
 
@@ -285,7 +285,7 @@ impl ControlPlane {
     /// Which nodes' API servers are reached through the virtual IP from outside. An error where one
     /// connection of many fails.
     pub fn reached(&self) -> Result<BTreeSet<String>> {
-        crate::visits::servers(self.lab.host("c1"), VIPS[0], &self.credentials, 40)
+        crate::api_client::servers(self.lab.host("c1"), VIPS[0], &self.credentials, 40)
     }
 
     #[track_caller]

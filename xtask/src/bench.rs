@@ -6,7 +6,7 @@ use crate::build::Profile;
 use crate::progress::note;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
-use crate::{kernels, kubernetes, show};
+use crate::{kernels, kubernetes, launch};
 
 /// Measures the kernel programs and the agent
 ///
@@ -58,7 +58,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
             Err(error) => note(&format!("nothing is measured in virtual machines: {error:#}")),
         }
     }
-    show::become_program(
+    launch::become_program(
         ("bench", Profile::Release),
         &[Need::Toolchain, Need::Linker, Need::Peer],
         args.toolchain,

@@ -6,7 +6,7 @@ use crate::build::Profile;
 use crate::progress::note;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
-use crate::{kubernetes, show};
+use crate::{kubernetes, launch};
 
 /// Shows three hosts holding a virtual IP and balancing connections
 ///
@@ -53,5 +53,5 @@ pub(crate) fn run(args: Args) -> Result<()> {
     if !args.release {
         note("agents and client are unoptimised and slow; --release shows their real speed");
     }
-    show::become_program(("demo", profile), &[], args.toolchain, &arguments, &[])
+    launch::become_program(("demo", profile), &[], args.toolchain, &arguments, &[])
 }

@@ -1,16 +1,13 @@
 //! `cargo xtask`: what a developer types.
 
-mod again;
 mod background;
 mod bench;
 mod btf;
 mod build;
 mod build_ebpf;
-mod chance;
 mod chaos;
 mod child;
 mod clusters;
-mod crew;
 mod demo;
 mod fingerprint;
 mod go;
@@ -18,6 +15,7 @@ mod idle;
 mod image;
 mod kernels;
 mod kubernetes;
+mod launch;
 mod linker;
 mod links;
 mod lint;
@@ -33,10 +31,12 @@ mod privilege;
 mod programs;
 mod progress;
 mod relay;
+mod retry;
+mod runner;
 mod saved;
 mod schedule;
+mod seed;
 mod setup;
-mod show;
 mod stack;
 mod strip;
 mod test;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::crew::Outcome;
 use crate::programs;
+use crate::runner::Outcome;
 
 /// What has been tested.
 #[derive(Clone, Debug, Default)]

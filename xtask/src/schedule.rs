@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::background::{Background, LOWEST};
-use crate::crew::Outcome;
 use crate::programs::Program;
 use crate::progress::{Step, note};
 use crate::relay::{Shown, Summary, run_relayed};
-use crate::{again, clusters, crew, long};
+use crate::runner::Outcome;
+use crate::{clusters, long, retry, runner};
 
 /// The program with the lab's tests.
 pub(crate) const LAB: &str = "suites";
@@ -26,15 +26,19 @@ const WAITING: [&str; 3] = [LAB, "chaos", KERNELS];
 
 /// Those of them that measure time or load the machine, by the beginning of their names, and how many may run
 /// at once.
-const FEW: [(&str, usize); 4] =
-    [("kernels::", 2), ("attack::", 1), ("upgrade::", 1), (clusters::TESTS, 1)];
+const FEW: [(&str, usize); 4] = [
+    ("kernels::", 2),
+    ("balancing::floods::", 1),
+    ("lifecycle::upgrade::", 1),
+    (clusters::TESTS, 1),
+];
 
 /// None of them takes as long. What hangs is ended.
 const LONGEST: Duration = Duration::from_secs(600);
 
 /// Programs that run beside the others, with a nice value: those that only compute and look at no clock make way.
 const BESIDE: [(&str, i8); 7] = [
-    ("kube_vip", crew::NICE),
+    ("kube_vip", runner::NICE),
     ("differential", LOWEST),
     ("simulation", LOWEST),
     ("ownership", LOWEST),
@@ -83,7 +87,7 @@ impl Schedule {
                 let (tests, nice) = VERIFIERS;
                 schedule.beside_lab.push((program.with(&[tests, "--test-threads=1"]), nice));
                 schedule.lab.push(program.with(&["--skip", tests]));
-            } else if WAITING.contains(&name.as_str()) && crew::takes(&program) {
+            } else if WAITING.contains(&name.as_str()) && runner::takes(&program) {
                 schedule.lab.push(program);
             } else {
                 schedule.first.push(program);
@@ -173,13 +177,13 @@ fn counted(
 
 /// Runs the tests of the lab, and a few that have failed once more.
 fn by_themselves(programs: &[&Program], longest: Duration) -> Result<Vec<Outcome>> {
-    let mut outcomes = crew::run(programs, &FEW, longest)?;
-    let again = again::worth_another(&outcomes);
+    let mut outcomes = runner::run(programs, &FEW, longest)?;
+    let again = retry::worth_another(&outcomes);
     let again: Vec<String> = again.iter().map(|outcome| outcome.test.clone()).collect();
     let mut late = Vec::new();
     for test in again {
         let step = Step::start(&format!("{test} once more"), "it has failed");
-        let passed = crew::run_alone(programs, &test, longest)?.passed;
+        let passed = runner::run_alone(programs, &test, longest)?.passed;
         step.done(if passed { "passed by itself" } else { "failed again" });
         if passed {
             outcomes.iter_mut().filter(|it| it.test == test).for_each(|it| it.passed = true);

@@ -15,7 +15,7 @@ use crate::relay::{Shown, Summary, run_relayed};
 use crate::schedule::{LAB, Schedule};
 use crate::setup::{self, Need, Tools};
 use crate::toolchain::ToolchainArgs;
-use crate::{build_ebpf, chance, clusters, kernels, lint, mutation, privilege};
+use crate::{build_ebpf, clusters, kernels, lint, mutation, privilege, seed};
 
 /// The packages whose tests make namespaces or load programs.
 const ROOT_PACKAGES: [&str; 2] = ["kube-vip-tests", "kube-vip-model"];
@@ -25,7 +25,7 @@ pub(crate) const OTHER_LAYOUT: &str = "tests/layout/other.patch";
 
 /// The test that needs such an agent.
 const UPGRADES: &str =
-    "upgrade::upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet";
+    "lifecycle::upgrade::upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet";
 
 /// Runs the tests: unit, property, packet and lab tests
 ///
@@ -98,8 +98,8 @@ type Variables = Vec<(&'static str, OsString)>;
 /// Runs the tests; says whether all passed.
 pub(crate) fn run(args: &Args) -> Result<bool> {
     let mut variables = sizes(args);
-    let seed = args.random.map(|seed| seed.unwrap_or_else(chance::draw));
-    variables.extend(seed.into_iter().flat_map(chance::variables));
+    let seed = args.random.map(|seed| seed.unwrap_or_else(seed::draw));
+    variables.extend(seed.into_iter().flat_map(seed::variables));
     let tools = (!args.unit).then(|| prepare(args, &mut variables)).transpose()?;
     let mut summary = Summary::default();
     // On a new machine the one mostly waits for servers, and the other for the processors.
@@ -279,12 +279,18 @@ mod tests {
             let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
             needs_other_layout(&words)
         };
-        for words in
-            ["", "upgrade", "-p kube-vip-tests", "--test suites", "upgrade:: -- --nocapture"]
-        {
+        for words in [
+            "",
+            "upgrade",
+            "-p kube-vip-tests",
+            "--test suites",
+            "lifecycle::upgrade:: -- --nocapture",
+        ] {
             assert!(needs(words), "{words}");
         }
-        for words in ["arp", "-p kube-vip", "--test packets", "restarts::", "arp -- upgrade"] {
+        for words in
+            ["arp", "-p kube-vip", "--test packets", "lifecycle::restarts::", "arp -- upgrade"]
+        {
             assert!(!needs(words), "{words}");
         }
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::reader::{Section, address};
-use super::top::table_size;
+use super::top_level::table_size;
 use super::{forwarding, health, http, source_ranges};
 use crate::config::balancer::AFFINITY_TIMEOUT;
 use crate::config::{

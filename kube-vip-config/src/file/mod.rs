@@ -2,11 +2,11 @@
 
 mod balancers;
 mod forwarding;
-mod given;
 mod health;
 mod http;
 mod limits;
-mod pages;
+mod monitoring;
+mod overrides;
 mod parse;
 mod peers;
 mod quorum;
@@ -15,14 +15,14 @@ mod render;
 mod retired;
 mod sample;
 mod source_ranges;
-mod top;
+mod top_level;
 mod uplinks;
 
-pub use given::{Given, Key};
+pub use overrides::{Given, Key};
 pub use sample::{MANIFEST, SAMPLE};
 
 #[cfg(test)]
-mod given_tests;
+mod overrides_tests;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! From the content of a file to a configuration.
 
-use super::{Given, top};
+use super::{Given, top_level};
 use crate::config::{Config, ConfigError};
 use crate::text::MAX_FILE_BYTES;
 use crate::text::encoding::{self, NotText};
@@ -12,7 +12,7 @@ impl Config {
     /// # Errors
     /// Everything that is wrong with the text, in one error.
     pub fn parse(text: &str, source: &str, host: &str) -> Result<Self, ConfigError> {
-        top::read(text, source, host, &Given::default())
+        top_level::read(text, source, host, &Given::default())
     }
 
     /// As [`Config::parse`], for content that may be anything.
@@ -38,7 +38,7 @@ impl Config {
             return Err(ConfigError::whole(source, None, message));
         }
         match encoding::text(bytes) {
-            Ok(text) => top::read(&text, source, host, given),
+            Ok(text) => top_level::read(&text, source, host, given),
             Err(NotText { line, message }) => Err(ConfigError::whole(source, Some(line), message)),
         }
     }

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::given::Given;
-use super::top;
+use super::overrides::Given;
+use super::top_level;
 use crate::config::ConfigError;
 use crate::text::host_name;
 use crate::text::yaml::{Entry, Node, Value};
@@ -26,7 +26,7 @@ impl Given {
     /// # Errors
     /// What is wrong with them.
     pub fn render(&self) -> Result<String, ConfigError> {
-        let config = top::read("", "the command line", &host_name(), self)?;
+        let config = top_level::read("", "the command line", &host_name(), self)?;
         let mut root = Node { line: 0, value: Value::Map(Vec::new()) };
         self.write_over(&mut root);
         let mut text = HEAD.to_owned();

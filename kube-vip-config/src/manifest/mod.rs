@@ -4,9 +4,9 @@ pub mod capabilities;
 mod daemonset;
 mod environment;
 mod image;
+mod permissions;
 mod pod;
 mod rbac;
-mod rights;
 mod yaml;
 
 pub use daemonset::daemonset;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::namespace;
-use super::rights::{self, rule};
+use super::permissions::{self, rule};
 use crate::settings::Settings;
 
 const API: &str = "rbac.authorization.k8s.io";
@@ -45,9 +45,12 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
     let (kind, name) =
         if rbac.role { ("Role", "kube-vip") } else { ("ClusterRole", "system:kube-vip-role") };
     let api = format!("{API}/v1");
-    let mut rules =
-        if rbac.of_old { rights::of_old(rbac.role) } else { rights::rules(settings, rbac.role) };
-    rules.extend(rights::of_features(settings, &rbac.features));
+    let mut rules = if rbac.of_old {
+        permissions::of_old(rbac.role)
+    } else {
+        permissions::rules(settings, rbac.role)
+    };
+    rules.extend(permissions::of_features(settings, &rbac.features));
     let mut role = json!({
         "apiVersion": api,
         "kind": kind,
@@ -74,7 +77,7 @@ pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
     binding["subjects"] = json!([subject]);
     let mut documents = vec![account, role, binding];
     if !rbac.role && !rbac.of_old {
-        for (place, rules) in rights::leases(settings, &rbac.features) {
+        for (place, rules) in permissions::leases(settings, &rbac.features) {
             documents.extend(granted(settings, "kube-vip-leases", &place, &rules));
         }
     }

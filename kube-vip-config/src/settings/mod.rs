@@ -13,15 +13,15 @@
 
 mod arguments;
 mod file;
+mod ineffective;
 mod manager;
-mod page;
+mod markdown;
 mod peers;
 mod read;
 mod resolve;
 mod routers;
 mod setting;
 mod table;
-mod unfinished;
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ pub use manager::{
     Agreement, Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, HealthCheck, Kubernetes, Lease,
     Manager, Mode, Raft, Services, Unlinked,
 };
-pub use page::page;
+pub use markdown::page;
 pub use resolve::{Origin, Problem, Settings, Value, Words, resolve};
 pub use routers::{OtherFamily, router_address, routers, system};
 pub use setting::{Empty, Group, Kind, Setting, State};

@@ -11,8 +11,8 @@
 use aya_ebpf::programs::SockAddrContext;
 
 mod client;
-mod lead;
-mod show;
+mod redirect;
+mod reverse;
 mod socket;
 
 use self::socket::Call;
@@ -31,13 +31,13 @@ pub enum Verdict {
 /// `connect`, of TCP and UDP sockets.
 #[inline(always)]
 pub fn connect<N: Named>(ctx: SockAddrContext) -> Verdict {
-    lead::connect::<N>(&Call::new(ctx.sock_addr))
+    redirect::connect::<N>(&Call::new(ctx.sock_addr))
 }
 
 /// `sendto`, `sendmsg` and `sendmmsg` that name an address, of UDP sockets.
 #[inline(always)]
 pub fn sendmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
-    lead::send::<N>(&Call::new(ctx.sock_addr))
+    redirect::send::<N>(&Call::new(ctx.sock_addr))
 }
 
 /// `recvfrom`, `recvmsg` and `recvmmsg` that ask for the sender, of UDP sockets.
@@ -45,7 +45,7 @@ pub fn sendmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
 /// Minimum kernel: 5.2.
 #[inline(always)]
 pub fn recvmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
-    show::vip::<N>(&Call::new(ctx.sock_addr))
+    reverse::vip::<N>(&Call::new(ctx.sock_addr))
 }
 
 /// `getpeername`.
@@ -53,5 +53,5 @@ pub fn recvmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
 /// Minimum kernel: 5.8.
 #[inline(always)]
 pub fn getpeername<N: Named>(ctx: SockAddrContext) -> Verdict {
-    show::vip::<N>(&Call::new(ctx.sock_addr))
+    reverse::vip::<N>(&Call::new(ctx.sock_addr))
 }

@@ -13,7 +13,7 @@ pub mod error;
 mod fence;
 mod fragments;
 mod reply;
-pub mod unusual;
+pub mod slow_path;
 
 /// What becomes of a packet. The values mean the same to TCX and to clsact with direct action.
 #[repr(i32)]
@@ -49,8 +49,8 @@ impl Unusual for V4 {
 
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = unusual::unusual_reply4(ctx.skb.skb, network as u64);
-        if answer == unusual::ERROR {
+        let mut answer = slow_path::unusual_reply4(ctx.skb.skb, network as u64);
+        if answer == slow_path::ERROR {
             answer = error::error_leaving4(ctx.skb.skb, network as u64);
         }
         Action::from_number(answer)
@@ -65,8 +65,8 @@ impl Unusual for V6 {
 
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = unusual::unusual_reply6(ctx.skb.skb, network as u64);
-        if answer == unusual::ERROR {
+        let mut answer = slow_path::unusual_reply6(ctx.skb.skb, network as u64);
+        if answer == slow_path::ERROR {
             answer = error::error_leaving6(ctx.skb.skb, network as u64);
         }
         Action::from_number(answer)
@@ -82,14 +82,14 @@ fn again(ctx: &TcContext) -> TcContext {
 /// What leaves with VLAN tags in the frame itself.
 #[inline(always)]
 fn tagged(ctx: &TcContext) -> Action {
-    let found = unusual::behind_tags(ctx.skb.skb);
+    let found = slow_path::behind_tags(ctx.skb.skb);
     // LLVM knows that it is small and would leave out what tells the verifier so.
     let network = core::hint::black_box((found >> 8) as usize);
     match found & 0xff {
-        unusual::IPV4 => V4::unusual(ctx, network),
-        unusual::IPV6 => V6::unusual(ctx, network),
-        unusual::DISCOVERY => fence::discovery(again(ctx), network),
-        unusual::ARP => fence::arp(again(ctx), network),
+        slow_path::IPV4 => V4::unusual(ctx, network),
+        slow_path::IPV6 => V6::unusual(ctx, network),
+        slow_path::DISCOVERY => fence::discovery(again(ctx), network),
+        slow_path::ARP => fence::arp(again(ctx), network),
         _ => Action::Next,
     }
 }

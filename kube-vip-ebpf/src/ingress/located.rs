@@ -1,4 +1,4 @@
-//! TCP, UDP or SCTP whose header [`unusual`](super::unusual) has found: behind options or extension
+//! TCP, UDP or SCTP whose header [`unusual`](super::slow_path) has found: behind options or extension
 //! headers, or in a first fragment. It is balanced like any other, by a stage of its own: the verifier
 //! would walk all of balancing once for each way to the header.
 

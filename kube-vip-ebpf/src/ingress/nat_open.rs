@@ -7,7 +7,7 @@ use kube_vip_common::vip::ROUTED;
 use network_types::eth::EthHdr;
 
 use super::nat::{link, unfit};
-use super::{Action, Chosen, Verdict, flooded, forward, is_anothers, locate, ranges};
+use super::{Action, Chosen, Verdict, flooded, forward, is_anothers, locate, source_ranges};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
@@ -36,7 +36,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(verdict);
     }
     if chosen.restricted
-        && let Some(refusal) = ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
+        && let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
     {
         return Some(refusal);
     }

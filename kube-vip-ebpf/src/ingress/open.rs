@@ -7,7 +7,7 @@ use kube_vip_common::table::Slot;
 
 use super::forward::is_client_of;
 use super::transport::{self, Transport};
-use super::{Action, Chosen, Refusal, Verdict, balance, deliver, limited, pick, ranges};
+use super::{Action, Chosen, Refusal, Verdict, balance, deliver, pick, rate_limit, source_ranges};
 use crate::family::{Family, Ports, Record as _};
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
@@ -41,7 +41,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         chosen.slot
     };
     if chosen.restricted
-        && let Some(refusal) = ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
+        && let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
     {
         return Some(refusal);
     }
@@ -53,7 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
             false => chosen.refuse(no_backend::<F>(ip, &transport, chosen)),
         });
     }
-    if limited::exceeded::<F>(ip, transport.ports) {
+    if rate_limit::exceeded::<F>(ip, transport.ports) {
         return Some(Verdict::Done(Action::Drop));
     }
     Some(Verdict::Begin(Chosen { slot, ..chosen }, 0))

@@ -1,6 +1,6 @@
 //! What has no place here: the middle of a connection that has no record (the handshake's last
 //! segment, or one whose connection is elsewhere), and the first packet of a flow that an agent sends
-//! to where no backend is. What is no handshake's is [`second`](super::second)'s.
+//! to where no backend is. What is no handshake's is [`second`](super::second_chance)'s.
 
 use kube_vip_common::stats::Reason;
 

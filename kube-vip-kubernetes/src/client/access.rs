@@ -7,10 +7,10 @@ use std::time::Duration;
 use kube::{Client, Config};
 use tracing::info;
 
-use super::bounded::Bounded;
 use super::connect::connect_with_all_rights;
-use super::deputy::{Deputy, nobody};
-use super::way::{ADMIN, SUPER_ADMIN};
+use super::fallback_credentials::{Deputy, nobody};
+use super::kubeconfig::{ADMIN, SUPER_ADMIN};
+use super::response_limit::Bounded;
 use super::{ConnectError, Wishes, connect, transport};
 use crate::freshness::Freshness;
 use crate::requests::Requests;

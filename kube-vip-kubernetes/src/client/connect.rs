@@ -10,7 +10,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::way::{ADMIN, Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
+use super::kubeconfig::{ADMIN, Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
 
 /// What Kubernetes puts into a Pod.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -3,13 +3,13 @@
 //! silent servers.
 
 mod access;
-mod bounded;
 mod connect;
-mod deputy;
+mod fallback_credentials;
 mod http2;
+mod kubeconfig;
+mod response_limit;
 mod timeouts;
 mod transport;
-mod way;
 
 pub use kube::Config;
 
@@ -18,10 +18,10 @@ pub(crate) const MANAGER: &str = "kube-vip";
 
 pub use access::Access;
 pub(crate) use access::Occasional;
-pub(crate) use bounded::TooLong;
 pub use connect::{ConnectError, connect, own_namespace};
-pub(crate) use deputy::NoWayYet;
-pub use way::{Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
+pub(crate) use fallback_credentials::NoWayYet;
+pub use kubeconfig::{Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
+pub(crate) use response_limit::TooLong;
 
 type Response = http::Response<Box<kube::client::DynBody>>;
 

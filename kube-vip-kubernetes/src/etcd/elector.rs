@@ -12,8 +12,8 @@ use super::gateway::{self, KeyPrefix};
 use super::{Action, Answer, Candidate, Event, Request};
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::elector::{Elector, Fence, Wish};
+use crate::error::LastError;
 use crate::lease::{Standing, Timing};
-use crate::trouble::LastError;
 
 /// What a candidate has to know.
 #[derive(Clone, Debug)]

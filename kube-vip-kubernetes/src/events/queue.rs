@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Event, Subject};
-use crate::allowance::{Allowances, Rate};
+use crate::rate_limit::{Allowances, Rate};
 
 /// So many wait of one namespace; what comes on top is not told. So many come at most of a host that takes over
 /// thousands of Services.

@@ -10,7 +10,7 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 
 use super::{
-    Answer, LeaseName, Observer, Record, Request, Sight, Snapshot, Timing, several, snapshot,
+    Answer, LeaseName, Observer, Record, Request, Sight, Snapshot, Timing, shards, snapshot,
 };
 use crate::client::Access;
 use crate::objects::Lease;
@@ -139,7 +139,7 @@ impl LeaseApi {
         {
             metadata.owner_references = Some(vec![owner.clone()]);
         }
-        let number = self.number.map(|number| several::written(number, record));
+        let number = self.number.map(|number| shards::written(number, record));
         if !self.annotations.is_empty() || number.is_some() {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.extend(self.annotations.clone());

@@ -18,9 +18,9 @@ use super::{Action, Candidate, Event, LeaseName, Many, Now, Observer, Request, S
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
 use crate::elector::{Elector, Fence, Wish};
+use crate::error::{self, LastError};
 use crate::objects::Lease;
-use crate::trouble::{self, LastError};
-use crate::watching::{self, Restarts};
+use crate::relist::{self, Restarts};
 
 /// What a candidate has to know.
 #[derive(Clone, Debug)]
@@ -141,12 +141,12 @@ impl Protocol for LeaseProtocol {
         if !self.may_be_allowed_soon(now, error.as_ref()) {
             let lease = &self.settings.lease;
             self.last_error.note(
-                error.as_ref().map(trouble::of_request),
+                error.as_ref().map(error::of_request),
                 |trouble| warn!(%lease, "the API server: {trouble}"),
                 || info!(%lease, "the API server answers again"),
             );
         }
-        if error.as_ref().is_some_and(trouble::is_stranger) {
+        if error.as_ref().is_some_and(error::is_stranger) {
             self.renew_credentials().await;
         }
         Event::Answered(answer)
@@ -207,7 +207,7 @@ impl LeaseProtocol {
         let renewed = timeout(timing.request(), async {
             let server = &self.settings.server;
             let config = server.look().await.map_err(|error| error.to_string())?;
-            api::client(server, config, timing).map_err(|error| trouble::of_request(&error))
+            api::client(server, config, timing).map_err(|error| error::of_request(&error))
         });
         let why = match renewed.await {
             Ok(Ok(client)) => {
@@ -229,7 +229,7 @@ impl LeaseProtocol {
     /// An API server that has just started knows of nobody's rights, and kubeadm's administrator gets his a moment
     /// later: neither is worth a word.
     fn may_be_allowed_soon(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
-        if !error.is_some_and(trouble::is_forbidden) {
+        if !error.is_some_and(error::is_forbidden) {
             self.forbidden = None;
             return false;
         }
@@ -243,7 +243,7 @@ fn changes(settings: &Settings) -> Changes {
         return Box::pin(many.follow(&settings.server, &settings.lease).map(Ok));
     }
     let LeaseName { namespace, name } = settings.lease.clone();
-    Box::pin(watching::watch(settings.server.clone(), move |client| {
+    Box::pin(relist::watch(settings.server.clone(), move |client| {
         watcher::watch_object(Api::<Lease>::namespaced(client, &namespace), &name)
     }))
 }

@@ -12,9 +12,9 @@ use tracing::debug;
 
 use super::{Api, ApiError};
 use crate::client::{Access, Occasional};
+use crate::error;
 use crate::lease::{LeaseName, Snapshot};
 use crate::objects::Lease;
-use crate::trouble;
 
 const ANNOTATION: &str = "kube-vip.io/address-claims";
 /// Namespaces that are listed concurrently.
@@ -131,7 +131,7 @@ async fn send<T>(
             kube::Error::Api(status) if matches!(status.code, 403 | 404) => {
                 ApiError::Forbidden(status.message.clone())
             }
-            _ => ApiError::Failed(trouble::of_request(&error)),
+            _ => ApiError::Failed(error::of_request(&error)),
         }
     })
 }

@@ -78,6 +78,7 @@ impl fmt::Display for Registry {
 }
 
 /// Fuzzing entry: whatever was parsed survives a write.
+#[cfg(feature = "testing")]
 pub fn registry(bytes: &[u8]) {
     let parsed = Registry::parse(&String::from_utf8_lossy(bytes));
     assert_eq!(Registry::parse(&parsed.to_string()), parsed);

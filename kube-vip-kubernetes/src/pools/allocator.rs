@@ -20,18 +20,18 @@ use tracing::{info, warn};
 
 use super::allocation::{Allocation, allocate};
 use super::config_map::Pools;
-use super::gate::Gate;
+use super::fence::Gate;
 use super::problem::Told;
 use super::service::{Says, Service};
-use crate::allowance::{Allowances, Rate};
 use crate::client::Occasional;
-use crate::contest::Contests;
+use crate::error::{self, LastError};
 use crate::events::Events;
 use crate::lease::{self, Standing};
 use crate::nodes::Nodes;
+use crate::rate_limit::{Allowances, Rate};
 use crate::services::Name;
-use crate::trouble::{self, LastError};
-use crate::{kept, objects};
+use crate::write_conflict::Contests;
+use crate::{cache, objects};
 
 /// After a try that has come to nothing.
 const RETRY: Duration = Duration::from_secs(5);
@@ -155,13 +155,13 @@ impl<'a> Tenure<'a> {
             gate,
             settings,
             server: Occasional::new(server.clone()),
-            services: kept::follow::<Service, _>(
+            services: cache::follow::<Service, _>(
                 server.clone(),
                 services,
                 Api::all,
                 Config::default(),
             ),
-            pools: kept::follow::<Pools, _>(server.clone(), "address pools", config_map, named),
+            pools: cache::follow::<Pools, _>(server.clone(), "address pools", config_map, named),
             nodes: settings.nodes.clone(),
             tried: BTreeMap::new(),
             allowances: Allowances::new(RATE),
@@ -289,7 +289,7 @@ impl<'a> Tenure<'a> {
     }
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
-        let trouble = result.err().map(|error| trouble::of_request(&error));
+        let trouble = result.err().map(|error| error::of_request(&error));
         self.last_error.note(
             trouble,
             |trouble| warn!("the address of Service {name} is not written: {trouble}"),

@@ -6,7 +6,7 @@ use kube::ResourceExt as _;
 
 use super::pool::Pool;
 use super::problem::Problem;
-use crate::kept::Kept;
+use crate::cache::Kept;
 use crate::objects::ConfigMap;
 
 /// Stands for all namespaces that have no key of their own.

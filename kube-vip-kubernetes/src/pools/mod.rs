@@ -13,12 +13,18 @@
 mod allocation;
 mod allocator;
 mod config_map;
+mod fence;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
-mod gate;
 pub mod networks;
+pub mod permissions;
 mod pool;
 mod problem;
-pub mod rights;
 mod service;
 
 pub use allocator::{Allocator, Serves, Settings};
+
+#[deprecated = "renamed to `permissions`"]
+pub mod rights {
+    pub use super::permissions::*;
+}

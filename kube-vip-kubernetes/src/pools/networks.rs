@@ -15,11 +15,11 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::info;
 
+use crate::cache::{self, Kept};
 use crate::client::{Access, Occasional};
-use crate::kept::{self, Kept};
+use crate::error;
 use crate::objects::Service;
 use crate::services::Name;
-use crate::trouble;
 
 /// The annotation of a Namespace that names networks, with commas between them.
 pub const ALLOWED: &str = "kube-vip.io/allowed-networks";
@@ -151,7 +151,7 @@ fn follow_all<K: Kept>(server: Access, what: &'static str) -> Followed<K>
 where
     K::Object: kube::Resource<DynamicType = ()>,
 {
-    kept::follow::<K, BTreeMap<K::Name, K>>(server, what, Api::all, Config::default())
+    cache::follow::<K, BTreeMap<K::Name, K>>(server, what, Api::all, Config::default())
 }
 
 /// Tells what is followed until nobody listens.
@@ -192,7 +192,7 @@ async fn readable<K: Kept>(
                 }
                 pause = (pause * 2).min(LAST);
             }
-            Err(error) => tracing::debug!("no list yet: {}", trouble::of_request(&error)),
+            Err(error) => tracing::debug!("no list yet: {}", error::of_request(&error)),
         }
         sleep(pause).await;
     }

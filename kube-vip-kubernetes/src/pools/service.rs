@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use super::pool::Family;
-use crate::kept::Kept;
+use crate::cache::Kept;
 use crate::objects::Service as Object;
 use crate::services::{Name, boolean};
 

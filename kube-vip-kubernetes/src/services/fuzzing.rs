@@ -9,7 +9,7 @@ use serde_json::from_slice;
 
 use super::slices::{self, Labelled};
 use super::{Name, Service, Services, Slices};
-use crate::kept::{Kept, Shelf};
+use crate::cache::{Kept, Shelf};
 use crate::nodes::{Node, Nodes};
 use crate::objects::EndpointSlice;
 

@@ -9,11 +9,12 @@
 //!  statuses    writes the addresses into the status of Services that this host owns
 //! ```
 
-mod asked;
 mod cluster_ip;
 mod endpoints;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod service;
+mod slice_watch;
 mod slices;
 mod statuses;
 
@@ -28,14 +29,14 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-pub use self::asked::follow_slices;
 pub use self::cluster_ip::api_cluster_ip;
 pub use self::endpoints::{Backend, Lack, Slice};
 pub use self::service::{Annotations, Families, Ingress, IngressPort, Port, Service, boolean};
+pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;
 pub use self::statuses::{Statuses, Wanted};
 use crate::client::Access;
-use crate::{CowMap, kept};
+use crate::{CowMap, cache};
 
 /// An object's namespace and name. Many parts of an agent know it by that, and share the text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -82,7 +83,7 @@ pub type Services = CowMap<Name, Arc<Service>>;
 
 /// Follows the Services of a namespace, or of all. Nothing is known until the API server has listed them.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {
-    kept::follow::<Arc<Service>, _>(server, "Services", api(namespace), Config::default())
+    cache::follow::<Arc<Service>, _>(server, "Services", api(namespace), Config::default())
 }
 
 pub(crate) fn api<K>(namespace: Option<&str>) -> impl Fn(Client) -> Api<K> + Send + Sync + use<K>

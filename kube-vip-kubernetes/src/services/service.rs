@@ -9,7 +9,7 @@ use kube::ResourceExt as _;
 
 use super::{Name, exactly};
 use crate::Symbol;
-use crate::kept::Kept;
+use crate::cache::Kept;
 use crate::objects::{self, LoadBalancerIngress, Service as Object};
 
 /// What all annotations that concern an agent begin with.

@@ -13,7 +13,7 @@ use kube::ResourceExt as _;
 
 use super::endpoints::Lack;
 use super::{Name, Port, Service, Services, Slice};
-use crate::kept::{Kept, Shelf};
+use crate::cache::{Kept, Shelf};
 use crate::objects::EndpointSlice;
 
 /// The label that says whose slice it is.

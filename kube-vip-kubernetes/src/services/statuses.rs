@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::{Ingress, IngressPort, Name, Service, Services};
-use crate::allowance::{Allowances, Rate};
 use crate::client::{Access, Occasional};
-use crate::contest::Contests;
+use crate::error::{self, LastError};
 use crate::objects::Whole;
-use crate::trouble::{self, LastError};
+use crate::rate_limit::{Allowances, Rate};
+use crate::write_conflict::Contests;
 use crate::{CowMap, Symbol};
 
 /// Services that were written too often, and the `uid` of each.
@@ -239,7 +239,7 @@ impl<W: Wanted> Writer<W> {
     }
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
-        let trouble = result.err().map(|error| trouble::of_request(&error));
+        let trouble = result.err().map(|error| error::of_request(&error));
         self.last_error.note(
             trouble,
             |trouble| warn!("the status of Service {name} is not written: {trouble}"),

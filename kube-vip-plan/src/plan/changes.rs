@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{HeldAddress, Last, routes, speaker};
+use super::{HeldAddress, Last, reporter, routes};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::{Link, View};
 
@@ -116,7 +116,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
     let is_on_hosts = |view: &View| view.config.load_balancers.iter().any(|it| !it.bind_to_vip);
     let others = |view: &View| -> Vec<(String, bool)> {
         let others = view.config.remote_peers.iter();
-        others.map(|peer| (peer.id.clone(), speaker::is_there(view, peer))).collect()
+        others.map(|peer| (peer.id.clone(), reporter::is_there(view, peer))).collect()
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.config.wireguard == new.config.wireguard

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use super::backend_paths::Places;
 use super::changes::Changes;
 use super::ownership::Ownership;
-use super::places::Places;
 use super::{
-    BackendNetworks, Clients, DataPlane, Desired, Last, detours, egress, frontends, mss, network,
-    nodes, ownership, proxies, routes, seed, uplinks, wireguard,
+    BackendNetworks, Clients, DataPlane, Desired, Last, alternate_paths, egress, frontends, mss,
+    network, nodes, ownership, proxies, routes, seed, uplinks, wireguard,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -24,7 +24,7 @@ pub fn plan(view: &View) -> Desired {
 pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     let config = &view.config;
     let nodes = nodes::plan(view);
-    let detours = detours::plan(view, &nodes);
+    let detours = alternate_paths::plan(view, &nodes);
     let changes = last.as_ref().and_then(|last| Changes::since(last, view));
     let ownership = match (&last, &changes) {
         (Some(last), Some(changes)) => ownership::replan(view, last, changes),

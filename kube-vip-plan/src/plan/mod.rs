@@ -3,31 +3,31 @@
 //! Hosts with the same configuration come to the same tables: seeds and backends' identities are
 //! read from it alone, and only the *way* to a backend differs from host to host.
 
+mod alternate_paths;
 mod announcements;
+mod backend_paths;
 mod changes;
 mod checks;
 mod compose;
 mod desired;
-mod detours;
 pub mod egress;
+mod events;
 mod frontends;
 mod hooks;
 mod labels;
-mod last;
 mod mss;
 mod nat;
 mod network;
 mod networks;
-mod news;
 mod nodes;
 mod ownership;
 mod paths;
 mod peers;
-mod places;
+mod previous;
 mod proxies;
+mod reporter;
 mod routes;
 mod seed;
-mod speaker;
 mod statuses;
 #[cfg(test)]
 mod tests;
@@ -41,7 +41,6 @@ pub use self::checks::{checks, is_left_to_host, local_server, sights, unready};
 pub use self::compose::{follow, plan, replan};
 pub use self::hooks::{choose_hooks, shares_tc_with};
 pub use self::labels::service_labels;
-pub use self::last::Last;
 pub use self::nat::forwarded;
 pub use self::network::{Attachment, NetworkPlan, Sublink, SublinkKind};
 pub use self::networks::BackendNetworks;
@@ -49,6 +48,7 @@ pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::unbalanced;
 pub use self::paths::degradation;
 pub use self::peers::{standings, targets};
+pub use self::previous::Last;
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
 pub use self::statuses::{Extras, Status};

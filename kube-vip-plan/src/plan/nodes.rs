@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::detours::asks_for_tunnels;
+use super::alternate_paths::asks_for_tunnels;
 use super::{NextHop, Node, Through, paths, uplinks};
 use crate::config::{Backend, Config, Peer, ServicePorts};
 use crate::view::{Hop, Mac, PathState, Probe, View};

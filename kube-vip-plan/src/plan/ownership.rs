@@ -10,7 +10,7 @@ use kube_vip_kubernetes::services::Name;
 use super::changes::{Changes, exchange};
 use super::vips::Vips;
 use super::{
-    Announcements, HeldAddress, Last, Status, announcements, news, routes, statuses, vips,
+    Announcements, HeldAddress, Last, Status, announcements, events, routes, statuses, vips,
 };
 use crate::config::{Service, ServicePorts};
 use crate::view::View;
@@ -31,7 +31,7 @@ pub(super) fn plan(view: &View) -> Ownership {
         addresses: all.filter_map(|vip| hold(view, &vips, vip)).collect(),
         announcements: announcements::plan(view, &vips),
         statuses: statuses::plan(view, &vips),
-        news: news::plan(view, &vips),
+        news: events::plan(view, &vips),
         vips,
     }
 }
@@ -52,7 +52,7 @@ pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Own
     let (mut statuses, mut news) = (desired.statuses.clone(), desired.news.clone());
     for (name, service) in &changes.services {
         statuses.set(name, service.and_then(|it| statuses::of(view, &vips, it)));
-        news.set(name, service.filter(|it| news::tells(view, &vips, it)).cloned());
+        news.set(name, service.filter(|it| events::tells(view, &vips, it)).cloned());
     }
     Ownership { addresses, announcements, vips, statuses, news }
 }

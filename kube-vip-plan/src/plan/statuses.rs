@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_kubernetes::services::{Ingress, Name, Wanted};
 
-use super::speaker::{speaks_for, speaks_for_all};
+use super::reporter::{speaks_for, speaks_for_all};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;

@@ -5,20 +5,20 @@
 //! that long, and for as long after its own start. So a leader that others elect comes after the
 //! end of all that was granted before.
 
+mod acknowledgements;
 mod election;
 mod holder;
-mod ledger;
+mod leader;
 mod messages;
-mod tenure;
 #[cfg(test)]
 mod tests;
 mod voter;
 mod voters;
 
+pub use acknowledgements::Ledger;
 pub use election::Election;
 pub use holder::{Holder, Lease};
-pub use ledger::Ledger;
+pub use leader::{Claim, MoveError, Tenure};
 pub use messages::{Answer, Ask, Granted, Held};
-pub use tenure::{Claim, MoveError, Tenure};
 pub use voter::{Voter, Withheld};
 pub use voters::Voters;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::orders::Order;
+use super::admin::Order;
 use super::wire::{Question, Request, Response};
 use crate::cluster::{Cluster, Command, NodeId, TenureId};
 use crate::grant::{Claim, Holder, Tenure, Voters};

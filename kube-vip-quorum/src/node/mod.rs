@@ -12,17 +12,18 @@
 //! links      the ways to the other hosts, and openraft's use of them
 //! ```
 
-mod answering;
-mod aside;
-mod drive;
+mod admin;
+mod backend_health;
+mod event_loop;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
-mod joining;
+mod handlers;
 mod links;
-mod orders;
-mod seeing;
+mod membership;
+mod merge;
+mod peer_messages;
 mod settings;
-mod standing;
-mod stray;
+mod state;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -40,16 +41,16 @@ use tokio::task::JoinSet;
 use self::links::{Links, Network};
 use crate::cluster::{NodeId, Vip};
 use crate::grant::{Election, Holder, Lease, Tenure, Voter};
-use crate::post::Receiver;
+use crate::messaging::Receiver;
 use crate::raft::{Applied, Types};
 use crate::readiness::{Hearing, Teller};
 use crate::store::{Store, StoreError};
 use crate::time::{Boot, Clock};
 use crate::transport::{Limits, Server};
 
-pub use orders::{Order, OrderError};
+pub use admin::{Order, OrderError};
 pub use settings::{Bootstrap, Lookout, Peer, Settings, SettingsError, Sighting, even_number};
-pub use standing::{Role, Standing, Taking};
+pub use state::{Role, Standing, Taking};
 
 /// openraft's own lease and timeouts. It withholds votes by them, too, but from the last entry on,
 /// where ours count from the last heartbeat and are longer.
@@ -229,8 +230,8 @@ impl Node {
             }
         };
         let mut tasks = JoinSet::new();
-        tasks.spawn(drive::run(Arc::clone(&inner)));
-        tasks.spawn(joining::run(Arc::clone(&inner)));
+        tasks.spawn(event_loop::run(Arc::clone(&inner)));
+        tasks.spawn(membership::run(Arc::clone(&inner)));
         Ok(Self { inner, server, tasks, ended: false })
     }
 

@@ -7,7 +7,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::orders::{Order, OrderError};
+use super::admin::{Order, OrderError};
 use crate::cluster::{Host, NodeId, TenureId};
 use crate::grant::{Answer, Ask};
 use crate::raft::{LogId, Types};

@@ -6,8 +6,8 @@
 //!
 //! A backend goes by the name of what is asked of it: what two hosts ask alike they judge together.
 
-mod hearing;
-mod teller;
+mod aggregator;
+mod reporter;
 #[cfg(test)]
 mod tests;
 
@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use hearing::Hearing;
-pub use teller::Teller;
+pub use aggregator::Hearing;
+pub use reporter::Teller;
 
 /// Whether backends take connections, by what is asked of them.
 pub type Verdicts = BTreeMap<String, bool>;

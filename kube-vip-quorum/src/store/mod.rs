@@ -13,6 +13,7 @@
 //! promised nothing.
 
 mod files;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod log;
 mod record;

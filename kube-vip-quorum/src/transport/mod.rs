@@ -9,8 +9,9 @@
 mod client;
 mod connection;
 mod frame;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
-mod gate;
+mod handshake_limit;
 mod hello;
 mod keyring;
 mod keys;
@@ -22,7 +23,7 @@ mod tests;
 
 pub use client::{CallError, Client, Lane};
 pub use frame::{FrameError, MAX_ASIDE, MAX_MESSAGE};
-pub use gate::Limits;
+pub use handshake_limit::Limits;
 pub use hello::{ClusterId, Hello, HelloError, VERSIONS, Versions};
 pub use keyring::{Keyring, Secrets};
 pub use keys::{Keys, Listed, PublicKey, PublicKeyError};

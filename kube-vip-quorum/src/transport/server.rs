@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::connection::{self, ConnectionError, Reader, Writer};
 use super::frame::{Kind, MAX_ASIDE, Message};
-use super::gate::{Gate, Permit};
+use super::handshake_limit::{Gate, Permit};
 use super::{Hello, Limits, Protection};
 
 /// Answers requests of peers.

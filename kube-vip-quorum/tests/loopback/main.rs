@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hosts::{Hosts, LONG, vip};
+use kube_vip_quorum::messaging::Receiver;
 use kube_vip_quorum::node::{self, Bootstrap, Lookout, Order, OrderError, Role, StartError};
-use kube_vip_quorum::post::Receiver;
 use kube_vip_quorum::readiness::Sight;
 use kube_vip_quorum::time::{Clock, SystemClock};
 use kube_vip_quorum::transport::{Answering, CallError, Protection, Secret, Secrets};

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
 
-use super::ending::Ending;
+use super::conflict_detection::Vacancy;
+use super::shutdown::Ending;
 use super::signals::Signals;
 use super::state::Agent;
-use super::vacancy::Vacancy;
 use crate::config::ConfigError;
 use crate::dataplane::Driver;
 use crate::election::Turn;

@@ -9,21 +9,22 @@
 //! | `reconcile` | `sources` → view → plan → `drivers` |
 //! | `ending` | hands over, and leaves the host as it was found |
 
+mod affinity;
 mod clock;
 mod configuration;
+mod conflict_detection;
 mod convergence;
 mod drivers;
-mod ending;
 mod kubernetes;
 mod launch;
 mod main_loop;
+mod nat_next_hops;
 mod preload;
 mod pruning;
 mod reconcile;
 mod requests;
-mod returns;
 mod rollback;
-mod sessions;
+mod shutdown;
 mod signals;
 mod sources;
 mod stale_peers;
@@ -31,6 +32,5 @@ mod start;
 mod state;
 mod status;
 mod takeover;
-mod vacancy;
 
 pub use launch::{run_file, run_manager};

@@ -9,9 +9,9 @@ use kube_vip_base::Change;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
+use super::conflict_detection::Vacancy;
 use super::drivers::{Outcome, Transition};
 use super::state::{Agent, Phase, State};
-use super::vacancy::Vacancy;
 use crate::election::{Eligibility, Placement, Priority};
 use crate::peers::Peers;
 use crate::plan::{self, Desired, HeldAddress, Last};

@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::conflict_detection::Vacancy;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::kubernetes::Cluster;
@@ -22,11 +23,11 @@ use super::signals::Signals;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use super::state::{Agent, Phase, State};
-use super::vacancy::Vacancy;
-use super::{clock, requests, returns, sessions};
+use super::{affinity, clock, nat_next_hops, requests};
 use crate::address::Addresses;
 use crate::config::{self, Config};
-use crate::dataplane::{Driver, Ipv6Upgrade, Parameters, hidden};
+use crate::dataplane::ebpf::hidden_pins;
+use crate::dataplane::{Driver, Ipv6Upgrade, Parameters};
 use crate::egress::Egress;
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::{By, Candidacy, Candidates};
@@ -100,7 +101,7 @@ pub(super) async fn run(
     let uplinks: BTreeMap<String, u32> = uplinks.collect();
     let hook = likely_hook(config.xdp_mode, config.interfaces(), &links);
     let preloaded = preload.programs().await;
-    let dataplane = match hidden::find(&config.instance, uplinks.values().copied()).await {
+    let dataplane = match hidden_pins::find(&config.instance, uplinks.values().copied()).await {
         Some(reason) => {
             drop(preloaded);
             Driver::without_programs(&config.instance, reason.to_owned())
@@ -291,11 +292,11 @@ impl Agent {
         let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
         tasks.listen_to(dataplane);
         if let Some(records) = dataplane.records() {
-            tasks.set.spawn(returns::follow(records, self.sources.links.clone(), to_verify));
+            tasks.set.spawn(nat_next_hops::follow(records, self.sources.links.clone(), to_verify));
         }
         tasks
             .set
-            .spawn(sessions::follow(self.sessions.clone(), peers.as_ref().map(Arc::downgrade)));
+            .spawn(affinity::follow(self.sessions.clone(), peers.as_ref().map(Arc::downgrade)));
         tasks.set.spawn(memory::let_go_of_start());
         let (state, heartbeat) = (Arc::clone(&self.state), self.heartbeat.subscribe());
         let orders = self.election.member().map(|member| member.orders());

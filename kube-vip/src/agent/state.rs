@@ -7,12 +7,12 @@ use kube_vip_quorum::node;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
+use super::conflict_detection::Vacancy;
 use super::convergence::Convergence;
 use super::drivers::Drivers;
 use super::kubernetes::Cluster;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
-use super::vacancy::Vacancy;
 use crate::config::{Config, ServicePorts};
 use crate::dataplane::{Ipv6Upgrade, Parameters, Sessions};
 use crate::election::{Election, Turn};

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 
 use super::{output, runtime};
 use crate::dataplane::can_pin;
-use crate::host::rights;
+use crate::host::privileges;
 use crate::settings::{self, Flags, Settings};
 use crate::{agent, logging};
 
@@ -72,6 +72,6 @@ pub(super) fn start(
 
 /// Everything the manager does begins here.
 fn run(manager: settings::Manager) -> anyhow::Result<()> {
-    rights::give_up(!can_pin());
+    privileges::give_up(!can_pin());
     runtime::run(agent::run_manager(manager))
 }

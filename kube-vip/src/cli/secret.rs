@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use kube_vip_quorum::transport::{Secret, Secrets};
 
 use super::output;
-use crate::host::private;
+use crate::host::secret_file;
 use crate::text::read_file;
 
 /// Make a new secret for the hosts to share
@@ -61,7 +61,7 @@ fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
         made.with_context(|| format!("cannot make {}", above.display()))?;
         Secrets::from(secret).text()
     };
-    private::write(path, &text).with_context(|| format!("cannot write {shown}"))
+    secret_file::write(path, &text).with_context(|| format!("cannot write {shown}"))
 }
 
 #[cfg(test)]

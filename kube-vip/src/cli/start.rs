@@ -7,7 +7,7 @@ use kube_vip_config::file::{Given, Key};
 use super::flags::{ClusterFlags, Flags, WatchFlags};
 use super::runtime;
 use crate::dataplane::can_pin;
-use crate::host::rights;
+use crate::host::privileges;
 use crate::source::file::Origin;
 use crate::text::words;
 use crate::{agent, logging, settings};
@@ -78,7 +78,7 @@ impl Start {
              one to begin with), or say with flags what stands in one (`kube-vip start --help`)"
         );
         let config = origin.load()?;
-        rights::give_up(!can_pin());
+        privileges::give_up(!can_pin());
         runtime::run(agent::run_file(origin, config, self.keep_on_exit))
     }
 

@@ -10,26 +10,26 @@ use kube_vip_common::clock::EXPIRY;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{info, warn};
 
-use super::affinity::Sessions;
-use super::attach::{Attachment, Egress, Ingress, Target, chain};
-use super::cgroup::Sockets;
-use super::claims::{self, FenceHook, OwnClients};
-use super::clock::ClockWriter;
-use super::closed::ClosedPort;
-use super::interfaces::{Interfaces, Means};
-use super::ipv6::{Loaded, Loading};
-use super::kernel::{Kernel, clear, show_others};
-use super::leases::{Fence, FenceError};
-use super::object::Hook;
-use super::pins::Pins;
-use super::preload::Begun;
-use super::records::{Records, Travels};
-use super::ruled::Ruled;
-use super::strength::Strength;
-use super::sync::{Changes, MANY, SyncError};
-use super::vacated::is_vacated;
-use super::world::World;
-use super::{counters, hidden, remedy};
+use super::ebpf::affinity::Sessions;
+use super::ebpf::attach::{Attachment, Egress, Ingress, Target, chain};
+use super::ebpf::cgroup::Sockets;
+use super::ebpf::clock::ClockWriter;
+use super::ebpf::closed_port::ClosedPort;
+use super::ebpf::interfaces::{Interfaces, Means};
+use super::ebpf::ipv6::{Loaded, Loading};
+use super::ebpf::kernel::{Kernel, clear, show_others};
+use super::ebpf::object::Hook;
+use super::ebpf::pins::Pins;
+use super::ebpf::preload::Begun;
+use super::ebpf::records::{Records, Travels};
+use super::ebpf::snapshot::World;
+use super::ebpf::sync::{Changes, MANY, SyncError};
+use super::ebpf::vacated::is_vacated;
+use super::ebpf::{counters, hidden_pins, remedy};
+use super::fence::{Fence, FenceError};
+use super::fence_kind::Strength;
+use super::nftables::driver::Ruled;
+use super::nftables::{self, FenceHook, OwnClients};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::host::capabilities;
 use crate::plan::DataPlane;
@@ -107,7 +107,7 @@ impl Driver {
         match opened {
             Ok((kernel, fence)) => {
                 if kernel.pins.is_some() {
-                    hidden::note(instance);
+                    hidden_pins::note(instance);
                 }
                 let (leftover, own_clients) = (Some(instance.to_owned()), OwnClients::of(instance));
                 Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
@@ -327,7 +327,7 @@ impl Driver {
             Means { object: &mut kernel.object, pins: kernel.pins.as_ref(), tag: kernel.tag };
         self.interfaces.apply(means, desired)?;
         if let Some(instance) = self.leftover.take()
-            && let Err(error) = claims::remove_left(&instance)
+            && let Err(error) = nftables::remove_left(&instance)
         {
             warn!("rules of an agent without kernel programs stay behind: {error}");
         }

@@ -23,8 +23,10 @@ use kube_vip_kubernetes::store::Store;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+#[cfg(feature = "testing")]
 pub use self::record::dhcp_record;
 use self::runner::Runner;
+#[cfg(feature = "testing")]
 pub(crate) use self::socket::parse as parse_frame;
 use crate::config::{Config, DhcpBindings};
 use crate::host::boot_time;

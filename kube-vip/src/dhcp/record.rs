@@ -100,6 +100,7 @@ impl Record {
 
 /// The entry point for fuzzers.
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub fn dhcp_record(bytes: &[u8]) {
     if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {
         let has_expired = record.lease(Duration::ZERO).expires_at.is_zero();

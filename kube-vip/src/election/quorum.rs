@@ -10,8 +10,8 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use kube_vip_quorum::cluster::Vip;
 use kube_vip_quorum::grant::Lease;
+use kube_vip_quorum::messaging::{Post, Receiver};
 use kube_vip_quorum::node::{self, Bootstrap, Node, Order, OrderError, Orders, Settings};
-use kube_vip_quorum::post::{Post, Receiver};
 use kube_vip_quorum::raft::Applied;
 use kube_vip_quorum::readiness::Sight;
 use kube_vip_quorum::time::{Boot, Clock};
@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::absences::Absences;
+use super::absent_members::Absences;
+use super::bootstrap_probe::{self, Heard};
 use super::carrier::Carrier;
-use super::lookout::{self, Heard};
 use super::secret::{self, Follower};
 use super::watchdog::watch_over;
 use super::{Election, Eligibility, Priority, Summary, Turn};
@@ -107,7 +107,7 @@ impl Member {
             timing: quorum.timing,
             bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
             bootstrap_wait: BOOTSTRAP_WAIT,
-            lookout: lookout::on(config, &heard),
+            lookout: bootstrap_probe::on(config, &heard),
         };
         // A process that was killed may have left a lease that its successor knows nothing of, and
         // would say it has given back.

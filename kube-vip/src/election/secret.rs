@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::SecretSource;
-use crate::host::private::exposure;
+use crate::host::secret_file::exposure;
 use crate::text::read_file;
 
 /// Names the secret, where the file does not.

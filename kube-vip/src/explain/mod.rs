@@ -2,8 +2,8 @@
 //! kernel program, with the names that the agent has for everything.
 
 mod packet;
+mod simulation;
 mod text;
-mod trial;
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use kube_vip_common::stats::Reason;
 use serde::Serialize;
 
 pub use self::packet::{Packet, Protocol};
-pub use self::trial::explain;
+pub use self::simulation::explain;
 use crate::publish::BackendWay;
 
 /// What becomes of a packet, stage by stage.

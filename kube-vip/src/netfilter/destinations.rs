@@ -256,6 +256,7 @@ fn iptables_ports(name: &str, info: &[u8]) -> Option<Vec<Bounds>> {
 }
 
 /// For fuzzers: the expressions of a rule, and the elements of any set that it uses.
+#[cfg(feature = "testing")]
 pub fn rule(bytes: &[u8]) {
     let elements: Rc<[Bounds]> = join_intervals(read_elements(bytes).collect()).into();
     let expressions = find(bytes, 4).unwrap_or(bytes);

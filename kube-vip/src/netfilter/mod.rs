@@ -6,24 +6,26 @@
 
 mod attributes;
 mod batch;
-mod connections;
+mod conntrack;
 mod destinations;
 mod expression;
-mod filter;
 mod keys;
 mod ruleset;
+mod socket;
 
 pub(crate) use batch::{Batch, Element, Family, Hook, Set, Table};
-pub use connections::conntrack;
-pub(crate) use connections::{Connection, forget};
+#[cfg(feature = "testing")]
+pub use conntrack::conntrack;
+pub(crate) use conntrack::{Connection, forget};
+#[cfg(feature = "testing")]
 pub use destinations::rule;
 pub(crate) use destinations::{Action, Destinations};
 pub(crate) use expression::{
     Comparison, Expression, Meta, NEW, Refusal, Register, Tracked, Verdict,
 };
-pub(crate) use filter::{Filter, FilterError};
 pub(crate) use keys::{destination, key, octets, port_set};
 pub(crate) use ruleset::Bounds;
+pub(crate) use socket::{Filter, FilterError};
 
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@ use kube_vip_kubernetes::annotation::Annotation;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::mesh::{Host, Mesh};
-use kube_vip_quorum::post::{Post, Receiver};
+use kube_vip_quorum::messaging::{Post, Receiver};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kube_vip_quorum::post::Receiver;
+use kube_vip_quorum::messaging::Receiver;
 use kube_vip_quorum::transport::Answering;
 use tokio::task::spawn_blocking;
 

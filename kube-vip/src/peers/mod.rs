@@ -16,16 +16,17 @@
 
 mod authority;
 mod caught_up;
-mod courier;
 mod departed;
 mod discovery;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod inbox;
-mod listen;
 mod message;
 mod outbox;
 mod quarantine;
 mod readiness;
+mod ring_buffer;
+mod sender;
 mod strays;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube_vip_quorum::cluster::NodeId;
-use kube_vip_quorum::post::{Post, Receiver};
+use kube_vip_quorum::messaging::{Post, Receiver};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -140,8 +141,8 @@ impl Peers {
         });
         let mut tasks = JoinSet::new();
         if let Some(changes) = changes {
-            tasks.spawn(listen::run(Arc::clone(&shared), changes));
-            tasks.spawn(listen::count(Arc::clone(&shared)));
+            tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
+            tasks.spawn(ring_buffer::count(Arc::clone(&shared)));
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(inbox::review(Arc::clone(&shared)));
         }
@@ -226,7 +227,7 @@ impl Peers {
     pub async fn flush(&self, within: Duration) {
         let deadline = Instant::now() + within;
         // What the programs have just said is on its way.
-        sleep(2 * listen::GATHER).await;
+        sleep(2 * ring_buffer::GATHER).await;
         while Instant::now() < deadline {
             if self.shared.outboxes().values().all(|(_, outbox)| outbox.is_settled()) {
                 return;
@@ -289,7 +290,7 @@ async fn meet(shared: Arc<Shared>) {
             under_way.entry(node).or_insert_with(|| {
                 let outbox = Arc::new(Outbox::default());
                 shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
-                couriers.spawn(courier::run(Arc::clone(&shared), node, outbox))
+                couriers.spawn(sender::run(Arc::clone(&shared), node, outbox))
             });
         }
         sleep(LOOK).await;

@@ -18,10 +18,10 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
+use super::idle_timeout::{Moved, Watched};
 use super::interim::Interim;
 use super::listener::Traffic;
 use super::upstream::{Body, Connection, Pool};
-use super::watched::{Moved, Watched};
 use super::{headers, request};
 use crate::config::HttpBackend;
 use crate::plan::{Proxy, Upstream};

@@ -14,13 +14,14 @@
 //! renews what this host owns every 40 ms.
 
 mod exchange;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
 mod headers;
+mod idle_timeout;
 mod interim;
 mod listener;
 mod request;
 mod upstream;
-mod watched;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -19,8 +19,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
 
+use super::idle_timeout::Watched;
 use super::listener::keep_alive;
-use super::watched::Watched;
 use crate::config::{HttpBackend, Trust};
 use crate::host::tls;
 

@@ -7,17 +7,17 @@ pub(crate) mod columns;
 mod connections;
 mod dump;
 mod egress;
+mod http;
 mod kubernetes;
-mod left;
 mod lock;
 pub mod metrics;
 mod network;
-mod pages;
 mod proxies;
 mod request;
 mod routing;
 mod services;
 mod socket;
+mod stale_files;
 mod status;
 mod stream;
 mod table;
@@ -26,12 +26,11 @@ mod wireguard;
 pub use columns::Style;
 pub use dump::dump;
 pub use egress::EgressStatus;
+pub use http::{Pages, Question, Verdict};
 pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
-pub use left::{left_instances, remove_left};
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};
 pub use network::{DhcpStatus, UpnpStatus};
-pub use pages::{Pages, Question, Verdict};
 pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
@@ -39,6 +38,7 @@ pub use services::{ServiceStatus, TroubleStatus};
 pub use socket::{
     AgentSocket, AskError, SocketError, copy_json, fetch, fetch_service, instances, order, silence,
 };
+pub use stale_files::{left_instances, remove_left};
 pub use status::{
     BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
     ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,

@@ -3,6 +3,7 @@
 pub mod arp_flux;
 mod change;
 pub mod default_route;
+pub mod dns;
 pub mod duplicates;
 pub mod egress;
 pub mod file;
@@ -10,10 +11,14 @@ pub mod firewall;
 pub mod health;
 pub mod kubernetes;
 pub mod links;
-pub mod names;
 pub mod neighbours;
-mod pause;
 pub mod probes;
 pub mod service_proxy;
+mod throttle;
 
 pub use change::{Change, Source};
+
+#[deprecated = "renamed to `dns`"]
+pub mod names {
+    pub use super::dns::*;
+}

@@ -5,7 +5,7 @@ use lab::{Agent, Lab, Routed, Server, Services, Topology, container, eventually,
 
 use super::traffic::expect_all_protocols;
 use super::{NODES, PORT, TIMEOUT, by_role, run_pod, serve, server, vips};
-use crate::paths::secure_port;
+use crate::balancing::paths::secure_port;
 
 #[test]
 fn replies_reach_any_node_by_bgp() -> Result<()> {

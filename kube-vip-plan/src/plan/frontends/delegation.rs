@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::config::{Forwarding, LoadBalancer, Peer};
-use crate::plan::places::Places;
+use crate::plan::backend_paths::Places;
 use crate::plan::vips::Vips;
 use crate::plan::{Backend, Detour, Frontend, Way, nat, peers};
 use crate::view::{Hop, Probe, View};

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::SecretSource;
-use crate::host::private;
+use crate::host::secret_file;
 use crate::settings::Raft;
 
 /// Between two attempts.
@@ -64,7 +64,7 @@ pub(super) async fn fetch_secret(
     let secrets: Secrets =
         text.parse().with_context(|| format!("the Secret {namespace}/{name}"))?;
     let written = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let written = written.and_then(|()| private::write(path, &secrets.text()));
+    let written = written.and_then(|()| secret_file::write(path, &secrets.text()));
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 

@@ -4,7 +4,7 @@
 //! periodically from then on. The frames pass the fence on their way out.
 
 mod announcer;
-mod pace;
+mod schedule;
 
 pub use announcer::LinkAnnouncer;
 

@@ -6,8 +6,8 @@ mod candidates;
 mod groups;
 mod legacy;
 mod locality;
+mod rebalance;
 mod registry;
-mod sharing;
 mod verified;
 mod writer;
 

@@ -9,7 +9,7 @@ use kube_vip_config::file::Given;
 use nix::fcntl::OFlag;
 
 use crate::config::{Config, ConfigError, Election, SecretSource};
-use crate::host::private;
+use crate::host::secret_file;
 use crate::text::{MAX_FILE_BYTES, host_name, read_file};
 
 /// Where a configuration comes from.
@@ -56,7 +56,7 @@ impl Origin {
         if let Election::Quorum(quorum) = &config.election
             && let (SecretSource::Text(_), Some(path)) = (&quorum.secret, &self.file)
         {
-            config.notices.extend(private::exposure(path));
+            config.notices.extend(secret_file::exposure(path));
         }
         Ok(config)
     }

@@ -9,9 +9,9 @@
 //! one is noticed when its connections end, and a refusal leaves no doubt.
 
 mod http;
-mod pace;
 mod probe;
-mod tally;
+mod schedule;
+mod threshold;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 pub(crate) use self::http::status as http_status;
-use self::pace::Pace;
 use self::probe::{Outcome, Prober};
-use self::tally::{Change, Tally};
+use self::schedule::Pace;
+use self::threshold::{Change, Tally};
 use crate::view::{Check, Health};
 
 /// Probes under way at once: each is a socket, and an agent has about a thousand file descriptors.

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::services::{Ingress, Service};
 
-use super::wishes::{NAMES_OF_NAMESPACE, counted as annotated};
+use super::quota::{NAMES_OF_NAMESPACE, counted as annotated};
 use crate::config::{Trouble, unfit_as_vip};
-use crate::source::names::Names;
+use crate::source::dns::Names;
 use crate::text::{looks_like_a_name, quote};
 
 /// The DNS names that count in its annotation.
@@ -122,7 +122,7 @@ fn not_found(name: &str, why: Option<String>) -> Trouble {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::names::Resolution;
+    use crate::source::dns::Resolution;
 
     fn names(known: &[(&str, Result<&str, &str>)]) -> Names {
         let place = |led: &Result<&str, &str>| match led {

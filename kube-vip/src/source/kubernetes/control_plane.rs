@@ -16,7 +16,7 @@ use crate::config::{
 };
 use crate::instance;
 use crate::settings::{Balancer, ControlPlane, Manager, Raft};
-use crate::source::names::Names;
+use crate::source::dns::Names;
 
 /// The name of this source in messages.
 pub(super) const NAME: &str = "Kubernetes";

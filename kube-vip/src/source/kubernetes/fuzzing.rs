@@ -7,14 +7,14 @@ use std::sync::{Arc, LazyLock};
 use kube_vip_kubernetes::fuzzing::Cluster;
 use kube_vip_kubernetes::nodes::Nodes;
 
+use super::cache::Memory;
 use super::control_plane::{self, Host};
-use super::known::Snapshot;
-use super::memory::Memory;
+use super::watches::Snapshot;
 use super::{link_addresses, services};
 use crate::config::Holding;
 use crate::config::{Config, LoadBalancer, ServicePorts, TransportAddr};
 use crate::settings::{Manager, resolve};
-use crate::source::names::Names;
+use crate::source::dns::Names;
 
 /// Where this node is.
 const OWN: [IpAddr; 2] = [

@@ -3,31 +3,32 @@
 
 mod addresses;
 mod annotations;
+mod cache;
+mod capacity;
 mod catalog;
 mod claims;
 mod control_plane;
 mod egress;
+mod fair_share;
+#[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
-mod known;
 mod lease_name;
 mod link_addresses;
-mod memory;
 mod network;
 mod node;
 mod own_links;
-mod pace;
 mod placement;
 mod ports;
+mod quota;
 mod reserved;
-mod room;
 mod routers;
 mod routing;
 mod services;
-mod shares;
 mod source_ranges;
+mod throttle;
 mod uplink;
+mod watches;
 mod wireguard;
-mod wishes;
 
 pub(crate) use lease_name::lease_name;
 pub use node::{Watches, follow, follow_with_dhcp, least_limits};

@@ -16,20 +16,20 @@ use tracing::warn;
 use super::catalog::{Catalog, Terms};
 use super::claims::{Claims, Grounds};
 use super::control_plane::{self, Host, NAME};
-use super::known::{Following, Since, Snapshot};
 use super::link_addresses::{self, Told};
-use super::pace::Pace;
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
+use super::throttle::Pace;
 use super::uplink::{self, Uplinks};
-use super::{egress, network, own_links, room, services, wireguard};
+use super::watches::{Following, Since, Snapshot};
+use super::{capacity, egress, network, own_links, services, wireguard};
 use crate::config::{
     Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
 };
 use crate::preflight;
 use crate::settings::{Manager, Mode};
+use crate::source::dns::{Names, Wanted};
 use crate::source::links::{self, Links};
-use crate::source::names::{Names, Wanted};
 use crate::source::{Change, Source};
 use crate::view::{Link, Mac};
 
@@ -156,8 +156,8 @@ pub async fn follow_with_dhcp(
 /// The sizes of the maps that an agent needs whatever the cluster says.
 pub fn least_limits(manager: &Manager) -> Limits {
     match manager.services {
-        Some(_) => room::usual(&Limits::default()),
-        None => room::of_api_servers(&Limits::default()),
+        Some(_) => capacity::usual(&Limits::default()),
+        None => capacity::of_api_servers(&Limits::default()),
     }
 }
 
@@ -358,7 +358,7 @@ impl Node {
         if let Some(terms) = self.terms(known, (links, &told), &vips) {
             services::prepare(&mut config);
             config.mirror = self.mirror();
-            let room = || room::of(&config.limits, known.services);
+            let room = || capacity::of(&config.limits, known.services);
             config.limits = self.room.get_or_init(room).clone();
             if let Some((services, slices)) =
                 known.services.filter(|_| !self.wireguard.is_pending())
@@ -387,7 +387,7 @@ impl Node {
                 egress::add(&mut config, services, context.rules, control_planes);
             }
         } else {
-            config.limits = room::of_api_servers(&config.limits);
+            config.limits = capacity::of_api_servers(&config.limits);
         }
         config.limits.ipv6 = config.vips.has_ipv6();
         let ddns = network::control_plane_clients(&self.manager, known.names, bindings.as_ref());

@@ -9,7 +9,7 @@ use super::claims::Facts;
 use super::control_plane;
 use super::link_addresses::{self, Told};
 use crate::settings::Manager;
-use crate::source::names::Names;
+use crate::source::dns::Names;
 
 /// The VIPs of all control planes, and the addresses of nodes on further links.
 pub struct Reserved {

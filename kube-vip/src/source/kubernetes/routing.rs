@@ -6,8 +6,8 @@ use kube_vip_bgp::{Attributes, Community};
 use kube_vip_kubernetes::services::{Service, boolean};
 
 use super::control_plane::NAME;
-use super::known::Snapshot;
 use super::routers;
+use super::watches::Snapshot;
 use crate::config::{
     Config, ConfigError, Holding, PortRange, Problem, Router, Routing, RoutingTable, Trouble,
 };

@@ -1,6 +1,6 @@
 //! Time by hand, and no socket; then two hosts on one machine.
 
-use super::asked::{Asked, PARTING, PATIENCE, SILENCE};
+use super::peer_state::{Asked, PARTING, PATIENCE, SILENCE};
 use super::*;
 use crate::view::{Answer, Probe};
 

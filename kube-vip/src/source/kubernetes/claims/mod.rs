@@ -10,11 +10,11 @@
 //! ```
 
 mod admission;
-mod contests;
-mod facts;
+mod cluster_state;
+mod in_use;
 pub(super) mod interfaces;
 mod leases;
-mod taken;
+mod port_conflicts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,24 +24,24 @@ use std::time::Duration;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
-use kube_vip_kubernetes::pools::rights;
+use kube_vip_kubernetes::pools::permissions;
 use kube_vip_kubernetes::services::{Name, Service, Services as Objects, Slices};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
 use self::admission::{Admission, Estate};
-use self::contests::{Missed, Wish};
-pub(super) use self::facts::Facts;
-use self::taken::Taken;
-use super::known::Following;
+pub(super) use self::cluster_state::Facts;
+use self::in_use::Taken;
+use self::port_conflicts::{Missed, Wish};
 use super::link_addresses::Told;
+use super::watches::Following;
 use super::{addresses, wireguard};
 use crate::config::{self, Config, ServicesByName, Trouble, VipInterface, WireGuard};
 use crate::settings::{Manager, Services};
+use crate::source::dns::Names;
 use crate::source::duplicates::{self, Answers, Questions};
 use crate::source::links::Links;
-use crate::source::names::Names;
 
 /// For so long an agent waits for what may not be known at all.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -118,7 +118,7 @@ impl Claims {
         let services = manager.services.as_ref();
         let namespace = services.and_then(|it| super::lease_name(&it.lease).ok());
         let facts = match namespace {
-            Some(lease) => facts::follow(server, lease.namespace, nodes, named),
+            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named),
             None => watch::channel(Facts::default()).1,
         };
         let (questions, asked) = watch::channel(Questions::default());
@@ -150,7 +150,7 @@ impl Claims {
     pub(super) async fn listed(&self, server: &Access, following: &mut Following) {
         tokio::select! {
             () = following.listed() => {}
-            () = rights::without_nodes(server, RIGHTS) => warn!(
+            () = permissions::without_nodes(server, RIGHTS) => warn!(
                 "the API server lists no nodes for this agent, as with rights for one namespace: this \
                  node serves Services alone, and Pods on others see it as their client"
             ),
@@ -266,7 +266,7 @@ impl Claims {
         });
         let mut state = self.state();
         state.missed.retain(|_, it| it.end() > Instant::now());
-        let lost = contests::decide(&mut wishes, &state.missed);
+        let lost = port_conflicts::decide(&mut wishes, &state.missed);
         let is_other = |it: &&Wish<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
         let changed =
             wishes.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
@@ -284,7 +284,7 @@ impl Claims {
     pub(super) fn note(&self, config: &Config) {
         let mut state = self.state();
         let State { served, missed, unjudged, .. } = &mut *state;
-        unjudged.extend(contests::note(missed, served, &config.services));
+        unjudged.extend(port_conflicts::note(missed, served, &config.services));
         served.clone_from(&config.services);
     }
 

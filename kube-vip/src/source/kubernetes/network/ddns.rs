@@ -7,7 +7,7 @@ use kube_vip_dhcp::Identity;
 use super::identities::{self, first_label};
 use crate::config::{DhcpBindings, DhcpClient};
 use crate::settings::Manager;
-use crate::source::names::Names;
+use crate::source::dns::Names;
 
 /// As in Go kube-vip, the first label is the identifier, and the address is an ordinary VIP. But `chaddr` is not the
 /// node's, or a server would confuse this client with the node's own. No link has it, so replies must be broadcast.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::services::{Name, Service};
 
-use super::super::wishes::counted;
 use crate::config::{Trouble, Vlan};
+use crate::source::kubernetes::quota::counted;
 use crate::text::{is_dns_name, quote, words};
 use crate::view::Mac;
 

@@ -1,0 +1,291 @@
+//! The file's top level: which keys there are and what they mean together.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::balancers::{self, Balancers, Defaults};
+use super::overrides::Given;
+use super::peers::{self, Peers};
+use super::reader::{Findings, Located, Section, address};
+use super::{forwarding, limits, monitoring, quorum, retired, uplinks};
+use crate::config::limits::Needs;
+use crate::config::{Config, ConfigError, Limits, LoadBalancer, LocalClients, TableSize, rules};
+use crate::text::yaml::{self, Value};
+use crate::text::{looks_like_a_name, quote};
+
+/// Keys that have an effect; [`retired::KEYS`] are known too.
+const KEYS: [&str; 34] = [
+    "vip",
+    "interface",
+    "uplinks",
+    "replyDevices",
+    "localPeer",
+    "remotePeers",
+    "loadBalancers",
+    "address",
+    "gratuitousARP",
+    "conflictDetection",
+    "singleNode",
+    "startAsLeader",
+    "instance",
+    "tableSize",
+    "announceInterval",
+    "logDataPlane",
+    "xdpMode",
+    "natPorts",
+    "localClients",
+    "cgroupRoot",
+    "limits",
+    "secret",
+    "udpIdle",
+    "drainTimeout",
+    "abandonedAfter",
+    "mssClamp",
+    "keepOnExit",
+    "election",
+    "quorum",
+    "secretFile",
+    "insecurePeers",
+    "prometheusServer",
+    "prometheusDetails",
+    "healthCheckPort",
+];
+
+/// Reads and checks a whole file, and what is given besides.
+pub(super) fn read(
+    text: &str,
+    source: &str,
+    host: &str,
+    given: &Given,
+) -> Result<Config, ConfigError> {
+    let mut root =
+        yaml::parse(text).map_err(|error| ConfigError::whole(source, error.line, error.message))?;
+    if matches!(root.value, Value::Null) {
+        if given.is_empty() {
+            let message = "the file is empty; `kube-vip sample config` prints one to begin with";
+            return Err(ConfigError::whole(source, None, message));
+        }
+        root.value = Value::Map(Vec::new());
+    }
+    given.write_over(&mut root);
+    let findings = Findings::default();
+    let known: Vec<&str> = KEYS.into_iter().chain(retired::keys()).collect();
+    let config = Section::new(&root, String::new(), &known, &findings)
+        .and_then(|section| Some((config(&section, host)?, section)));
+    let complete = config.map(|(config, section)| {
+        retired::notices(&section);
+        config
+    });
+    let single_node = complete.as_ref().is_none_or(|config| config.single_node);
+    let (found, mut notices) = findings.into_parts();
+    let mut problems = given.problems(single_node);
+    problems.extend(found.into_iter().map(|problem| given.name(problem)));
+    match complete {
+        Some(mut config) if problems.is_empty() => {
+            notices.extend(given.notices(&root));
+            config.notices = notices;
+            Ok(config)
+        }
+        _ => Err(ConfigError::new(source, problems)),
+    }
+}
+
+/// Reads everything, so that everything wrong is named; `None` only with a problem on record.
+fn config(section: &Section<'_>, host: &str) -> Option<Config> {
+    let single_node = section.boolean("singleNode").unwrap_or(false);
+    let vips = vips(section);
+    let peers = peers::read(section, &vips, single_node, host);
+    let table_size = table_size(section).unwrap_or_default();
+    let nat_ports = forwarding::ports(section);
+    let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
+    let balancers = balancers::read(section, &defaults);
+    enough_to_do(section, &vips, &balancers);
+    let Balancers { balanced: load_balancers, proxied: http_balancers } = balancers;
+
+    let flag = |key, default| section.boolean(key).unwrap_or(default);
+    let gratuitous_arp = flag("gratuitousARP", true);
+    let conflict_detection = flag("conflictDetection", true);
+    let start_as_leader = flag("startAsLeader", false);
+    let log_data_plane = flag("logDataPlane", false);
+    let keep_on_exit = flag("keepOnExit", false);
+    let xdp_mode = uplinks::xdp_mode(section);
+    let reply_devices = uplinks::reply_devices(section);
+    let interfaces = uplinks::read(section);
+    let local_clients = local_clients(section);
+    let cgroup_root = cgroup_root(section);
+    let instance = instance(section);
+    let announce_interval = section.duration("announceInterval", rules::ANNOUNCE_INTERVALS);
+    let second = Duration::from_secs(1);
+    let udp_idle = section.duration("udpIdle", second..=86_400 * second);
+    let drain_timeout = section.duration("drainTimeout", second..=31_536_000 * second);
+    let abandoned_after = section.duration("abandonedAfter", 60 * second..=31_536_000 * second);
+    let mss_clamp = forwarding::mss_clamp(section);
+    let prometheus_server = monitoring::prometheus_server(section);
+    let prometheus_details = flag("prometheusDetails", true);
+    let health_check_port = monitoring::health_check_port(section, prometheus_server);
+    let limits = limits(section, &vips, peers.as_ref(), &load_balancers);
+    let is_open = |it: &LoadBalancer| it.bind_to_vip;
+    if !vips.is_empty() && !load_balancers.is_empty() && !load_balancers.iter().any(is_open) {
+        section.findings.notice(
+            "loadBalancers",
+            "none is at the virtual IP, as with `bindToVip: false`, which other versions have read \
+             as all addresses; write `bindToVip: true` for those whose clients use it",
+        );
+    }
+    let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
+    let Peers { local, remote } = peers?;
+    let (interface, uplinks) = interfaces?;
+    let defaults = Config::new(instance?, interface, local);
+    Some(Config {
+        uplinks,
+        reply_devices,
+        remote_peers: remote,
+        vips: ownership.vips(&vips),
+        gratuitous_arp,
+        conflict_detection,
+        announce_interval: announce_interval.unwrap_or(defaults.announce_interval),
+        udp_idle: udp_idle.unwrap_or(defaults.udp_idle),
+        abandoned_after: abandoned_after.unwrap_or(defaults.abandoned_after),
+        drain_timeout,
+        mss_clamp,
+        single_node,
+        start_as_leader,
+        election: ownership.election,
+        load_balancers,
+        http_balancers,
+        xdp_mode,
+        nat_ports,
+        local_clients,
+        cgroup_root,
+        log_data_plane,
+        keep_on_exit,
+        prometheus_server,
+        prometheus_details,
+        health_check_port,
+        limits,
+        ..defaults
+    })
+}
+
+/// The VIPs: `vip`, else `address` where that is an IP address.
+fn vips(section: &Section<'_>) -> Vec<IpAddr> {
+    let words = section.words("vip");
+    let from_address = section.text("address");
+    let mut found: Vec<Located<IpAddr>> =
+        words.iter().filter_map(|word| address(word, section.findings)).collect();
+    if let Some(text) = from_address {
+        if words.is_empty() {
+            if looks_like_a_name(&text.value) {
+                let message = format!(
+                    "{} is a DNS name, which only `kube-vip manager` resolves; set `vip`",
+                    quote(&text.value)
+                );
+                section.problem("address", message);
+            } else {
+                found.extend(address(&text, section.findings));
+            }
+        } else if looks_like_a_name(&text.value) {
+            section.findings.notice(
+                "address",
+                "DNS names are not resolved; the addresses under `vip` are used",
+            );
+        } else if !words.iter().any(|word| word.value == text.value) {
+            section.findings.notice("address", "has no effect beside `vip`");
+        }
+    }
+    let mut vips = Vec::new();
+    for vip in found {
+        if let Some(message) = rules::vip(vip.value) {
+            section.findings.problem(vip.line, &vip.path, message);
+        } else if vips.contains(&vip.value) {
+            let message = format!("{} is there twice; write it once", vip.value);
+            section.findings.problem(vip.line, &vip.path, message);
+        } else {
+            vips.push(vip.value);
+        }
+    }
+    if let Some(message) = rules::vip_count(vips.len()) {
+        section.problem("vip", message);
+    }
+    vips
+}
+
+fn enough_to_do(section: &Section<'_>, vips: &[IpAddr], balancers: &Balancers) {
+    // A VIP that is written, but wrong, has been named already.
+    if !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address") {
+        return;
+    }
+    match balancers.on_vip() {
+        Some(name) => {
+            let message = format!(
+                "missing, but load balancer {} has `bindToVip: true`; write the virtual IP, \
+                 or `bindToVip: false` to balance a port of the hosts' own addresses",
+                quote(name)
+            );
+            section.missing("vip", &message);
+        }
+        None if section.is_blank("loadBalancers") => {
+            section.missing("vip", "missing, and there are no loadBalancers; write the virtual IP");
+        }
+        None => {}
+    }
+}
+
+fn instance(section: &Section<'_>) -> Option<String> {
+    let Some(name) = section.text("instance") else { return Some("default".into()) };
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if name.value.len() <= 32 && name.value.chars().all(allowed) {
+        return Some(name.value);
+    }
+    let message = format!(
+        "{} is not the name of an instance; take 1 to 32 of a-z, 0-9 and \"-\"",
+        quote(&name.value)
+    );
+    section.problem("instance", message);
+    None
+}
+
+/// `tableSize`, at the top or of one load balancer.
+pub(super) fn table_size(section: &Section<'_>) -> Option<TableSize> {
+    let wanted = section.number("tableSize", 1, u32::MAX)?;
+    let size = TableSize::from_slots(wanted);
+    if size.is_none() {
+        let sizes = TableSize::ALL.map(|size| size.slots().to_string()).join(", ");
+        section.problem("tableSize", format!("{wanted} is not one of the sizes: {sizes}"));
+    }
+    size
+}
+
+fn local_clients(section: &Section<'_>) -> LocalClients {
+    let Some(text) = section.text("localClients") else { return LocalClients::default() };
+    match text.value.as_str() {
+        "host" => LocalClients::Host,
+        "all" => LocalClients::All,
+        "none" => LocalClients::None,
+        other => {
+            let message = format!("{} is not known; write host, all or none", quote(other));
+            section.problem("localClients", message);
+            LocalClients::default()
+        }
+    }
+}
+
+fn cgroup_root(section: &Section<'_>) -> Option<PathBuf> {
+    let text = section.text("cgroupRoot")?.value;
+    let Some(refusal) = rules::cgroup_root(&text) else { return Some(PathBuf::from(text)) };
+    section.problem("cgroupRoot", refusal);
+    None
+}
+
+fn limits(
+    section: &Section<'_>,
+    vips: &[IpAddr],
+    peers: Option<&Peers>,
+    load_balancers: &[LoadBalancer],
+) -> Limits {
+    let hosts = peers.into_iter().flat_map(|peers| peers.remote.iter().chain([&peers.local]));
+    let known: BTreeSet<IpAddr> = hosts.flat_map(|host| host.addresses.iter().copied()).collect();
+    limits::read(section, &Needs::of(vips.len(), known.len(), load_balancers))
+}

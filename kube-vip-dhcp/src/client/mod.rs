@@ -1,0 +1,361 @@
+//! The client's state machine (RFC 2131 §4.4, RFC 8415 §18.2).
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::message::Kind;
+use crate::{Lease, Offer, Reply, Request, Server};
+
+/// An attempt is this many messages. Their timeouts double, and add up to 30 s.
+const TRANSMISSIONS: u32 = 4;
+const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The longest time between two messages while a lease is being extended.
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pause once [`Options::attempts`] are used up.
+const GIVE_UP_FOR: Duration = Duration::from_secs(300);
+
+const PROBES: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_millis(150);
+
+/// RFC 2131 §3.1.
+const AFTER_DECLINE: Duration = Duration::from_secs(10);
+
+/// Why a client has no address, or may lose it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// An attempt has failed.
+    #[error(
+        "no DHCP server has offered an address; check that one serves this link and has free addresses"
+    )]
+    Timeout,
+    /// All attempts have failed.
+    #[error("no DHCP lease after {0} attempts (dhcp_backoff_attempts); trying again in 5 minutes")]
+    GaveUp(u32),
+    /// No server has extended the lease.
+    #[error(
+        "the DHCP lease of {0} has expired, so the address is withdrawn; check the DHCP server"
+    )]
+    Expired(IpAddr),
+    /// A server has ended the lease.
+    #[error("the DHCP server has revoked {0}; requesting a new address")]
+    Revoked(IpAddr),
+    /// The leased address failed conflict detection.
+    #[error("declined {0}, which is already in use; exclude it from the DHCP server's range")]
+    InUse(IpAddr),
+    /// A reply could not be used.
+    #[error("ignored an invalid DHCP reply: {0}; check the DHCP server")]
+    Malformed(&'static str),
+    /// A DHCPv6 status code.
+    #[error("the DHCPv6 server replied with status {0}; check its address range")]
+    Status(String),
+}
+
+/// How a client obtains a lease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options {
+    /// The address to ask for.
+    pub hint: Option<IpAddr>,
+    /// Attempts at a first lease before a long pause; 0 is unlimited. A client that has had an address never pauses.
+    pub attempts: u32,
+    /// Whether a new address is checked for conflicts.
+    pub probes: bool,
+    /// The secret that transaction IDs and jitter derive from.
+    pub seed: u64,
+}
+
+/// What to send.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Transmit {
+    /// A DHCP message.
+    Message(Request),
+    /// An ARP or neighbour probe. Report a reply with [`Client::conflict`].
+    Probe(IpAddr),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
+    Selecting,
+    Requesting(Offer),
+    Probing(Lease),
+    Declining(Lease),
+    Bound,
+    Renewing,
+    Rebinding,
+}
+
+/// A client for one address.
+#[derive(Debug)]
+pub struct Client {
+    options: Options,
+    state: State,
+    lease: Option<Lease>,
+    error: Option<Error>,
+    transaction: u32,
+    /// Messages sent in this state, and the times of the first and the next.
+    sent: u32,
+    first_at: Duration,
+    next_at: Duration,
+    /// Failed attempts and rejected addresses since the last lease.
+    failures: u32,
+}
+
+impl Client {
+    /// Resumes `lease` without contacting its server. Without a confirmed lease, it looks for a server.
+    pub fn new(options: Options, lease: Option<Lease>, now: Duration) -> Self {
+        let mut client = Self {
+            options,
+            state: State::Selecting,
+            lease: None,
+            error: None,
+            transaction: 0,
+            sent: 0,
+            first_at: now,
+            next_at: now,
+            failures: 0,
+        };
+        if let Some(lease) = lease {
+            client.bind(lease);
+        }
+        if client.lease.as_ref().is_none_or(|it| it.server.is_none()) {
+            client.begin(State::Selecting, now);
+        }
+        client
+    }
+
+    /// The lease in use as of the last [`expire`](Self::expire).
+    pub fn lease(&self) -> Option<&Lease> {
+        self.lease.as_ref()
+    }
+
+    /// The state's name.
+    pub fn state(&self) -> &'static str {
+        match self.state {
+            State::Selecting | State::Declining(_) => "selecting",
+            State::Requesting(_) => "requesting",
+            State::Probing(_) => "probing",
+            State::Bound => "bound",
+            State::Renewing => "renewing",
+            State::Rebinding => "rebinding",
+        }
+    }
+
+    /// The ID of the transaction that awaits a reply.
+    pub fn transaction(&self) -> Option<u32> {
+        (self.sent > 0).then_some(self.transaction)
+    }
+
+    /// Looks for a server with a new transaction, and keeps its lease meanwhile.
+    pub fn search(&mut self, now: Duration) {
+        self.begin(State::Selecting, now);
+    }
+
+    /// Whether it is looking for a server.
+    pub fn is_selecting(&self) -> bool {
+        self.state == State::Selecting
+    }
+
+    /// Notes a reply that could not be decoded.
+    pub fn set_error(&mut self, error: Error) {
+        self.error = Some(error);
+    }
+
+    /// Returns each error once.
+    pub fn take_error(&mut self) -> Option<Error> {
+        self.error.take()
+    }
+
+    /// When [`expire`](Self::expire) or [`poll`](Self::poll) has work next.
+    pub fn due(&self) -> Duration {
+        self.lease.as_ref().map_or(self.next_at, |it| it.expires_at.min(self.next_at))
+    }
+
+    /// Drops an expired lease. Unlike [`poll`](Self::poll), this must not be postponed.
+    pub fn expire(&mut self, now: Duration) {
+        if let Some(lease) = self.lease.take_if(|it| it.expires_at <= now) {
+            self.error = Some(Error::Expired(lease.address));
+            self.begin(State::Selecting, now);
+        }
+    }
+
+    /// What to send now. A caller that limits its rate calls later.
+    pub fn poll(&mut self, now: Duration) -> Option<Transmit> {
+        self.expire(now);
+        if self.next_at <= now {
+            self.time_out(now);
+        }
+        if now < self.next_at {
+            return None;
+        }
+        if self.sent == 0 {
+            self.first_at = now;
+        }
+        let jitter = Duration::from_millis((self.random() % 250).into());
+        let backoff = FIRST_TIMEOUT * (1 << self.sent.min(TRANSMISSIONS)) + jitter;
+        // Half the remaining time (RFC 2131 §4.4.5), with bounds that suit short leases too.
+        let until = |deadline: Duration| {
+            let remaining = deadline.saturating_sub(now);
+            (remaining / 2).clamp(FIRST_TIMEOUT, MAX_TIMEOUT).min(remaining)
+        };
+        let message =
+            |kind, address, server| Transmit::Message(self.request(kind, address, server, now));
+        let (transmit, timeout) = match (self.state.clone(), self.lease.clone()) {
+            (State::Selecting, _) => (message(Kind::Discover, self.options.hint, None), backoff),
+            (State::Requesting(it), _) => {
+                (message(Kind::Request, Some(it.address), Some(it.server)), backoff)
+            }
+            (State::Probing(it), _) => (Transmit::Probe(it.address), PROBE_INTERVAL),
+            // A server withholds a declined address for long, so a host that answers every probe must not drain it.
+            (State::Declining(it), _) => (
+                message(Kind::Decline, Some(it.address), it.server),
+                AFTER_DECLINE * (1 << self.failures.min(8)),
+            ),
+            (State::Renewing, Some(it)) => {
+                (message(Kind::Renew, Some(it.address), it.server), until(it.rebind_at))
+            }
+            (State::Rebinding, Some(it)) => {
+                (message(Kind::Rebind, Some(it.address), None), until(it.expires_at))
+            }
+            (State::Bound | State::Renewing | State::Rebinding, _) => return None,
+        };
+        (self.sent, self.next_at) = (self.sent + 1, now + timeout);
+        Some(transmit)
+    }
+
+    fn time_out(&mut self, now: Duration) {
+        let is_past_t2 = self.lease.as_ref().is_some_and(|it| it.rebind_at <= now);
+        match &self.state {
+            State::Bound | State::Renewing if is_past_t2 => self.begin(State::Rebinding, now),
+            State::Bound => self.begin(State::Renewing, now),
+            State::Probing(lease) if self.sent == PROBES => self.bind(lease.clone()),
+            State::Declining(_) if self.sent > 0 => self.restart(now),
+            State::Selecting | State::Requesting(_) if self.sent == TRANSMISSIONS => {
+                self.restart(now);
+                self.error = Some(Error::Timeout);
+                if (1..=self.failures).contains(&self.options.attempts) {
+                    self.error = Some(Error::GaveUp(self.options.attempts));
+                    (self.failures, self.next_at) = (0, now + GIVE_UP_FOR);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a reply to the current [`transaction`](Self::transaction).
+    pub fn receive(&mut self, reply: Reply, now: Duration) {
+        let held = self.lease.as_ref().map(|it| it.address);
+        match (&self.state, reply) {
+            // With several servers, the one that knows the held address gets a head start.
+            (State::Selecting, Reply::Offer(offer))
+                if self.sent > 1 || held.is_none_or(|it| it == offer.address) =>
+            {
+                if offer.address.is_ipv6() {
+                    self.transaction = self.random();
+                }
+                self.enter(State::Requesting(offer), now);
+            }
+            (State::Requesting(offer), Reply::Ack(Offer { server, .. }) | Reply::Nak(server))
+                if server.id != offer.server.id => {}
+            (State::Requesting(_) | State::Renewing | State::Rebinding, Reply::Ack(offer)) => {
+                let lease = Lease::new(offer, self.first_at);
+                if held == Some(lease.address) {
+                    return self.bind(lease);
+                }
+                self.revoke();
+                if self.options.probes {
+                    self.enter(State::Probing(lease), now);
+                } else {
+                    self.bind(lease);
+                }
+            }
+            (State::Requesting(offer), Reply::Nak(_)) => {
+                if held == Some(offer.address) {
+                    self.revoke();
+                }
+                self.options.hint = self.lease.as_ref().map(|it| it.address);
+                self.restart(now + FIRST_TIMEOUT / 4 * (1 << self.failures.min(6)));
+            }
+            (State::Renewing | State::Rebinding, Reply::Nak(_)) => {
+                self.revoke();
+                self.begin(State::Selecting, now);
+            }
+            (State::Renewing | State::Rebinding, Reply::NoBinding) => {
+                self.begin(State::Selecting, now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Another host uses `address`. Returns whether it is declined for that.
+    pub fn conflict(&mut self, address: IpAddr, now: Duration) -> bool {
+        if let State::Probing(lease) = &self.state
+            && lease.address == address
+        {
+            self.begin(State::Declining(lease.clone()), now);
+            (self.error, self.options.hint) = (Some(Error::InUse(address)), None);
+            return true;
+        }
+        false
+    }
+
+    /// The message that returns the lease, if there is one.
+    pub fn release(&mut self) -> Option<Request> {
+        let lease = match &self.state {
+            State::Probing(lease) => lease.clone(),
+            _ => self.lease.take()?,
+        };
+        self.begin(State::Selecting, Duration::MAX);
+        Some(self.request(Kind::Release, Some(lease.address), Some(lease.server?), self.first_at))
+    }
+
+    fn request(
+        &self,
+        kind: Kind,
+        address: Option<IpAddr>,
+        server: Option<Server>,
+        now: Duration,
+    ) -> Request {
+        let elapsed = now.saturating_sub(self.first_at);
+        Request { kind, transaction: self.transaction, elapsed, address, server }
+    }
+
+    fn bind(&mut self, lease: Lease) {
+        self.enter(State::Bound, lease.renew_at);
+        self.options = Options { hint: Some(lease.address), attempts: 0, ..self.options };
+        (self.lease, self.failures) = (Some(lease), 0);
+    }
+
+    fn revoke(&mut self) {
+        if let Some(lease) = self.lease.take() {
+            (self.error, self.options.hint) = (Some(Error::Revoked(lease.address)), None);
+        }
+    }
+
+    fn restart(&mut self, at: Duration) {
+        self.failures = self.failures.saturating_add(1);
+        self.begin(State::Selecting, at);
+    }
+
+    /// Enters a state with a new transaction.
+    fn begin(&mut self, state: State, at: Duration) {
+        self.transaction = self.random();
+        self.enter(state, at);
+    }
+
+    fn enter(&mut self, state: State, at: Duration) {
+        (self.state, self.sent, self.next_at) = (state, 0, at);
+    }
+
+    /// 24 bits, the size of a DHCPv6 transaction ID.
+    fn random(&mut self) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        self.options.seed.hash(&mut hasher);
+        self.options.seed = hasher.finish();
+        self.options.seed as u32 >> 8
+    }
+}
+
+#[cfg(test)]
+mod tests;

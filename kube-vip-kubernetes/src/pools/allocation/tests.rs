@@ -1,0 +1,315 @@
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::{Value, json};
+
+use super::super::config_map::tests::pools;
+use super::*;
+use crate::cache::Kept as _;
+
+fn name(name: &str) -> Name {
+    let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
+    Name { namespace: namespace.into(), name: name.into() }
+}
+
+/// A Service with port 80, of IPv4 alone, that is changed by `more`.
+fn service(more: Value) -> Service {
+    let mut object = json!({
+        "metadata": {},
+        "spec": { "type": "LoadBalancer", "ipFamilies": ["IPv4"], "ports": [{ "port": 80 }] },
+    });
+    merge(&mut object, more);
+    Service::read(&serde_json::from_value(object).unwrap()).unwrap()
+}
+
+/// As a merge patch does (RFC 7386).
+fn merge(into: &mut Value, patch: Value) {
+    match patch {
+        Value::Object(patch) => {
+            for (key, value) in patch {
+                if into.get(&key).is_none() {
+                    into[&key] = json!({});
+                }
+                merge(&mut into[&key], value);
+            }
+        }
+        patch => *into = patch,
+    }
+}
+
+fn annotated(addresses: &str) -> Service {
+    service(json!({ "metadata": { "annotations": { "kube-vip.io/loadbalancerIPs": addresses } } }))
+}
+
+fn run(texts: &[(&str, &str)], services: &[(&str, Service)]) -> Allocation {
+    let services: BTreeMap<Name, Service> =
+        services.iter().map(|(it, service)| (name(it), service.clone())).collect();
+    let ours = |it: &Service| !it.ignored && it.class.is_none();
+    allocate(services.iter(), &pools(texts), ours, ["10.0.0.1".parse().unwrap()].into_iter())
+}
+
+/// The addresses of those that are written to, `-` for those that have a problem.
+fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
+    let Allocation { wanted, problems } = run(texts, services);
+    let shown = services.iter().map(|(it, _)| match wanted.get(&name(it)) {
+        Some(says) => says.addresses.clone().unwrap_or_default(),
+        None if problems.contains_key(&name(it)) => "-".to_owned(),
+        None => "=".to_owned(),
+    });
+    shown.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn each_gets_the_next_free_address() {
+    let all = [("a", service(json!({}))), ("b", annotated("10.0.0.2")), ("c", service(json!({})))];
+    // A node has the first one.
+    assert_eq!(given(&[("cidr-global", "10.0.0.0/24")], &all), "10.0.0.3 10.0.0.2 10.0.0.4");
+    let from_the_end = [("cidr-global", "10.0.0.0/24"), ("search-order", "desc")];
+    assert_eq!(given(&from_the_end, &all), "10.0.0.254 10.0.0.2 10.0.0.253");
+    assert_eq!(given(&[("range-shop", "10.0.0.1-10.0.0.3")], &all), "10.0.0.3 10.0.0.2 -");
+    assert_eq!(given(&[("cidr-other", "10.0.0.0/24")], &all), "- 10.0.0.2 -");
+}
+
+#[test]
+fn who_has_an_address_keeps_it() {
+    let pool = [("cidr-global", "10.0.0.0/24"), ("interface-global", "eth1")];
+    let label = json!({ "metadata": { "labels": { "implementation": "kube-vip" } } });
+    let own = json!({ "metadata": { "labels": { "ipam-address": "x" } }, "spec": { "loadBalancerIP": "10.9.9.9" } });
+    let told = |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
+    let mut done = annotated("10.0.0.8");
+    done.says = done.says.labelled();
+    let all = [
+        ("annotation", annotated("shop.example")),
+        ("done", done),
+        ("new", service(label)),
+        ("own", service(own)),
+        ("told", service(told("10.0.0.2"))),
+        ("told-elsewhere", service(told("192.0.2.1"))),
+    ];
+    let expected = "shop.example = 10.0.0.4 10.9.9.9 10.0.0.2 10.0.0.3";
+    assert_eq!(given(&pool, &all), expected);
+    let wanted = run(&pool, &all).wanted;
+    for (it, interface) in [("annotation", None), ("own", None), ("new", Some("eth1"))] {
+        let says = &wanted[&name(it)];
+        assert_eq!(
+            (says.label.as_deref(), says.interface.as_deref()),
+            (Some("kube-vip"), interface)
+        );
+    }
+    assert_eq!(wanted[&name("annotation")].address, None);
+    assert_eq!(wanted[&name("new")].address.as_deref(), Some("10.0.0.4"));
+}
+
+#[test]
+fn what_is_not_ours_is_left_alone_and_its_addresses_too() {
+    let told = json!({ "loadBalancer": { "ingress": [{ "ip": "10.0.0.2" }] } });
+    let ignored = json!({ "metadata": { "annotations": { "kube-vip.io/ignore": "true" } } });
+    let all = [
+        ("class", service(json!({ "spec": { "loadBalancerClass": "other" }, "status": told }))),
+        ("ignored", service(ignored)),
+        ("ours", service(json!({ "spec": { "ports": [{ "port": 443 }] } }))),
+    ];
+    let pool = [("cidr-global", "10.0.0.0/24"), ("allow-share-global", "true")];
+    assert_eq!(given(&pool, &all), "= = 10.0.0.3");
+}
+
+#[test]
+fn ip_versions_are_those_that_the_service_asks_for() {
+    let of = |policy: &str, families: &[&str]| {
+        service(json!({ "spec": { "ipFamilyPolicy": policy, "ipFamilies": families } }))
+    };
+    let all = [
+        ("a", of("SingleStack", &["IPv6"])),
+        ("b", of("PreferDualStack", &["IPv6", "IPv4"])),
+        ("c", of("RequireDualStack", &["IPv4", "IPv6"])),
+        ("d", of("PreferDualStack", &["IPv4", "IPv6"])),
+    ];
+    let both = "10.0.0.0/29,fd00::/64";
+    let expected = "fd00::1 fd00::2,10.0.0.2 10.0.0.3,fd00::3 10.0.0.4,fd00::4";
+    assert_eq!(given(&[("cidr-global", both)], &all), expected);
+    assert_eq!(given(&[("cidr-global", "10.0.0.0/29")], &all), "- 10.0.0.2 - 10.0.0.3");
+    let problems = run(&[("cidr-global", "10.0.0.0/29")], &all).problems;
+    let text = problems[&name("c")].to_string();
+    assert!(text.starts_with("address pool cidr-global has no free IPv6 address"), "{text}");
+}
+
+#[test]
+fn services_of_a_namespace_that_shares_have_an_address_together_on_different_ports() {
+    let ports = |ports: &[u16]| {
+        let ports: Vec<Value> = ports.iter().map(|port| json!({ "port": port })).collect();
+        service(json!({ "spec": { "ports": ports } }))
+    };
+    let all = [
+        ("alone/a", ports(&[25])),
+        ("shop/b", ports(&[80])),
+        ("shop/c", ports(&[80, 443])),
+        ("shop/d", ports(&[443])),
+        ("shop/e", ports(&[53])),
+    ];
+    let pool = [("cidr-global", "10.0.0.0/24"), ("allow-share-shop", "true")];
+    assert_eq!(given(&pool, &all), "10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.3 10.0.0.3");
+}
+
+#[test]
+fn a_service_that_the_go_program_knew_can_be_deleted() {
+    let finalizers = ["service.kubernetes.io/load-balancer-cleanup", "other"];
+    let gone = |label: &str, kind: &str| {
+        let mut object = json!({
+            "metadata": { "labels": { "implementation": label }, "finalizers": finalizers },
+            "spec": { "type": kind },
+        });
+        if kind == "LoadBalancer" {
+            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        }
+        service(object)
+    };
+    let all = [
+        ("deleted", gone("kube-vip", "LoadBalancer")),
+        ("changed", gone("kube-vip", "ClusterIP")),
+        ("others", gone("other", "LoadBalancer")),
+    ];
+    let Allocation { wanted, problems } = run(&[], &all);
+    assert_eq!(problems, BTreeMap::new());
+    let left: Vec<_> = wanted.iter().map(|(name, says)| (&*name.name, &says.finalizers)).collect();
+    let other = vec!["other".to_owned()];
+    assert_eq!(left, [("changed", &other), ("deleted", &other)]);
+}
+
+#[derive(Clone, Debug)]
+struct Wish {
+    namespace: &'static str,
+    ports: BTreeSet<u16>,
+    addresses: Option<String>,
+    families: Vec<&'static str>,
+    needs_all: bool,
+}
+
+fn wish() -> impl Strategy<Value = Wish> {
+    let addresses = ["", "", "", "10.0.0.2", "10.0.0.5,fd00::2", "10.9.0.1", "a.example"];
+    let families = [&["IPv4"][..], &["IPv6"], &["IPv4", "IPv6"], &["IPv6", "IPv4"]];
+    let ports = vec(select(vec![25, 53, 80, 443]), 1..3);
+    let wish = (select(vec!["a", "b", "c"]), ports, select(addresses.to_vec()));
+    (wish, select(families.to_vec()), any::<bool>()).prop_map(
+        |((namespace, ports, addresses), families, needs_all)| Wish {
+            namespace,
+            ports: ports.into_iter().collect(),
+            addresses: Some(addresses.to_owned()).filter(|text| !text.is_empty()),
+            families: families.to_vec(),
+            needs_all,
+        },
+    )
+}
+
+fn object(wish: &Wish) -> Service {
+    let ports: Vec<Value> = wish.ports.iter().map(|port| json!({ "port": port })).collect();
+    let policy = if wish.needs_all { "RequireDualStack" } else { "PreferDualStack" };
+    let mut service = service(json!({
+        "spec": { "ports": ports, "ipFamilies": wish.families, "ipFamilyPolicy": policy },
+    }));
+    service.says.addresses.clone_from(&wish.addresses);
+    service
+}
+
+proptest! {
+    #[test]
+    fn no_port_of_an_address_is_given_twice_and_none_outside_the_pool(
+        wishes in vec(wish(), 0..24),
+        (descends, shares) in any::<(bool, bool)>(),
+    ) {
+        let texts = [
+            ("cidr-a", "10.0.0.0/29,fd00::/126"),
+            ("cidr-global", "10.0.0.4/30,fd00::2/127"),
+            ("search-order", if descends { "desc" } else { "asc" }),
+            ("allow-share-global", if shares { "true" } else { "false" }),
+            ("allow-share-b", "false"),
+        ];
+        let pools = pools(&texts);
+        let mut services: BTreeMap<Name, Service> = wishes.iter().enumerate()
+            .map(|(n, wish)| (name(&format!("{}/{n}", wish.namespace)), object(wish)))
+            .collect();
+        let allocated = |services: &BTreeMap<Name, Service>| {
+            allocate(services.iter(), &pools, |_| true, std::iter::empty())
+        };
+        let new: BTreeSet<Name> = services.iter()
+            .filter(|(_, service)| service.says.addresses.is_none())
+            .map(|(name, _)| name.clone())
+            .collect();
+        let Allocation { wanted, problems } = allocated(&services);
+        for (name, says) in wanted {
+            services.get_mut(&name).unwrap().says = says;
+        }
+        let again = allocated(&services);
+        prop_assert!(again.wanted.is_empty(), "it does not come to rest: {again:?}");
+        prop_assert!(again.problems.keys().eq(problems.keys()));
+
+        for name in &new {
+            let service = &services[name];
+            let own: Vec<IpAddr> = service.says.own().collect();
+            prop_assert_eq!(own.is_empty(), problems.contains_key(name));
+            let (_, pool) = pools.of(&name.namespace).unwrap();
+            prop_assert!(own.iter().all(|address| pool.contains(*address)), "{name}: {own:?}");
+            for (other, held) in services.iter().filter(|(other, _)| *other != name) {
+                let shared = held.says.own().any(|address| own.contains(&address));
+                let allowed = pools.shares(&name.namespace) && pools.shares(&other.namespace);
+                prop_assert!(!shared || allowed && service.ports.is_disjoint(&held.ports), "{name}, {other}");
+            }
+        }
+        // Nobody goes without while there is a free one.
+        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.says.own().collect::<Vec<_>>()).collect();
+        for (name, problem) in problems {
+            let Problem::Exhausted { family, .. } = problem else { panic!("{name}: {problem}") };
+            let (_, pool) = pools.of(&name.namespace).unwrap();
+            let free = pool.addresses(family).find(|address| !taken.contains(address));
+            prop_assert_eq!(free, None, "{}", name);
+        }
+    }
+}
+
+/// A Service that has been given an address, as it says itself, and is changed by `more`.
+fn given_before(from_pool: bool, more: Value) -> Service {
+    let mut object = json!({
+        "metadata": {
+            "labels": { "implementation": "kube-vip" },
+            "annotations": { "kube-vip.io/loadbalancerIPs": "10.0.0.9" },
+        },
+        "spec": { "loadBalancerIP": "10.0.0.9" },
+    });
+    if from_pool {
+        object["metadata"]["annotations"]["kube-vip.io/from-pool"] = "10.0.0.9".into();
+    }
+    merge(&mut object, more);
+    service(object)
+}
+
+#[test]
+fn what_somebody_writes_later_counts_more_than_what_a_pool_has_given() {
+    let pool = [("cidr-global", "10.0.0.0/24, fd00::/64")];
+    let wish = |address: &str| json!({ "spec": { "loadBalancerIP": address } });
+    let annotated = |addresses: &str| json!({ "metadata": { "annotations": { "kube-vip.io/loadbalancerIPs": addresses } } });
+    let both = |policy: &str| json!({ "spec": { "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": policy } });
+    for (from_pool, more, expected) in [
+        (true, json!({}), "="),
+        (false, json!({}), "="),
+        (true, wish("10.0.0.20"), "10.0.0.20"),
+        // Who knows who has written which.
+        (false, wish("10.0.0.20"), "="),
+        (true, annotated("10.0.0.30"), "="),
+        (true, both("PreferDualStack"), "10.0.0.9,fd00::1"),
+        (false, both("PreferDualStack"), "10.0.0.9,fd00::1"),
+    ] {
+        let service = given_before(from_pool, more.clone());
+        assert_eq!(given(&pool, &[("a", service)]), expected, "{from_pool} {more}");
+    }
+    let single = [("cidr-global", "10.0.0.0/24")];
+    let service = given_before(true, both("PreferDualStack"));
+    assert_eq!(given(&single, &[("a", service)]), "=", "one will do");
+    assert_eq!(given(&single, &[("a", given_before(true, both("RequireDualStack")))]), "-");
+}
+
+#[test]
+fn an_address_that_no_pool_has_any_more_stays_and_is_told_of() {
+    let all = [("a", given_before(true, json!({}))), ("b", annotated("10.0.0.8"))];
+    let Allocation { problems, .. } = run(&[("cidr-global", "10.1.0.0/24")], &all);
+    let texts: Vec<String> = problems.values().map(ToString::to_string).collect();
+    assert!(texts.len() == 1 && texts[0].contains("10.0.0.9 is not in address pool cidr-global"));
+}

@@ -1,0 +1,89 @@
+//! What was known last, and what was planned then. Whatever depends on nothing that has changed stays the same object,
+//! which spares all that comes after from looking at thousands of them.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::backend_paths::Places;
+use super::{Desired, Frontend, peers};
+use crate::config::{LoadBalancer, TransportAddr};
+use crate::view::View;
+
+/// The last plan.
+#[derive(Clone, Copy)]
+pub struct Last<'a> {
+    /// What was known.
+    pub view: &'a View,
+    /// What it came to.
+    pub desired: &'a Desired,
+}
+
+impl<'a> Last<'a> {
+    /// Whether nothing has changed but Services themselves that the ways to their backends depend on.
+    pub(super) fn has_same_ways(&self, places: &Places<'_>) -> bool {
+        let Places { view, seed, nodes, detours, .. } = *places;
+        let (old, new, dataplane) = (&self.view.config, &view.config, &self.desired.dataplane);
+        let has_moved = |vip: &IpAddr| {
+            let records = old.vips.get(vip).zip(new.vips.get(vip));
+            records.is_some_and(|(old, new)| old.interface != new.interface)
+        };
+        let config = Arc::ptr_eq(old, new)
+            || (&old.local_peer, &old.remote_peers, old.single_node)
+                == (&new.local_peer, &new.remote_peers, new.single_node)
+                && (&old.interface, &old.uplinks) == (&new.interface, &new.uplinks)
+                && old.nat_ports == new.nat_ports
+                && !old.vips.differences(&new.vips).any(has_moved);
+        let obstacles = |view: &View| -> Vec<Option<String>> {
+            let peers = view.config.remote_peers.iter();
+            let families = peers.flat_map(|peer| [true, false].map(|v4| (peer, v4)));
+            families.map(|(peer, v4)| peers::obstacle(seed, &view.probes, peer, v4)).collect()
+        };
+        config
+            && dataplane.digest == seed
+            && (&dataplane.nodes, &dataplane.detours) == (nodes, detours)
+            && self.view.hops == view.hops
+            && links(self.view) == links(view)
+            && here(self.view) == here(view)
+            && obstacles(self.view) == obstacles(view)
+    }
+
+    /// Whether an address that serves somebody has become a virtual IP since, or was one.
+    pub(super) fn moves_backend(&self, places: &Places<'_>) -> bool {
+        let changes = self.desired.dataplane.vips.changes(places.vips);
+        let moved = changes.filter(|it| it.old.is_none() || it.new.is_none());
+        // Ports with other backends than last time are planned anew in any case.
+        let moved = moved.map(|it| *it.key).filter(|it| self.desired.networks.may_have(*it));
+        let moved: Vec<IpAddr> = moved.collect();
+        let mut backends = places.view.ports.values().flat_map(|it| it.backends.iter());
+        !moved.is_empty() && backends.any(|it| moved.binary_search(&it.address).is_ok())
+    }
+
+    /// Whether the same serve a port of a Service.
+    pub(super) fn has_same_pods(
+        &self,
+        place: &TransportAddr,
+        balancer: &Arc<LoadBalancer>,
+    ) -> bool {
+        self.view.ports.get(place).is_some_and(|known| Arc::ptr_eq(known, balancer))
+    }
+
+    /// A Service's port as it was.
+    pub(super) fn frontend(&self, place: &TransportAddr) -> Option<&'a Arc<Frontend>> {
+        let known = self.desired.dataplane.frontends.get(place);
+        // What is balanced on a host's own address comes before a Service there.
+        known.filter(|known| !known.host_address)
+    }
+}
+
+/// What ways depend on of interfaces.
+fn links(view: &View) -> Vec<(&String, u32, u32)> {
+    view.links.iter().map(|(name, link)| (name, link.index, link.mtu)).collect()
+}
+
+/// Which of its addresses this host really has.
+fn here(view: &View) -> Vec<bool> {
+    let is_here = |own: &IpAddr| {
+        view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == *own))
+    };
+    view.config.local_peer.addresses.iter().map(is_here).collect()
+}

@@ -1,0 +1,59 @@
+//! The hosts of the cluster, for messages that are somebody else's ([`Post`]).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
+
+use tokio::sync::watch;
+
+use super::links::Links;
+use super::{Inner, Node};
+use crate::cluster::NodeId;
+use crate::messaging::{Directory, Post, Receiver};
+use crate::raft::Applied;
+use crate::transport::{Answering, Client, Hello};
+
+/// Whom this host can write to.
+struct Hosts {
+    links: Arc<Links>,
+    applied: watch::Receiver<Applied>,
+    node: NodeId,
+}
+
+impl Directory for Hosts {
+    fn hosts(&self) -> BTreeMap<NodeId, String> {
+        let applied = self.applied.borrow();
+        let others = applied.cluster.hosts.iter().filter(|(node, _)| **node != self.node);
+        others.map(|(node, host)| (*node, host.name.clone())).collect()
+    }
+
+    fn client(&self, host: NodeId) -> Option<Arc<Client>> {
+        self.links.peer(host)
+    }
+}
+
+impl Node {
+    /// The way to the other hosts for messages that are not this crate's.
+    pub fn post(&self) -> Post {
+        Post::new(Hosts {
+            links: Arc::clone(&self.inner.links),
+            applied: self.applied(),
+            node: self.inner.store.node(),
+        })
+    }
+
+    /// Who takes such messages; before, nobody does.
+    pub fn set_receiver(&self, receiver: Arc<dyn Receiver>) {
+        let mut place = self.inner.receiver.lock().unwrap_or_else(PoisonError::into_inner);
+        *place = Some(receiver);
+    }
+}
+
+impl Inner {
+    /// Hands a message over, if it is from one of the cluster's hosts.
+    pub(super) fn hand_over(&self, peer: &Hello, body: Vec<u8>) -> Option<Answering> {
+        let applied = self.applied.borrow();
+        let host = applied.cluster.hosts.get(&peer.node)?;
+        let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (host.name == peer.name).then(|| receiver.receive(&peer.name, body))
+    }
+}

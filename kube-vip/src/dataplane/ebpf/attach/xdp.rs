@@ -1,0 +1,108 @@
+//! Attaches the XDP program: by a link of its own, or behind another instance's program.
+
+use std::os::fd::AsFd as _;
+
+use anyhow::{Context as _, Result, bail};
+use aya::programs::ProgramError;
+use aya::programs::links::FdLink;
+use aya::programs::xdp::XdpMode;
+
+use super::{Ingress, Target, adopt};
+use crate::dataplane::ebpf::kernel::show_others;
+use crate::dataplane::ebpf::object::Object;
+use crate::dataplane::ebpf::pins::{XDP_GENERIC, XDP_NATIVE};
+use crate::dataplane::ebpf::sys;
+use crate::dataplane::ebpf::xdp_chain::Seat;
+
+/// The attached program. Dropping it detaches the program, unless it is pinned.
+pub(super) struct XdpLink {
+    /// Native or generic.
+    pub(super) mode: Ingress,
+    seat: Option<Seat>,
+    /// Held open, so that it outlives its pin. There is none behind another instance's program.
+    link: Option<FdLink>,
+}
+
+impl XdpLink {
+    /// Attaches the program, or replaces that of an earlier agent.
+    pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
+        object.xdp()?;
+        if let Some(pins) = target.pins {
+            show_others(object, std::slice::from_ref(pins.maps()), pins);
+        }
+        let (program, seat) = (object.xdp()?, seat(target));
+        let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
+        if let Some(pin) = &pin
+            && let Some(link) = adopt(pin, program.fd()?.as_fd())
+        {
+            return Ok(Self { mode, seat, link: Some(link) });
+        }
+        let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
+        let id = match program.attach_to_if_index(target.ifindex, flags) {
+            Err(error) if is_occupied(&error) => return Self::share(seat),
+            result => result.context(pin_name(mode))?,
+        };
+        // Where the kernel refuses a link, aya attaches through netlink. That could not be pinned, and ends here.
+        let mut link = FdLink::try_from(program.take_link(id)?)?;
+        if let Some(pin) = pin {
+            link = link.pin(pin)?.into();
+        }
+        Ok(Self { mode, seat, link: Some(link) })
+    }
+
+    fn share(seat: Option<Seat>) -> Result<Self> {
+        let first = seat.as_ref().map(Seat::take).transpose();
+        let mode =
+            match first.context("failed to chain behind another instance's program")?.flatten() {
+                Some(XDP_NATIVE) => Ingress::Native,
+                Some(_) => Ingress::Generic,
+                None => bail!("another XDP program is attached (`bpftool net` shows it)"),
+            };
+        Ok(Self { mode, seat, link: None })
+    }
+
+    pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
+        match (&self.seat, &self.link) {
+            (Some(seat), None) => !seat.is_held(),
+            _ => target
+                .pins
+                .is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex)),
+        }
+    }
+
+    pub(super) fn detach(self) -> Result<()> {
+        Ok(self.seat.as_ref().map_or(Ok(()), Seat::leave)?)
+    }
+}
+
+/// The mode of the instance's pinned link.
+pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
+    let pins = target.pins?;
+    [Ingress::Native, Ingress::Generic]
+        .into_iter()
+        .find(|mode| pins.link(pin_name(*mode), target.ifindex).exists())
+}
+
+/// Detaches the program that an earlier agent left, if there is one.
+pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
+    // Closing the last descriptor detaches at once; removing a pin alone does so later.
+    let pin = target
+        .pins
+        .zip(pinned_mode(target))
+        .map(|(pins, mode)| pins.link(pin_name(mode), target.ifindex));
+    let _link = pin.map(|pin| sys::pinned(&pin));
+    Ok(seat(target).as_ref().map_or(Ok(()), Seat::leave)?)
+}
+
+fn seat(target: &Target<'_>) -> Option<Seat> {
+    target.pins.map(|pins| Seat { place: pins.maps().clone(), ifindex: target.ifindex })
+}
+
+fn pin_name(mode: Ingress) -> &'static str {
+    if mode == Ingress::Native { XDP_NATIVE } else { XDP_GENERIC }
+}
+
+fn is_occupied(error: &ProgramError) -> bool {
+    let ProgramError::SyscallError(error) = error else { return false };
+    matches!(error.io_error.raw_os_error(), Some(libc::EBUSY | libc::EEXIST))
+}

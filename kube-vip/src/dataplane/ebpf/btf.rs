@@ -1,0 +1,133 @@
+//! The raw type information of an ELF object with 64 bits and this host's byte order (BTF, Linux
+//! Documentation/bpf/btf.rst).
+
+/// Kinds of types (`BTF_KIND_*`, include/uapi/linux/btf.h).
+pub(crate) mod kind {
+    pub(crate) const INT: u32 = 1;
+    pub(crate) const PTR: u32 = 2;
+    pub(crate) const ARRAY: u32 = 3;
+    pub(crate) const STRUCT: u32 = 4;
+    pub(crate) const UNION: u32 = 5;
+    pub(crate) const ENUM: u32 = 6;
+    pub(crate) const FUNC: u32 = 12;
+    pub(crate) const FUNC_PROTO: u32 = 13;
+    pub(crate) const VAR: u32 = 14;
+    pub(crate) const DATASEC: u32 = 15;
+    pub(crate) const DECL_TAG: u32 = 17;
+    pub(crate) const ENUM64: u32 = 19;
+}
+
+/// The first word of `struct btf_header`: magic, version and flags.
+pub(crate) const MAGIC: u32 = 0x0001_eb9f;
+
+/// Offsets of `sh_offset` and `sh_size` in `Elf64_Shdr` (elf(5)).
+const SECTION_OFFSET: usize = 0x18;
+const SECTION_SIZE: usize = 0x20;
+
+/// The two parts of a `.BTF` section.
+pub(crate) struct Btf<'a> {
+    pub(crate) types: &'a [u8],
+    pub(crate) names: &'a [u8],
+    /// By type id, less one.
+    pub(crate) records: Vec<Record>,
+}
+
+/// A `struct btf_type`.
+pub(crate) struct Record {
+    pub(crate) name: u32,
+    pub(crate) kind: u32,
+    /// `vlen`: the number of members or parameters, or a function's linkage.
+    pub(crate) count: usize,
+    pub(crate) kind_flag: bool,
+    pub(crate) size_or_type: u32,
+    /// The offset in `types` of the data that follows it.
+    pub(crate) data: usize,
+}
+
+impl<'a> Btf<'a> {
+    /// That of an object; nothing where it has none.
+    pub(crate) fn of(object: &'a [u8]) -> Option<Self> {
+        Self::read(content(object, section_header(object)?)?)
+    }
+
+    pub(crate) fn read(section: &'a [u8]) -> Option<Self> {
+        let header = |n: usize| word(section, 4 * n);
+        if header(0)? & 0x00ff_ffff != MAGIC {
+            return None;
+        }
+        let body = section.get(header(1)? as usize..)?;
+        let part = |at: u32, length: u32| body.get(at as usize..)?.get(..length as usize);
+        let (types, names) = (part(header(2)?, header(3)?)?, part(header(4)?, header(5)?)?);
+        let (mut records, mut at) = (Vec::new(), 0);
+        while at < types.len() {
+            let (name, info) = (word(types, at)?, word(types, at + 4)?);
+            let (count, kind) = ((info & 0xffff) as usize, info >> 24 & 0x1f);
+            let (kind_flag, size_or_type, data) = (info >> 31 == 1, word(types, at + 8)?, at + 12);
+            records.push(Record { name, kind, count, kind_flag, size_or_type, data });
+            at = data
+                + match kind {
+                    kind::INT | kind::VAR | kind::DECL_TAG => 4,
+                    kind::ARRAY => 12,
+                    kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 12 * count,
+                    kind::ENUM | kind::FUNC_PROTO => 8 * count,
+                    _ => 0,
+                };
+        }
+        Some(Self { types, names, records })
+    }
+
+    /// Id 0 is `void`, which has no record.
+    pub(crate) fn get(&self, id: u32) -> Option<&Record> {
+        self.records.get((id as usize).checked_sub(1)?)
+    }
+
+    /// The word at an offset in `types`.
+    pub(crate) fn word(&self, at: usize) -> Option<u32> {
+        word(self.types, at)
+    }
+
+    pub(crate) fn name(&self, at: u32) -> Option<&'a str> {
+        str::from_utf8(terminated(self.names, at)?).ok()
+    }
+}
+
+/// The object with other types and names. The new section is appended, so that nothing else moves.
+pub(crate) fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
+    let (header, length) = (section_header(object)?, types.len() as u32);
+    let mut new = object.to_vec();
+    new.resize(object.len().next_multiple_of(8), 0);
+    let start = new.len();
+    new.extend([MAGIC, 24, 0, length, length, names.len() as u32].map(u32::to_ne_bytes).concat());
+    new.extend([types, names].concat());
+    for (field, value) in [(SECTION_OFFSET, start), (SECTION_SIZE, new.len() - start)] {
+        *new.get_mut(header + field..)?.first_chunk_mut()? = (value as u64).to_ne_bytes();
+    }
+    Some(new)
+}
+
+/// The offset of the header of the `.BTF` section (`Elf64_Ehdr`, elf(5)).
+fn section_header(object: &[u8]) -> Option<usize> {
+    let half = |at| Some(usize::from(u16::from_ne_bytes(*object.get(at..)?.first_chunk()?)));
+    let (first, size) = (long(object, 0x28)?, half(0x3a)?);
+    let header = |n: usize| first.checked_add(n * size).filter(|at| *at < object.len());
+    let names = content(object, header(half(0x3e)?)?)?;
+    let name = |at: usize| terminated(names, word(object, at)?);
+    (1..half(0x3c)?).filter_map(header).find(|at| name(*at) == Some(b".BTF"))
+}
+
+fn content(object: &[u8], header: usize) -> Option<&[u8]> {
+    let field = |at| long(object, header + at);
+    object.get(field(SECTION_OFFSET)?..)?.get(..field(SECTION_SIZE)?)
+}
+
+fn terminated(names: &[u8], at: u32) -> Option<&[u8]> {
+    names.get(at as usize..)?.split(|byte| *byte == 0).next()
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn long(bytes: &[u8], at: usize) -> Option<usize> {
+    u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).try_into().ok()
+}

@@ -1,0 +1,221 @@
+//! The programs on all interfaces: each where it is wanted, none where it is not, and modes that go
+//! together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use tracing::{info, warn};
+
+use super::attach::{Attachment, Ingress, Role, Target};
+use super::cleanup::remove_filters;
+use super::devices::Devices;
+use super::object::Object;
+use super::pins::Pins;
+use super::sync::SyncError;
+use super::xdp_chain;
+use crate::config::XdpMode;
+use crate::plan::{DataPlane, Uplink, shares_tc_with};
+
+/// An interface that could not be attached to is tried again this often.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// Felix creates this when it manages XDP. The plan sees only Calico's devices, and with Canal a node without Pods
+/// has none.
+const CALICO_PINS: &str = "/sys/fs/bpf/calico/xdp";
+
+/// What the programs are attached to.
+#[derive(Default)]
+pub(crate) struct Interfaces {
+    attachments: BTreeMap<String, Attachment>,
+    /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
+    /// not follow a reason that comes and goes.
+    fallback: Option<(String, String)>,
+    /// What the maps say about the interfaces.
+    devices: Option<Devices>,
+    /// What an earlier agent left on other interfaces is gone.
+    swept: bool,
+    /// Nothing is looked for that others have detached: asking for a filter waits for the RTNL lock.
+    is_trusted: bool,
+}
+
+/// What is needed to attach.
+pub(crate) struct Means<'a> {
+    pub(crate) object: &'a mut Object,
+    pub(crate) pins: Option<&'a Pins>,
+    /// Tells this instance's filters from another's.
+    pub(crate) tag: u32,
+}
+
+impl Interfaces {
+    /// The interfaces and how the programs are attached to them.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &Attachment)> {
+        self.attachments.iter()
+    }
+
+    /// Whether the XDP program is attached anywhere.
+    pub(crate) fn uses_xdp(&self) -> bool {
+        self.attachments.values().any(|at| matches!(at.ingress, Ingress::Native | Ingress::Generic))
+    }
+
+    /// Attaches and detaches.
+    pub(crate) fn apply(
+        &mut self,
+        mut means: Means<'_>,
+        desired: &DataPlane,
+    ) -> Result<(), SyncError> {
+        let wanted = wanted(desired);
+        self.release(&means, &wanted);
+        let devices = Devices::of(desired);
+        if self.devices.as_ref() != Some(&devices) {
+            devices.write(&mut means.object.maps)?;
+            self.devices = Some(devices);
+        }
+        let auto =
+            desired.uplinks.iter().find(|(_, it)| it.xdp == XdpMode::Auto || it.keeps_native);
+        if let Some((name, _)) =
+            auto.filter(|_| self.fallback.is_none() && Path::new(CALICO_PINS).exists())
+        {
+            self.fallback =
+                Some((name.clone(), "Calico manages the XDP hook on this host".to_owned()));
+        }
+        // Others send packets here, on all links, once the first uplink answers them: it comes last.
+        let local = desired.nodes.values().find(|node| node.local);
+        let first = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
+        let (last, others): (Vec<_>, Vec<_>) =
+            wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == first);
+        for (name, (uplink, role)) in others.into_iter().chain(last) {
+            self.attach(&mut means, name, uplink, *role);
+        }
+        if self.fallback.is_none() {
+            let mut at_tc = self.attachments.iter().filter(|(_, at)| at.ingress == Ingress::Tc);
+            self.fallback =
+                at_tc.find_map(|(name, at)| Some((name.clone(), at.hook_reason.clone()?)));
+            if self.fallback.is_some() {
+                for (name, (uplink, role)) in &wanted {
+                    self.attach(&mut means, name, uplink, *role);
+                }
+            }
+        }
+        if let Some(pins) = means.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
+            xdp_chain::unpin_program(pins.maps());
+        }
+        self.is_trusted = true;
+        Ok(())
+    }
+
+    /// Has the next [`apply`](Self::apply) attach again what others have detached.
+    pub(crate) fn audit(&mut self) {
+        self.is_trusted = false;
+    }
+
+    /// The next [`apply`](Self::apply) leads everything to new programs; until then the old ones stay
+    /// attached.
+    pub(crate) fn renew(&mut self) {
+        std::mem::take(&mut self.attachments).into_values().for_each(Attachment::leave_to_next);
+    }
+
+    /// Detaches from all of them.
+    pub(crate) fn clear(&mut self) -> BTreeSet<u32> {
+        let mut qdiscs = BTreeSet::new();
+        for (name, attachment) in std::mem::take(&mut self.attachments) {
+            qdiscs.extend(attachment.added_clsact.then_some(attachment.uplink.index));
+            detach(&name, attachment);
+        }
+        qdiscs
+    }
+
+    /// Detaches from those that are not as wanted, and from those an earlier agent was attached to.
+    fn release(&mut self, means: &Means<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
+        let stays = |name: &String, at: &Attachment| {
+            wanted
+                .get(name)
+                .is_some_and(|(uplink, role)| uplink.index == at.uplink.index && *role == at.role)
+        };
+        let gone: Vec<_> = self.attachments.extract_if(.., |name, at| !stays(name, at)).collect();
+        if gone.iter().any(|(_, at)| at.role == Role::Uplink) {
+            self.fallback = None;
+        }
+        for (name, attachment) in gone {
+            detach(&name, attachment);
+        }
+        if let Some(pins) = means.pins.filter(|_| !self.swept) {
+            let of = |only: Option<Role>| -> BTreeSet<u32> {
+                let some =
+                    wanted.values().filter(|(_, role)| only.is_none_or(|only| only == *role));
+                some.map(|(uplink, _)| uplink.index).collect()
+            };
+            let arriving = of(Some(Role::Uplink));
+            pins.keep_links(&arriving, &of(None));
+            remove_filters(pins, means.tag, &arriving, &of(None));
+            self.swept = true;
+        }
+    }
+
+    fn attach(&mut self, means: &mut Means<'_>, name: &str, uplink: &Uplink, role: Role) {
+        let uplink = self.with_fallback(name, uplink);
+        let old = self.attachments.remove(name);
+        let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
+        let before = old.as_ref().map(state);
+        let target = Target { pins: means.pins, tag: means.tag, name, ifindex: uplink.index };
+        let attachment = match old {
+            Some(mut old) => {
+                let lost = !self.is_trusted && old.forget_lost(&target);
+                if lost {
+                    warn!(
+                        "{name}: another process has detached our programs; they are attached again"
+                    );
+                }
+                if lost || old.uplink != uplink || !old.is_whole() && old.tried.elapsed() >= RETRY {
+                    old.uplink = uplink;
+                    old.attach(means.object, &target);
+                } else if !self.is_trusted {
+                    old.restore_order(means.object, &target);
+                }
+                old
+            }
+            None => Attachment::new(means.object, &target, uplink, role),
+        };
+        let hooks = match attachment.ingress {
+            _ if role == Role::Replies => "replies only",
+            Ingress::Native => "native XDP",
+            Ingress::Generic => "generic XDP",
+            Ingress::Tc => "TC ingress",
+            Ingress::None => "no balancer",
+        };
+        let egress = attachment.egress;
+        let is_healthy =
+            attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
+        match &attachment.reason {
+            _ if before == Some(state(&attachment)) => {}
+            None => info!("{name}: {hooks}, egress {egress:?}"),
+            Some(reason) if is_healthy => info!("{name}: {hooks}, egress {egress:?}: {reason}"),
+            Some(reason) => warn!("{name}: {hooks}, egress {egress:?}: {reason}"),
+        }
+        self.attachments.insert(name.to_owned(), attachment);
+    }
+
+    fn with_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
+        let reason = match &self.fallback {
+            None => return uplink.clone(),
+            Some(_) if uplink.xdp != XdpMode::Auto => {
+                return Uplink { keeps_native: false, ..uplink.clone() };
+            }
+            Some((cause, reason)) if cause == name => reason.clone(),
+            Some((cause, _)) => shares_tc_with(cause),
+        };
+        Uplink { xdp: XdpMode::Tc, reason: Some(reason), ..uplink.clone() }
+    }
+}
+
+fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
+    let replies = desired.reply_devices.iter().map(|(name, one)| (name, (one, Role::Replies)));
+    let uplinks = desired.uplinks.iter().map(|(name, one)| (name, (one, Role::Uplink)));
+    replies.chain(uplinks).collect()
+}
+
+fn detach(name: &str, attachment: Attachment) {
+    if let Err(error) = attachment.detach() {
+        warn!("{name}: programs stay attached: {error}");
+    }
+}

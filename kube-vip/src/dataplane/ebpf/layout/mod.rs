@@ -1,0 +1,113 @@
+//! What the keys and values of maps consist of, as each agent leaves it beside its maps, so that
+//! another version can tell what is in them: [`convert`] makes its own of it.
+//!
+//! It is text, a field a line: map, key or value, place and size in bytes, name. That form never
+//! changes.
+//!
+//! ```text
+//! FLOWS4 value 4 2 port
+//! ```
+
+mod convert;
+mod types;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+pub(crate) use self::convert::{Conversion, Misfit};
+pub(crate) use self::types::Types;
+
+/// A field of a key or value; parts of a structure within have a dot in their names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Field {
+    /// Its name; empty for a key or value that is a single number.
+    pub(crate) name: String,
+    /// Where it begins, in bytes.
+    pub(crate) at: usize,
+    /// Bytes.
+    pub(crate) size: usize,
+}
+
+/// The keys and values of a map.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Elements {
+    /// The fields of a key.
+    pub(crate) key: Vec<Field>,
+    /// The fields of a value.
+    pub(crate) value: Vec<Field>,
+}
+
+/// Those of all maps, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Layout(pub(crate) BTreeMap<String, Elements>);
+
+impl Layout {
+    /// Out of its text; nothing where that is none.
+    pub(crate) fn read(text: &str) -> Option<Self> {
+        let mut maps = BTreeMap::<String, Elements>::new();
+        for line in text.lines() {
+            let mut words = line.splitn(5, ' ');
+            let (map, part) = (words.next()?, words.next()?);
+            let mut number = || words.next()?.parse().ok();
+            let (at, size) = (number()?, number()?);
+            let field = Field { name: words.next()?.to_owned(), at, size };
+            let elements = maps.entry(map.to_owned()).or_default();
+            match part {
+                "key" => elements.key.push(field),
+                "value" => elements.value.push(field),
+                _ => return None,
+            }
+        }
+        Some(Self(maps))
+    }
+}
+
+impl fmt::Display for Layout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (map, elements) in &self.0 {
+            for (part, fields) in [("key", &elements.key), ("value", &elements.value)] {
+                for Field { name, at, size } in fields {
+                    writeln!(f, "{map} {part} {at} {size} {name}")?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn fields() -> impl Strategy<Value = Vec<Field>> {
+        let field = ("[a-z_.0-9]{0,12}", 0_usize..9000, 1_usize..9000)
+            .prop_map(|(name, at, size)| Field { name, at, size });
+        proptest::collection::vec(field, 1..8)
+    }
+
+    proptest! {
+        #[test]
+        fn a_layout_is_read_as_it_was_written(
+            maps in proptest::collection::btree_map("[A-Z_0-9]{1,14}", (fields(), fields()), 0..6)
+        ) {
+            let maps = maps.into_iter().map(|(map, (key, value))| (map, Elements { key, value }));
+            let layout = Layout(maps.collect());
+            prop_assert_eq!(Layout::read(&layout.to_string()), Some(layout));
+        }
+
+        #[test]
+        fn any_other_text_is_none_or_one(text in "[A-Z a-z0-9\n]{0,80}") {
+            let _ = Layout::read(&text);
+        }
+    }
+
+    #[test]
+    fn a_line_that_is_cut_short_makes_it_none() {
+        assert!(Layout::read("FLOWS4 value 4 2 port\n").is_some());
+        for text in ["FLOWS4 value 4 2", "FLOWS4", "FLOWS4 other 4 2 port", "FLOWS4 key 4 x port"] {
+            assert_eq!(Layout::read(text), None, "{text}");
+        }
+    }
+}

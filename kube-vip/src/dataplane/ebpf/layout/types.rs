@@ -1,0 +1,186 @@
+//! The fields of the maps' types, out of the object that declares them.
+//!
+//! The kernel has them too, but opens them by number only for who may do everything.
+
+use super::Field;
+use crate::dataplane::ebpf::btf::{Btf, Record, kind};
+
+/// The types of an object.
+pub(crate) struct Types<'a> {
+    /// By number, less one.
+    types: Vec<Type>,
+    btf: Btf<'a>,
+}
+
+enum Type {
+    Number { size: usize },
+    Composite { size: usize, members: Vec<Member> },
+    Array { element: u32, length: usize },
+    Other,
+}
+
+/// Of a structure or union.
+struct Member {
+    name: u32,
+    of: u32,
+    /// In bytes.
+    at: usize,
+}
+
+/// Structures within each other; a type that has itself inside would go on for ever.
+const DEPTH: usize = 16;
+
+impl<'a> Types<'a> {
+    /// Those of an ELF object with 64 bits and this host's byte order; nothing where it has none.
+    pub(crate) fn of(object: &'a [u8]) -> Option<Self> {
+        Self::read(Btf::of(object)?)
+    }
+
+    fn read(btf: Btf<'a>) -> Option<Self> {
+        let read = |record: &Record| {
+            let size = record.size_or_type as usize;
+            let member = |n: usize| {
+                let at = record.data + 12 * n;
+                // With the flag the upper byte is the width of a field of bits, of which we have none.
+                let place = btf.word(at + 8)? & if record.kind_flag { 0x00ff_ffff } else { !0 };
+                Some(Member { name: btf.word(at)?, of: btf.word(at + 4)?, at: place as usize / 8 })
+            };
+            Some(match record.kind {
+                kind::INT | kind::ENUM | kind::ENUM64 => Type::Number { size },
+                kind::ARRAY => Type::Array {
+                    element: btf.word(record.data)?,
+                    length: btf.word(record.data + 8)? as usize,
+                },
+                kind::STRUCT | kind::UNION => Type::Composite {
+                    size,
+                    members: (0..record.count).map(member).collect::<Option<_>>()?,
+                },
+                _ => Type::Other,
+            })
+        };
+        let types = btf.records.iter().map(read).collect::<Option<_>>()?;
+        Some(Self { types, btf })
+    }
+
+    /// The fields of the type with that number; nothing where it has something else than numbers.
+    pub(crate) fn fields(&self, of: u32) -> Option<Vec<Field>> {
+        let mut fields = Vec::new();
+        self.add(of, "", 0, DEPTH, &mut fields)?;
+        Some(fields)
+    }
+
+    fn get(&self, number: u32) -> Option<&Type> {
+        self.types.get((number as usize).checked_sub(1)?)
+    }
+
+    fn add(&self, of: u32, name: &str, at: usize, depth: usize, to: &mut Vec<Field>) -> Option<()> {
+        let Type::Composite { members, .. } = self.get(of)? else {
+            to.push(Field { name: name.to_owned(), at, size: self.size(of, depth)? });
+            return Some(());
+        };
+        let depth = depth.checked_sub(1)?;
+        members.iter().try_for_each(|member| {
+            let own = self.btf.name(member.name)?;
+            let name = if name.is_empty() { own.to_owned() } else { format!("{name}.{own}") };
+            self.add(member.of, &name, at + member.at, depth, to)
+        })
+    }
+
+    fn size(&self, of: u32, depth: usize) -> Option<usize> {
+        match self.get(of)? {
+            Type::Number { size } | Type::Composite { size, .. } => Some(*size),
+            Type::Array { element, length } => {
+                self.size(*element, depth.checked_sub(1)?)?.checked_mul(*length)
+            }
+            Type::Other => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::dataplane::ebpf::btf::MAGIC;
+
+    /// `struct { a: u16, b: struct { c: u8, d: [u32; 3] } }` and what it is made of, by hand.
+    fn example() -> Vec<u8> {
+        let names = b"\0a\0b\0c\0d\0";
+        let info = |kind: u32, count: u32| kind << 24 | count;
+        let types: &[u32] = &[
+            // 1: u16, 2: u8, 3: u32
+            0,
+            info(kind::INT, 0),
+            2,
+            16, //
+            0,
+            info(kind::INT, 0),
+            1,
+            8, //
+            0,
+            info(kind::INT, 0),
+            4,
+            32, //
+            // 4: [u32; 3]
+            0,
+            info(kind::ARRAY, 0),
+            0,
+            3,
+            3,
+            3, //
+            // 5: the inner one, 6: the outer one
+            0,
+            info(kind::STRUCT, 2),
+            16,
+            5,
+            2,
+            0,
+            7,
+            4,
+            32, //
+            0,
+            info(kind::STRUCT, 2),
+            20,
+            1,
+            1,
+            0,
+            3,
+            5,
+            32,
+        ];
+        let length = 4 * types.len() as u32;
+        let header = [MAGIC, 24, 0, length, length, names.len() as u32];
+        let words = header.iter().chain(types).flat_map(|word| word.to_ne_bytes());
+        words.chain(names.iter().copied()).collect()
+    }
+
+    #[test]
+    fn structures_within_are_taken_apart() {
+        let bytes = example();
+        let types = Btf::read(&bytes).and_then(Types::read).expect("types");
+        let field = |name: &str, at, size| Field { name: name.to_owned(), at, size };
+        assert_eq!(
+            types.fields(6),
+            Some(vec![field("a", 0, 2), field("b.c", 4, 1), field("b.d", 8, 12)])
+        );
+        assert_eq!(types.fields(3), Some(vec![field("", 0, 4)]));
+        assert_eq!((types.fields(0), types.fields(7)), (None, None));
+    }
+
+    proptest! {
+        #[test]
+        fn whatever_is_in_an_object_ends(
+            at in 0_usize..200, word: u32, length in 0_usize..200, of in 0_u32..9,
+        ) {
+            let mut bytes = example();
+            let at = at.min(bytes.len() - 4);
+            bytes[at..at + 4].copy_from_slice(&word.to_ne_bytes());
+            bytes.truncate(length.max(4));
+            if let Some(types) = Btf::read(&bytes).and_then(Types::read) {
+                let _ = types.fields(of);
+            }
+            let _ = Btf::of(&bytes);
+        }
+    }
+}

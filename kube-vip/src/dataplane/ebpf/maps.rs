@@ -1,0 +1,328 @@
+//! The maps of the kernel programs.
+
+use std::fs::remove_file;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+
+use aya::Ebpf;
+use aya::maps::{Array, HashMap, LpmTrie, Map, MapData, MapError, PerCpuArray, RingBuf};
+use kube_vip_common::address::Address;
+use kube_vip_common::backend::Backend;
+use kube_vip_common::clock::Clock;
+use kube_vip_common::device::{Device, Mirror};
+use kube_vip_common::egress::Tunnels;
+use kube_vip_common::filter::Filter;
+use kube_vip_common::frontend::{Frontend, FrontendKey};
+use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
+use kube_vip_common::settings::Settings;
+use kube_vip_common::source::Source;
+use kube_vip_common::stats::{BackendTraffic, Count, Traffic};
+use kube_vip_common::vip::Vip;
+use tracing::debug;
+
+use super::affinity::Sessions;
+use super::object::LoadError;
+use super::records::{OfIpv6, Records, Travels};
+use super::sys::map_info;
+use crate::config::Limits;
+
+/// The maps, by the names they have in the kernel.
+pub struct Maps {
+    /// `FILTER`.
+    pub filter: Array<MapData, Filter>,
+    /// `VIPS`.
+    pub vips: HashMap<MapData, Address, Vip>,
+    /// `VIPS` again, for batches.
+    pub vips_fd: OwnedFd,
+    /// `LEASES`, which only the fence writes.
+    leases_fd: OwnedFd,
+    /// `FRONTENDS`.
+    pub frontends: HashMap<MapData, FrontendKey, Frontend>,
+    /// `FRONTENDS` again, for batches.
+    pub frontends_fd: OwnedFd,
+    /// `FRONTEND_IDS`, for batches.
+    pub frontend_ids_fd: OwnedFd,
+    /// `FRONTEND_LIST`, for batches.
+    pub frontend_list_fd: OwnedFd,
+    /// `SOURCE_RANGES`.
+    pub source_ranges: LpmTrie<MapData, Source, u32>,
+    /// `AFFINITIES`, for batches.
+    pub affinities: OwnedFd,
+    /// `TABLE`, the pattern for tables.
+    pub table: MapData,
+    /// `TABLES`.
+    pub tables: MapData,
+    /// `TABLES_SIZED`.
+    pub tables_sized: MapData,
+    /// `BACKENDS`.
+    pub backends: Array<MapData, Backend>,
+    /// `BACKENDS` again, for batches.
+    pub backends_fd: OwnedFd,
+    /// `NODES`.
+    pub nodes: Array<MapData, Node>,
+    /// `PEERS`.
+    pub peers: HashMap<MapData, PeerKey, Peer>,
+    /// `PEER_IPS`.
+    pub peer_ips: HashMap<MapData, Address, Peer>,
+    /// `UPLINKS`.
+    pub uplinks: HashMap<MapData, u32, Uplink>,
+    /// `DEVICES`.
+    pub devices: HashMap<MapData, u32, Device>,
+    /// `VIP_MACS`.
+    pub vip_macs: HashMap<MapData, Address, Uplink>,
+    /// `EGRESS_TUNNELS`.
+    pub egress_tunnels: HashMap<MapData, Address, Tunnels>,
+    /// `MIRROR`.
+    pub mirror: Array<MapData, Mirror>,
+    /// `SETTINGS`.
+    pub settings: Array<MapData, Settings>,
+    /// `CLOCK`; taken by the hand that moves it.
+    pub clock: Option<Array<MapData, Clock>>,
+    /// `FLOWS4` and `HALF4`.
+    pub flows4: [MapData; 2],
+    /// `FLOWS6` and `HALF6`.
+    pub flows6: [MapData; 2],
+    /// Some of what `travels` has.
+    pub(crate) ipv6: Arc<OfIpv6>,
+    /// Records of connections; taken by whoever finds out where their clients are, and by whoever finds out which
+    /// backends these came to.
+    pub records: [Option<Records>; 2],
+    /// What other hosts are told of, and tell; taken by whoever does so.
+    pub travels: Option<Travels>,
+    /// `STATS`.
+    pub stats: PerCpuArray<MapData, Count>,
+    /// `FRONTEND_STATS`.
+    pub frontend_stats: PerCpuArray<MapData, Traffic>,
+    /// `BACKEND_STATS`.
+    pub backend_stats: PerCpuArray<MapData, BackendTraffic>,
+    /// `EVENTS`; taken by whoever reads it.
+    pub events: Option<RingBuf<MapData>>,
+}
+
+/// Every map but the log, which belongs to one load of the programs only.
+pub(crate) const MAP_NAMES: &[&str] = &[
+    "FILTER",
+    "VIPS",
+    "LEASES",
+    "FRONTENDS",
+    "FRONTEND_IDS",
+    "FRONTEND_LIST",
+    "SOURCE_RANGES",
+    "TABLE",
+    "TABLES",
+    "TABLES_SIZED",
+    "BACKENDS",
+    "NODES",
+    "PEERS",
+    "PEER_IPS",
+    "UPLINKS",
+    "DEVICES",
+    "VIP_MACS",
+    "EGRESS_TUNNELS",
+    "MIRROR",
+    "NEXT",
+    "SETTINGS",
+    "CLOCK",
+    "STATS",
+    "FRONTEND_STATS",
+    "BACKEND_STATS",
+    "EVENTS",
+    "EVENT_TIMES",
+    "FLOWS4",
+    "FLOWS6",
+    "REVERSE4",
+    "REVERSE6",
+    "HALF4",
+    "HALF6",
+    "RATES",
+    "AFFINITIES",
+    "FRAGS",
+    "FRAG_KEY",
+    "NAT4",
+    "NAT6",
+    "NAT_CHANGES4",
+    "NAT_CHANGES6",
+    "NAT_PORTS",
+    "STRAYS4",
+    "STRAYS6",
+    "CLIENTS",
+];
+
+impl Maps {
+    /// Takes them out of the programs' hands.
+    pub(crate) fn take(programs: &mut Ebpf) -> Result<Self, LoadError> {
+        let fd = |name| owned_fd(programs, name);
+        let ipv6 = OfIpv6 { nat: fd("NAT6")?, flows: fd("FLOWS6")?, strays: fd("STRAYS6")? };
+        let ipv6 = Arc::new(ipv6);
+        let records = || -> Result<Records, LoadError> {
+            Ok(Records {
+                nat4: fd("NAT4")?,
+                flows4: fd("FLOWS4")?,
+                strays4: fd("STRAYS4")?,
+                ipv6: Arc::clone(&ipv6),
+                stats: fd("STATS")?,
+            })
+        };
+        let (own, records) = ([Some(records()?), Some(records()?)], records()?);
+        Ok(Self {
+            leases_fd: fd("LEASES")?,
+            backends_fd: fd("BACKENDS")?,
+            vips_fd: fd("VIPS")?,
+            frontends_fd: fd("FRONTENDS")?,
+            frontend_ids_fd: fd("FRONTEND_IDS")?,
+            frontend_list_fd: fd("FRONTEND_LIST")?,
+            affinities: fd("AFFINITIES")?,
+            ipv6: Arc::clone(&ipv6),
+            records: own,
+            travels: Some(Travels {
+                records,
+                changes: [
+                    duplicate(programs, "NAT_CHANGES4")?,
+                    duplicate(programs, "NAT_CHANGES6")?,
+                ],
+                sessions: Sessions::default(),
+            }),
+            filter: typed(programs, "FILTER")?,
+            vips: typed(programs, "VIPS")?,
+            frontends: typed(programs, "FRONTENDS")?,
+            source_ranges: typed(programs, "SOURCE_RANGES")?,
+            table: data(programs, "TABLE")?,
+            tables: data(programs, "TABLES")?,
+            tables_sized: data(programs, "TABLES_SIZED")?,
+            backends: typed(programs, "BACKENDS")?,
+            nodes: typed(programs, "NODES")?,
+            peers: typed(programs, "PEERS")?,
+            peer_ips: typed(programs, "PEER_IPS")?,
+            uplinks: typed(programs, "UPLINKS")?,
+            devices: typed(programs, "DEVICES")?,
+            egress_tunnels: typed(programs, "EGRESS_TUNNELS")?,
+            mirror: typed(programs, "MIRROR")?,
+            vip_macs: typed(programs, "VIP_MACS")?,
+            settings: typed(programs, "SETTINGS")?,
+            clock: Some(duplicate(programs, "CLOCK")?),
+            flows4: [data(programs, "FLOWS4")?, data(programs, "HALF4")?],
+            flows6: [data(programs, "FLOWS6")?, data(programs, "HALF6")?],
+            stats: typed(programs, "STATS")?,
+            frontend_stats: typed(programs, "FRONTEND_STATS")?,
+            backend_stats: typed(programs, "BACKEND_STATS")?,
+            events: Some(duplicate(programs, "EVENTS")?),
+        })
+    }
+
+    /// The fence in `LEASES`, which stays usable while the rest of the maps is being written.
+    ///
+    /// # Errors
+    ///
+    /// The descriptor could not be duplicated.
+    pub fn fence(&self) -> Result<crate::dataplane::Fence, LoadError> {
+        let error = |source| LoadError::Map { name: "LEASES", source };
+        let fd = || self.leases_fd.try_clone().map_err(MapError::IoError).map_err(error);
+        let data = MapData::from_fd(fd()?).map_err(error)?;
+        Ok(crate::dataplane::Fence::new(Map::Array(data).try_into().map_err(error)?, fd()?))
+    }
+}
+
+/// The maps whose sizes follow from limits, and their sizes.
+pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)> {
+    let sizes = [
+        // Addresses of frontends, and of backends here.
+        ("VIPS", limits.frontends.saturating_add(limits.backends)),
+        ("FRONTENDS", limits.frontends),
+        ("FRONTEND_LIST", limits.frontends),
+        ("TABLES", limits.frontends),
+        ("TABLES_SIZED", limits.frontends),
+        ("BACKENDS", limits.backends),
+        ("FRONTEND_STATS", limits.frontends),
+        ("BACKEND_STATS", limits.backends),
+        ("FLOWS4", limits.flows),
+        ("REVERSE4", limits.flows),
+        ("STRAYS4", limits.flows),
+        // Both directions of each connection are in these.
+        ("HALF4", limits.half_open.saturating_mul(2)),
+        ("NAT4", limits.nat.saturating_mul(2)),
+        ("CLIENTS", limits.flows),
+    ];
+    sizes.into_iter().chain(of_ipv6(limits))
+}
+
+/// The maps that connections over IPv6 need, and their sizes. Where there is no such VIP they take no memory.
+fn of_ipv6(limits: &Limits) -> [(&'static str, u32); 5] {
+    let size = |size: u32| if limits.ipv6 { size } else { 1 };
+    [
+        ("FLOWS6", size(limits.flows)),
+        ("REVERSE6", size(limits.flows)),
+        ("STRAYS6", size(limits.flows)),
+        // Both directions of each are in these.
+        ("HALF6", size(limits.half_open.saturating_mul(2))),
+        ("NAT6", size(limits.nat.saturating_mul(2))),
+    ]
+}
+
+/// Unpins the IPv6 maps that are too small, so that the next load creates larger ones.
+pub(crate) fn leave_short_maps(pins: &Path, limits: &Limits) {
+    for (name, size) in of_ipv6(limits) {
+        let pin = pins.join(name);
+        let known = MapData::from_pin(&pin).ok();
+        let info = known.and_then(|map| map_info(map.fd().as_fd(), name).ok());
+        if info.is_some_and(|info| info.max_entries < size)
+            && let Err(error) = remove_file(&pin)
+        {
+            debug!("{}: {error}; {name} stays too small", pin.display());
+        }
+    }
+}
+
+/// The map of that name.
+pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a>> {
+    let (Map::Array(data)
+    | Map::PerCpuArray(data)
+    | Map::HashMap(data)
+    | Map::LruHashMap(data)
+    | Map::LpmTrie(data)
+    | Map::ArrayOfMaps(data)
+    | Map::ProgramArray(data)
+    | Map::RingBuf(data)) = programs.map(name)?
+    else {
+        return None;
+    };
+    Some(data.fd().as_fd())
+}
+
+/// The same, for whoever keeps it.
+pub(crate) fn owned_fd(programs: &Ebpf, name: &'static str) -> Result<OwnedFd, LoadError> {
+    let map = map_fd(programs, name).ok_or(LoadError::Missing(name))?;
+    map.try_clone_to_owned()
+        .map_err(|source| LoadError::Map { name, source: MapError::IoError(source) })
+}
+
+fn take(programs: &mut Ebpf, name: &'static str) -> Result<Map, LoadError> {
+    programs.take_map(name).ok_or(LoadError::Missing(name))
+}
+
+/// The map of that name, taken out.
+pub(crate) fn typed<M: TryFrom<Map, Error = MapError>>(
+    programs: &mut Ebpf,
+    name: &'static str,
+) -> Result<M, LoadError> {
+    take(programs, name)?.try_into().map_err(|source| LoadError::Map { name, source })
+}
+
+/// For a map that may be dropped before the programs. Their instructions contain the number of the original
+/// descriptor, so it must stay open for a program that is loaded later.
+fn duplicate<M: TryFrom<Map, Error = MapError>>(
+    programs: &Ebpf,
+    name: &'static str,
+) -> Result<M, LoadError> {
+    MapData::from_fd(owned_fd(programs, name)?)
+        .and_then(Map::from_map_data)
+        .and_then(M::try_from)
+        .map_err(|source| LoadError::Map { name, source })
+}
+
+fn data(programs: &mut Ebpf, name: &'static str) -> Result<MapData, LoadError> {
+    match take(programs, name)? {
+        Map::Array(data) | Map::ArrayOfMaps(data) | Map::LruHashMap(data) => Ok(data),
+        _ => Err(LoadError::Missing(name)),
+    }
+}

@@ -1,0 +1,37 @@
+//! The eBPF data plane: loads and attaches the programs, and keeps their maps in sync with the plan.
+
+pub(super) mod affinity;
+pub(super) mod attach;
+pub(super) mod btf;
+pub(crate) mod cgroup;
+pub(super) mod cleanup;
+pub(super) mod clock;
+pub(super) mod closed_port;
+pub(super) mod context_tags;
+pub mod counters;
+pub(super) mod devices;
+pub(super) mod dry_run;
+pub(super) mod frontend_cache;
+pub(crate) mod hidden_pins;
+pub(super) mod history;
+pub(super) mod ids;
+pub(super) mod interfaces;
+pub(super) mod ipv6;
+pub(super) mod kernel;
+pub(super) mod layout;
+pub(super) mod liveness;
+pub(super) mod maps;
+pub(super) mod object;
+pub(super) mod pins;
+pub(super) mod preload;
+pub(super) mod records;
+pub(super) mod remedy;
+pub(super) mod signal_mask;
+pub(super) mod snapshot;
+pub(super) mod sync;
+pub(super) mod sys;
+pub(super) mod table_pins;
+pub(super) mod tables;
+pub(super) mod takeover;
+pub(super) mod vacated;
+pub(super) mod xdp_chain;

@@ -1,0 +1,488 @@
+//! Where maps and links outlive the agent: `/sys/fs/bpf/kube-vip/<instance>/v<layout>/`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use aya::maps::MapData;
+use kube_vip_common::LAYOUT_VERSION;
+use nix::net::if_::if_indextoname;
+use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
+use tracing::warn;
+
+use super::attach::chain;
+use super::maps::MAP_NAMES;
+use super::sys::{self, MapInfo, map_info};
+use super::table_pins::TablePins;
+use super::{hidden_pins, xdp_chain};
+
+/// Where bpffs is mounted.
+const BPFFS: &str = "/sys/fs/bpf";
+
+/// Marks an interface whose clsact qdisc is ours.
+const CLSACT: &str = "clsact";
+
+/// Marks an interface with programs at clsact, which no link tells of.
+const FILTER: &str = "egress-clsact";
+
+/// What the links of XDP programs are pinned as, the better first.
+pub(crate) const ARRIVING: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
+pub(crate) const XDP_NATIVE: &str = "xdp-native";
+pub(crate) const XDP_GENERIC: &str = "xdp-generic";
+
+/// What the links at TCX are pinned as. A version without TC ingress deletes unknown directories when it takes over,
+/// so a downgrade does not leave that program attached.
+pub(crate) const TCX_INGRESS: &str = "ingress/tcx";
+pub(crate) const TCX_EGRESS: &str = "egress-tcx";
+const INGRESS: &str = "ingress";
+
+/// Holds a directory named after the fingerprint of the running programs.
+const OBJECT: &str = "object";
+
+/// Where a data plane is made that takes over from another one.
+const NEXT: &str = "next";
+
+/// Where one of those is that was not finished, but had taken over already.
+const LAST: &str = "last";
+
+/// In either of them: packets come to its programs.
+const LIVE: &str = "live";
+
+/// The pins of one instance.
+#[derive(Clone, Debug)]
+pub(crate) struct Pins {
+    instance: PathBuf,
+    version: PathBuf,
+}
+
+impl fmt::Display for Pins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.instance.display().fmt(f)
+    }
+}
+
+impl Pins {
+    /// The pins of that instance, of this layout; nothing where bpffs is not mounted.
+    pub(crate) fn of(instance: &str) -> Option<Self> {
+        if !Self::are_possible() {
+            return None;
+        }
+        let instance = Self::all().join(instance);
+        let version = instance.join(format!("v{LAYOUT_VERSION}"));
+        Some(Self { instance, version })
+    }
+
+    /// Whether bpffs is mounted.
+    pub(crate) fn are_possible() -> bool {
+        statfs(BPFFS).is_ok_and(|fs| fs.filesystem_type() == BPF_FS_MAGIC)
+    }
+
+    /// The device number of bpffs, which tells one mount from another.
+    pub(crate) fn device() -> Option<u64> {
+        std::fs::metadata(BPFFS).ok().filter(|_| Self::are_possible()).map(|it| it.dev())
+    }
+
+    /// Whether any instance has pinned an XDP link of that interface.
+    pub(crate) fn has_xdp_link(ifindex: u32) -> bool {
+        let mut places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
+        places.any(|place| ARRIVING.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
+    }
+
+    /// The ids of the programs that the pinned links of all instances attach at a hook of an interface.
+    pub(crate) fn attached_programs(hook: &str, ifindex: u32) -> Vec<u32> {
+        let places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
+        places
+            .filter_map(|place| link_field(&place.join(format!("{hook}-{ifindex}")), "prog_id:"))
+            .collect()
+    }
+
+    /// The instances that anything is pinned of; none where bpffs is not mounted.
+    ///
+    /// # Errors
+    ///
+    /// The directory cannot be read.
+    pub(crate) fn instances() -> io::Result<BTreeSet<String>> {
+        match std::fs::read_dir(Self::all()) {
+            Ok(entries) => {
+                let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
+                names.filter_map(Result::transpose).collect()
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The directory of all instances.
+    pub(crate) fn all() -> PathBuf {
+        Path::new(BPFFS).join("kube-vip")
+    }
+
+    /// The directories of the instances.
+    pub(crate) fn everybody() -> Vec<PathBuf> {
+        entries(&Self::all())
+    }
+
+    /// Whether an earlier agent left anything, of whatever layout.
+    pub(crate) fn anything(&self) -> bool {
+        self.instance.exists()
+    }
+
+    /// The directory maps are pinned in.
+    pub(crate) fn maps(&self) -> &PathBuf {
+        &self.version
+    }
+
+    /// Where the link of an interface is pinned. Interface names may hold dots, which bpffs keeps
+    /// for itself, so it goes by number.
+    pub(crate) fn link(&self, hook: &str, ifindex: u32) -> PathBuf {
+        self.version.join(format!("{hook}-{ifindex}"))
+    }
+
+    /// Whether the link that is pinned for an interface attaches nothing any more: somebody has
+    /// detached it. Where none is pinned that is not known.
+    pub(crate) fn is_detached(&self, hook: &str, ifindex: u32) -> bool {
+        is_detached(&self.link(hook, ifindex))
+    }
+
+    /// Where the link of a program for sockets is pinned, by the number of its cgroup.
+    pub(crate) fn socket_link(&self, program: &str, cgroup: u64) -> PathBuf {
+        self.version.join(format!("{program}-{cgroup}"))
+    }
+
+    /// Where links of that program at other cgroups are pinned.
+    pub(crate) fn other_socket_links(&self, program: &str, cgroup: Option<u64>) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(&self.version).into_iter().flatten().filter_map(Result::ok);
+        let number = |name: &str| -> Option<u64> {
+            name.strip_prefix(program)?.strip_prefix('-')?.parse().ok()
+        };
+        let other = |name: &str| number(name).is_some_and(|number| Some(number) != cgroup);
+        entries
+            .filter(|entry| entry.file_name().to_str().is_some_and(other))
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    /// Remembers that the interface's clsact qdisc is ours, for whoever comes after a `kill -9`.
+    /// bpffs holds no files but pins, so it is a directory.
+    pub(crate) fn note_qdisc(&self, ifindex: u32) {
+        let _ = std::fs::create_dir(self.link(CLSACT, ifindex));
+    }
+
+    /// The interfaces whose clsact qdisc is ours.
+    pub(crate) fn qdiscs(&self) -> BTreeSet<u32> {
+        let versions = entries(&self.instance).into_iter();
+        versions.flat_map(|version| numbers(&version, CLSACT)).collect()
+    }
+
+    /// Remembers that the egress program is at the interface's clsact.
+    pub(crate) fn note_filter(&self, ifindex: u32) {
+        let _ = std::fs::create_dir(self.link(FILTER, ifindex));
+    }
+
+    /// The interfaces that have had programs at clsact.
+    pub(crate) fn filters(&self) -> BTreeSet<u32> {
+        entries(&self.instance).iter().flat_map(|version| numbers(version, FILTER)).collect()
+    }
+
+    /// Records which programs run, for [`has_other_object`].
+    pub(crate) fn note_object(&self, fingerprint: &str) {
+        let directory = self.version.join(OBJECT);
+        let _ = remove_tree(&directory);
+        let _ = std::fs::create_dir_all(directory.join(fingerprint));
+    }
+
+    /// Removes the links of interfaces that are not among these. That detaches what
+    /// an earlier agent attached there.
+    pub(crate) fn keep_links(&self, ingress: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
+        if let Err(error) = xdp_chain::leave_all(&self.version, |index| ingress.contains(&index)) {
+            warn!("an XDP program stays attached: {}", chain(&error));
+        }
+        for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
+            for ifindex in numbers(&self.version, hook).into_iter().filter(|it| !kept.contains(it))
+            {
+                let link = self.link(hook, ifindex);
+                if let Err(error) = std::fs::remove_file(&link) {
+                    warn!("failed to remove {}: {error}", link.display());
+                }
+            }
+        }
+    }
+
+    /// Makes the directory.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn create(&self) -> io::Result<()> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.version)
+    }
+
+    /// Makes sure that nobody else can pin anything there, or take out what is pinned: where bpffs is mounted
+    /// without a mode everybody may write, and could have made the directories first.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn close_to_others(&self) -> io::Result<()> {
+        [&Self::all(), &self.instance].into_iter().try_for_each(|directory| close(directory))
+    }
+
+    /// What earlier agents left, the older first. A data plane whose making was interrupted is gone,
+    /// unless packets came to it already.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn left(&self) -> io::Result<Vec<Leftover>> {
+        let [next, last] = [NEXT, LAST].map(|name| self.instance.join(name));
+        if next.join(LIVE).exists() {
+            remove_tree(&last)?;
+            std::fs::rename(&next, &last)?;
+        } else {
+            remove_tree(&next)?;
+        }
+        let all = entries(&self.instance).into_iter();
+        let (mut left, empty): (Vec<_>, Vec<_>) = all.partition(|path| path.join("VIPS").exists());
+        empty.iter().try_for_each(|path| remove_tree(path))?;
+        left.sort_by_key(|path| *path == last);
+        Ok(left.into_iter().map(Leftover).collect())
+    }
+
+    /// Whether that is all there is, and in the place where this agent has its own.
+    pub(crate) fn are(&self, left: &[Leftover]) -> bool {
+        matches!(left, [one] if one.0 == self.version)
+    }
+
+    /// The place where one is made that takes over.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn next(&self) -> io::Result<Self> {
+        let next = Self { instance: self.instance.clone(), version: self.instance.join(NEXT) };
+        next.create()?;
+        Ok(next)
+    }
+
+    /// Takes out all that is pinned there.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn empty(&self) -> io::Result<()> {
+        remove_tree(&self.version)?;
+        self.create()
+    }
+
+    /// Notes that packets come to it from now on.
+    ///
+    /// # Errors
+    ///
+    /// The file system's.
+    pub(crate) fn go_live(&self) -> io::Result<()> {
+        std::fs::create_dir(self.version.join(LIVE))
+    }
+
+    /// Puts `next` in the place of what was left, whose links it takes over.
+    ///
+    /// # Errors
+    ///
+    /// The file system's; the next agent finds what is needed to do it then.
+    pub(crate) fn put_in_place(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
+        for Leftover(old) in left {
+            // Links, and what is noted of interfaces; no map has a dash in its name.
+            for path in entries(old) {
+                let name = path.file_name().unwrap_or_default();
+                if name == INGRESS || name.as_encoded_bytes().contains(&b'-') {
+                    std::fs::rename(&path, next.version.join(name))?;
+                }
+            }
+            remove_tree(old)?;
+        }
+        std::fs::rename(&next.version, &self.version)?;
+        std::fs::remove_dir(self.version.join(LIVE))
+    }
+
+    /// Whether each pinned map is of the type and size of the one given by that name. aya takes over
+    /// whatever it finds at a pin, so this is asked first.
+    pub(crate) fn fit(&self, wanted: impl Fn(&str) -> Option<MapInfo>) -> bool {
+        MAP_NAMES.iter().all(|name| {
+            let pinned = MapData::from_pin(self.version.join(name)).ok();
+            let pinned = pinned.and_then(|it| map_info(it.fd().as_fd(), "a pinned map").ok());
+            let both = pinned.zip(wanted(name));
+            both.is_some_and(|(pinned, wanted)| pinned.shape() == wanted.shape())
+        })
+    }
+
+    /// Removes what other layouts and this one left, links first: what they attach goes with them.
+    ///
+    /// # Errors
+    ///
+    /// The first entry that could not be removed; the others are.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        for version in entries(&self.instance) {
+            if let Err(error) = xdp_chain::leave_all(&version, |_| false) {
+                warn!("{}: {}", version.display(), chain(&error));
+            }
+        }
+        let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
+        if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
+            hidden_pins::forget(instance);
+        }
+        // Shared with other instances: goes with the last one.
+        if let Some(parent) = self.instance.parent() {
+            let _ = std::fs::remove_dir(parent);
+        }
+        result
+    }
+
+    /// The same for what a start leaves that had too few file descriptors: a directory takes one to be read.
+    fn remove_named(&self, error: io::Error) -> io::Result<()> {
+        for name in MAP_NAMES {
+            let _ = std::fs::remove_file(self.version.join(name));
+        }
+        let _ = std::fs::remove_dir(&self.version);
+        match std::fs::remove_dir(&self.instance) {
+            Err(_) if self.instance.exists() => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether programs and maps can outlive the agent.
+pub(crate) fn can_pin() -> bool {
+    Pins::are_possible()
+}
+
+/// What an earlier agent left, of whatever version.
+#[derive(Clone, Debug)]
+pub(crate) struct Leftover(PathBuf);
+
+impl Leftover {
+    /// The directory.
+    pub(crate) fn place(&self) -> &PathBuf {
+        &self.0
+    }
+
+    /// Where a map of that name would be.
+    pub(crate) fn map(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Its tables.
+    pub(crate) fn tables(&self) -> TablePins {
+        TablePins::at(&self.0)
+    }
+
+    /// The pinned links of the programs at that hook, each with the number behind its name.
+    pub(crate) fn links(&self, hook: &str) -> Vec<(u64, PathBuf)> {
+        let link = |number: u64| (number, self.0.join(format!("{hook}-{number}")));
+        numbers(&self.0, hook).into_iter().map(link).collect()
+    }
+
+    /// The interfaces with an egress program at clsact.
+    pub(crate) fn filters(&self) -> Vec<u32> {
+        numbers(&self.0, FILTER)
+    }
+}
+
+/// Whether a pinned link attaches nothing any more. Where none is pinned that is not known.
+pub(crate) fn is_detached(link: &Path) -> bool {
+    // 0 without an interface: `bpf_xdp_link_show_fdinfo`, `tcx_link_fdinfo`.
+    link_field(link, "ifindex:") == Some(0)
+}
+
+/// A number from the fdinfo of a pinned link.
+fn link_field(link: &Path, field: &str) -> Option<u32> {
+    let link = sys::pinned(link).ok()?;
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", link.as_raw_fd())).ok()?;
+    info.lines().find_map(|line| line.strip_prefix(field)?.trim().parse().ok())
+}
+
+/// Whether the programs over the maps in `place` are known to have another fingerprint.
+pub(crate) fn has_other_object(place: &Path, fingerprint: &str) -> bool {
+    entries(&place.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
+}
+
+/// The name of an interface, unless it is gone.
+pub(crate) fn interface_name(ifindex: u32) -> Option<String> {
+    if_indextoname(ifindex).ok()?.into_string().ok().filter(|name| !name.is_empty())
+}
+
+/// What is in a directory; nothing where it cannot be read.
+pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
+    entries.map(|entry| entry.path()).collect()
+}
+
+/// The numbers behind that name and a dash in a directory.
+pub(crate) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
+    let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
+    let number = |path: &PathBuf| {
+        path.file_name()?.to_str()?.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
+    };
+    entries(&directory.join(subdirectory)).iter().filter_map(number).collect()
+}
+
+/// Closes a directory to others. One that another user has made goes, with what he has pinned there.
+fn close(directory: &Path) -> io::Result<()> {
+    let found = match std::fs::symlink_metadata(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    if found.uid() != 0 || !found.is_dir() {
+        warn!("{} was made by user {} and is removed", directory.display(), found.uid());
+        return if found.is_dir() {
+            remove_tree(directory)
+        } else {
+            std::fs::remove_file(directory)
+        };
+    }
+    if found.mode() & 0o077 == 0 {
+        return Ok(());
+    }
+    match std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700)) {
+        // Nobody else could write there.
+        Err(_) if found.mode() & 0o022 == 0 => Ok(()),
+        result => result,
+    }
+}
+
+fn remove_tree(path: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::chown;
+
+    use super::*;
+    use crate::testing::TempDir;
+
+    #[test]
+    fn directories_are_closed_and_those_of_others_are_gone() {
+        let dir = TempDir::new();
+        if fs::metadata(dir.path()).unwrap().uid() != 0 {
+            return;
+        }
+        let [own, theirs, link] = ["own", "theirs", "link"].map(|name| dir.path().join(name));
+        for path in [&own, &theirs] {
+            fs::create_dir_all(path.join("default")).unwrap();
+            fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+        }
+        chown(&theirs, Some(65534), None).unwrap();
+        std::os::unix::fs::symlink(&own, &link).unwrap();
+        for path in [&own, &theirs, &link, &dir.path().join("none")] {
+            close(path).unwrap();
+        }
+        assert_eq!(fs::metadata(&own).unwrap().mode() & 0o777, 0o700);
+        assert!(own.join("default").exists() && !theirs.exists() && !link.exists());
+    }
+}

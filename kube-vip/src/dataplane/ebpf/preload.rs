@@ -1,0 +1,92 @@
+//! Loads the programs in the background while the agent still waits for its configuration.
+
+use std::fs::rename;
+
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tracing::debug;
+
+use super::attach::chain;
+use super::object::{Hook, Object};
+use super::pins::Pins;
+use crate::config::Limits;
+
+/// Programs that the kernel is looking at.
+pub struct First {
+    hook: Hook,
+    pins: Pins,
+    limits: Limits,
+    task: JoinHandle<Option<Object>>,
+}
+
+/// Programs that nobody has put in place yet.
+pub struct Begun {
+    pins: Pins,
+    limits: Limits,
+    object: Object,
+}
+
+impl First {
+    /// Begins with maps of the likely sizes; not where an earlier agent has left programs, nor where nothing can
+    /// take their place later. Nobody else may begin with the same instance.
+    pub fn begin(instance: &str, limits: &Limits) -> Option<Self> {
+        Self::begin_for(Hook::Tc, instance, limits)
+    }
+
+    /// As [`begin`](Self::begin), for the hook that the host is likely to use.
+    pub fn begin_for(hook: Hook, instance: &str, limits: &Limits) -> Option<Self> {
+        let pins = Pins::of(instance).filter(|pins| pins.close_to_others().is_ok());
+        let pins = pins.filter(|pins| !pins.anything())?.next().ok()?;
+        let limits = limits.clone();
+        let (of, maps) = (limits.clone(), pins.clone());
+        let task = spawn_blocking(move || load(hook, &of, &maps));
+        Some(Self { hook, pins, limits, task })
+    }
+
+    /// Starts over if the limits differ from the expected ones.
+    #[must_use]
+    pub fn resize(self, limits: &Limits) -> Self {
+        let limits = limits.clone();
+        if limits == self.limits {
+            return self;
+        }
+        let Self { hook, pins, task: before, .. } = self;
+        let (of, maps, runtime) = (limits.clone(), pins.clone(), Handle::current());
+        let task = spawn_blocking(move || {
+            drop(runtime.block_on(before));
+            maps.empty()
+                .inspect_err(|error| debug!("failed to preload the programs: {error}"))
+                .ok()?;
+            load(hook, &of, &maps)
+        });
+        Self { hook, pins, limits, task }
+    }
+
+    /// Waits for them. After a failure, the regular load reports the error.
+    pub async fn finish(self) -> Option<Begun> {
+        let Self { pins, limits, task, .. } = self;
+        let object = task.await.ok()??;
+        Some(Begun { pins, limits, object })
+    }
+
+    /// Takes them out of the kernel.
+    pub async fn discard(self) {
+        let pins = self.pins.clone();
+        let _ = self.task.await;
+        // Nothing else is there: it is the agent's first start.
+        let _ = pins.remove();
+    }
+}
+
+fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
+    let loaded = Object::load_for(hook, limits, Some(pins.maps()));
+    loaded.inspect_err(|error| debug!("failed to preload the programs: {}", chain(error))).ok()
+}
+
+impl Begun {
+    /// Makes them those of an agent, where they have the right sizes.
+    pub(crate) fn put_in_place(self, pins: &Pins, limits: &Limits) -> Option<Object> {
+        let fits = self.limits == *limits;
+        (fits && rename(self.pins.maps(), pins.maps()).is_ok()).then_some(self.object)
+    }
+}

@@ -1,0 +1,110 @@
+//! What is delivered here (`FLOWS4`, `FLOWS6`), and what is elsewhere (`STRAYS4`, `STRAYS6`).
+
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use kube_vip_common::stray::Stray;
+
+use super::ip_version::{Version, flow};
+use super::{FLOWS, Flow, Put, Recorded, STRAYS};
+use crate::dataplane::ebpf::sys::{self, SysError};
+
+/// Hosts learn of a connection's age in whole seconds, and some time after it was said.
+const UNSURE: u32 = 3;
+
+/// Whether a connection that began in the first of these seconds is surely another one than that which
+/// began in the second, with the same ports.
+fn is_newer(one: u32, other: u32) -> bool {
+    one != 0 && other != 0 && one > other.saturating_add(UNSURE)
+}
+
+/// Those that have not ended.
+pub(super) fn live<V: Version>(
+    map: &OwnedFd,
+    each: &mut impl FnMut(Recorded),
+) -> Result<(), SysError> {
+    sys::read_batches(map.as_fd(), FLOWS, |keys: &[V::Tuple], values: &[V::Endpoint]| {
+        for (key, endpoint) in keys.iter().zip(values) {
+            if let Some(since) = V::since(endpoint) {
+                each(Recorded { flow: flow::<V>(key), since });
+            }
+        }
+    })
+}
+
+pub(super) fn get<V: Version>(
+    map: &OwnedFd,
+    key: &V::Tuple,
+) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
+    let found = sys::lookup::<_, V::Endpoint>(map.as_fd(), FLOWS, key)?;
+    Ok(found.map(|endpoint| {
+        let (server, since) = V::server(&endpoint);
+        (flow::<V>(key), server, since)
+    }))
+}
+
+pub(super) fn all<V: Version>(
+    map: &OwnedFd,
+    each: &mut impl FnMut(&Flow, SocketAddr, u32),
+) -> Result<(), SysError> {
+    sys::read_batches(map.as_fd(), FLOWS, |keys: &[V::Tuple], values: &[V::Endpoint]| {
+        for (key, endpoint) in keys.iter().zip(values) {
+            let (server, stamp) = V::server(endpoint);
+            each(&flow::<V>(key), server, stamp);
+        }
+    })
+}
+
+pub(super) fn put_strays<'a, V: Version>(
+    flows: &OwnedFd,
+    strays: &OwnedFd,
+    told: impl Iterator<Item = &'a Recorded>,
+    node: u32,
+) -> Result<Vec<Recorded>, SysError> {
+    let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
+    for Recorded { flow, since } in told {
+        let key = V::tuple(flow.client, flow.vip, flow.protocol);
+        let (here, other) = rivals::<V>(flows, strays, &key, node)?;
+        let last = here.max(other).unwrap_or(0);
+        if is_newer(last, *since) {
+            newer.push(Recorded { flow: *flow, since: last });
+            continue;
+        }
+        if here.is_some_and(|here| is_newer(*since, here)) {
+            sys::remove(flows.as_fd(), FLOWS, &key)?;
+        }
+        keys.push(key);
+        values.push(Stray { node, since: *since });
+    }
+    sys::update_batch(strays.as_fd(), STRAYS, &keys, &values)?;
+    Ok(newer)
+}
+
+pub(super) fn offer_stray<V: Version>(
+    flows: &OwnedFd,
+    strays: &OwnedFd,
+    told: &Recorded,
+    node: u32,
+) -> Result<(Put, Option<Recorded>), SysError> {
+    let Recorded { flow, since } = *told;
+    let key = V::tuple(flow.client, flow.vip, flow.protocol);
+    let (here, other) = rivals::<V>(flows, strays, &key, node)?;
+    if let Some(last) = here.max(other) {
+        return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
+    }
+    // Without an age the record gives way to any other host's.
+    sys::update(strays.as_fd(), STRAYS, &key, &Stray { node, since: 0 })?;
+    Ok((Put::Written, None))
+}
+
+/// When connections with the same ports began: one here, and one on another host than `node`.
+fn rivals<V: Version>(
+    flows: &OwnedFd,
+    strays: &OwnedFd,
+    key: &V::Tuple,
+    node: u32,
+) -> Result<(Option<u32>, Option<u32>), SysError> {
+    let here = sys::lookup::<_, V::Endpoint>(flows.as_fd(), FLOWS, key)?;
+    let other = sys::lookup::<_, Stray>(strays.as_fd(), STRAYS, key)?;
+    Ok((here.and_then(|it| V::since(&it)), other.filter(|it| it.node != node).map(|it| it.since)))
+}

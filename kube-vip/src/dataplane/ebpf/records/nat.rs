@@ -1,0 +1,162 @@
+//! What is translated here: `NAT4`, `NAT6`.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use kube_vip_common::nat::REPLY;
+
+use super::ip_version::{Direction, Version, flow, link, words};
+use super::{Flow, Link, NAT, Put, Translation};
+use crate::dataplane::ebpf::sys::{self, SysError};
+
+pub(super) fn get<V: Version>(
+    map: &OwnedFd,
+    key: &V::Tuple,
+) -> Result<Option<Translation>, SysError> {
+    let read = |key: &V::Tuple| sys::lookup::<_, V::Nat>(map.as_fd(), NAT, key);
+    let Some(nat) = read(key)? else { return Ok(None) };
+    let (direction, protocol) = (V::direction(&nat), V::parts(key).2);
+    if direction.flags & REPLY == 0 {
+        return whole::<V>(map, key, &direction);
+    }
+    let key = V::tuple(direction.destination, direction.source, protocol);
+    let Some(nat) = read(&key)? else { return Ok(None) };
+    whole::<V>(map, &key, &V::direction(&nat))
+}
+
+/// A flow by its direction to the backend.
+fn whole<V: Version>(
+    map: &OwnedFd,
+    key: &V::Tuple,
+    there: &Direction,
+) -> Result<Option<Translation>, SysError> {
+    let flow = flow::<V>(key);
+    if there.flags & REPLY != 0 || there.source.ip() != flow.vip.ip() {
+        return Ok(None);
+    }
+    let back = V::tuple(there.destination, there.source, flow.protocol);
+    let back = sys::lookup::<_, V::Nat>(map.as_fd(), NAT, &back)?;
+    let back = back.map(|nat| V::direction(&nat));
+    // Another connection has its place by now.
+    let back = back.filter(|back| back.destination == flow.client && back.source == flow.vip);
+    let Some(back) = back else { return Ok(None) };
+    Ok(Some(Translation {
+        flow,
+        port: there.source.port(),
+        server: there.destination,
+        backend: there.backend,
+        state: there.state,
+        seen: there.seen,
+        to_client: link(&back),
+        to_server: link(there),
+    }))
+}
+
+pub(super) fn all<V: Version>(
+    map: &OwnedFd,
+    wanted: &mut bool,
+    each: &mut impl FnMut(Vec<Translation>) -> bool,
+) -> Result<(), SysError> {
+    let mut failed = Ok(());
+    sys::read_batches(map.as_fd(), NAT, |keys: &[V::Tuple], values: &[V::Nat]| {
+        if !*wanted {
+            return;
+        }
+        let mut some = Vec::new();
+        for (key, nat) in keys.iter().zip(values) {
+            match whole::<V>(map, key, &V::direction(nat)) {
+                Ok(whole) => some.extend(whole),
+                Err(error) => failed = Err(error),
+            }
+        }
+        *wanted = some.is_empty() || each(some);
+    })?;
+    failed
+}
+
+/// A flow that this host knows and, as another one tells, has come further there.
+fn follow<V: Version>(
+    map: &OwnedFd,
+    known: &Translation,
+    to: &Translation,
+) -> Result<Put, SysError> {
+    let same = (known.port, known.server) == (to.port, to.server);
+    let further = known.state != to.state && known.state & to.state == known.state;
+    if !same || !further {
+        return Ok(Put::Kept);
+    }
+    put::<V>(map, &Translation { state: to.state, ..*known }, false)
+}
+
+pub(super) fn lead_back<V: Version>(
+    map: &OwnedFd,
+    ways: &BTreeMap<IpAddr, (Link, bool)>,
+) -> Result<usize, SysError> {
+    // Replies whose link is known, and is another than it should be.
+    let replies = |each: &mut dyn FnMut(&V::Tuple, &Direction, Link)| {
+        sys::read_batches(map.as_fd(), NAT, |keys: &[V::Tuple], values: &[V::Nat]| {
+            for (key, nat) in keys.iter().zip(values) {
+                let to = V::direction(nat);
+                if let Some(known) = link(&to).filter(|_| to.flags & REPLY != 0) {
+                    each(key, &to, known);
+                }
+            }
+        })
+    };
+    let mut routers = Vec::new();
+    replies(&mut |_, to, known| match ways.get(&to.destination.ip()) {
+        Some((link, true)) if *link != known && !routers.contains(&(known, *link)) => {
+            routers.push((known, *link));
+        }
+        _ => {}
+    })?;
+    let mut moved = Vec::new();
+    replies(&mut |key, to, known| {
+        let own = ways.get(&to.destination.ip()).map(|(link, _)| *link);
+        let routed = || routers.iter().find(|(old, _)| *old == known).map(|(_, new)| *new);
+        if let Some(link) = own.or_else(routed).filter(|link| *link != known) {
+            moved.push((*key, link));
+        }
+    })?;
+    for (key, link) in &moved {
+        if let Some(nat) = sys::lookup::<_, V::Nat>(map.as_fd(), NAT, key)? {
+            let to = Direction { ifindex: link.interface, link: words(link), ..V::direction(&nat) };
+            sys::update(map.as_fd(), NAT, key, &V::nat(&to))?;
+        }
+    }
+    Ok(moved.len())
+}
+
+pub(super) fn put<V: Version>(
+    map: &OwnedFd,
+    to: &Translation,
+    keeps: bool,
+) -> Result<Put, SysError> {
+    let Flow { client, vip, protocol } = to.flow;
+    let source = SocketAddr::new(vip.ip(), to.port);
+    let link = |link: Option<Link>| link.map_or((0, [0; 3]), |link| (link.interface, words(&link)));
+    let direction = |source, destination, (ifindex, link), flags| {
+        let Translation { backend, seen, state, .. } = *to;
+        V::nat(&Direction { source, destination, backend, seen, ifindex, link, state, flags })
+    };
+    let there = direction(source, to.server, link(to.to_server), 0);
+    let back = direction(vip, client, link(to.to_client), REPLY);
+    let there_key = V::tuple(client, vip, protocol);
+    let back_key = V::tuple(to.server, source, protocol);
+    if keeps {
+        if let Some(known) = get::<V>(map, &there_key)? {
+            return follow::<V>(map, &known, to);
+        }
+        // The port's user first: without it the other direction would lead to somebody else.
+        let free = sys::insert(map.as_fd(), NAT, &back_key, &back)?;
+        let written = free && sys::insert(map.as_fd(), NAT, &there_key, &there)?;
+        if free && !written {
+            sys::remove(map.as_fd(), NAT, &back_key)?;
+        }
+        return Ok(if written { Put::Written } else { Put::Kept });
+    }
+    sys::update(map.as_fd(), NAT, &back_key, &back)?;
+    sys::update(map.as_fd(), NAT, &there_key, &there)?;
+    Ok(Put::Written)
+}

@@ -1,0 +1,154 @@
+//! `BACKENDS`.
+
+use std::borrow::Cow;
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+
+use kube_vip_base::reuse;
+use kube_vip_common::backend::{Backend, DOWN, IN_USE};
+
+use super::backend_refs::Touched;
+use super::{Mirror, SyncError, server};
+use crate::config::TransportAddr;
+use crate::dataplane::ebpf::maps::Maps;
+use crate::dataplane::ebpf::tables::{Entry, Recipe};
+use crate::dataplane::ebpf::{counters, sys};
+use crate::plan::{self, DataPlane, Frontend, Way};
+
+impl Mirror {
+    /// Gives every usable backend of these a number and returns the tables that should be.
+    pub(super) fn add_backends(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        changed: &[(TransportAddr, Arc<Frontend>)],
+    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
+        let mut new = Vec::new();
+        let recipes = self.number_backends(desired, changed, &mut new).and_then(|recipes| {
+            let ids: Vec<u32> = new.iter().map(|(_, id, _)| *id).collect();
+            let values: Vec<Backend> = new.iter().map(|(.., value)| *value).collect();
+            for id in ids.iter().filter(|id| self.backends.was_anothers(**id)) {
+                counters::clear(&mut maps.backend_stats, *id);
+            }
+            sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?;
+            Ok(recipes)
+        });
+        if recipes.is_err() {
+            // A number that was not written must not be taken for known the next time.
+            for (server, ..) in &new {
+                self.backends.release(server);
+            }
+        }
+        recipes
+    }
+
+    fn number_backends(
+        &mut self,
+        desired: &DataPlane,
+        changed: &[(TransportAddr, Arc<Frontend>)],
+        new: &mut Vec<(TransportAddr, u32, Backend)>,
+    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
+        let mut recipes = Vec::with_capacity(changed.len());
+        for (port, frontend) in changed {
+            let backends = frontend.served_by();
+            let mut entries = Vec::with_capacity(backends.len());
+            self.partial.remove(port);
+            for (address, backend) in backends.iter() {
+                let Some(name) = usable(backend) else { continue };
+                let Some(node) = self.node_id(desired, &name) else {
+                    self.partial.insert(*port);
+                    continue;
+                };
+                let server = server(port.2, *address);
+                let node = node as u16;
+                let id = match self.backends.get(&server) {
+                    Some(id) => id,
+                    None => {
+                        let id = self.backends.take(server, "backends")?;
+                        new.push((server, id, value(&server, IN_USE)));
+                        id
+                    }
+                };
+                let (weight, is_down) = (backend.share(), backend.excluded);
+                let (address, port) = (address.ip(), address.port());
+                entries.push(Entry { address, port, weight, is_down, backend: id, node });
+            }
+            let known = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
+            let recipe = Recipe::new(frontend.size, frontend.seed, &entries, known);
+            recipes.push((*port, reuse(self.counted.get(port), recipe)));
+        }
+        Ok(recipes)
+    }
+
+    /// Says which of these backends are down; after the tables, so that UDP flows to them find another
+    /// one.
+    pub(super) fn mark_down(&mut self, maps: &Maps, touched: &[Touched]) -> Result<(), SyncError> {
+        let (mut ids, mut values, mut changed) = (Vec::new(), Vec::new(), Vec::new());
+        for Touched { server, id, uses } in touched {
+            let (Some(id), is_down) = (*id, uses.is_down()) else { continue };
+            if is_down != self.down.contains(server) {
+                ids.push(id);
+                values.push(value(server, if is_down { IN_USE | DOWN } else { IN_USE }));
+                changed.push((*server, is_down));
+            }
+        }
+        sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?;
+        for (server, is_down) in changed {
+            if is_down {
+                self.down.insert(server)
+            } else {
+                self.down.remove(&server)
+            };
+        }
+        Ok(())
+    }
+
+    /// Gives the numbers of those back that nobody uses any more.
+    pub(super) fn release_backends(
+        &mut self,
+        maps: &mut Maps,
+        touched: &[Touched],
+    ) -> Result<(), SyncError> {
+        let free = touched.iter().filter(|it| it.uses.is_free()).map(|it| &it.server);
+        let mut ids = Vec::new();
+        for server in free {
+            ids.extend(self.backends.release(server));
+            self.down.remove(server);
+        }
+        let values = vec![Backend::default(); ids.len()];
+        Ok(sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?)
+    }
+}
+
+fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
+    Backend {
+        address: (*address).into(),
+        port: *port,
+        flags,
+        protocol: *protocol as u8,
+        pad: [0; 3],
+    }
+}
+
+/// The name of the node that packets to a backend go to, if they get there.
+pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
+    match &backend.way {
+        Way::Here | Way::Peer => backend.node.as_deref().map(Cow::Borrowed),
+        Way::Tunnel => backend.node.as_deref().map(|peer| Cow::Owned(plan::Detour::tunnel(peer))),
+        Way::Link(name) | Way::Nat(name) | Way::Kernel(name) => Some(Cow::Borrowed(name)),
+        Way::None(_) => None,
+    }
+}
+
+/// Those that are delivered to this host's kernel.
+pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Vec<TransportAddr> {
+    let mut here = Vec::new();
+    for (port, frontend) in frontends {
+        let backends = frontend.served_by();
+        let local = backends
+            .iter()
+            .filter(|(_, backend)| matches!(backend.way, Way::Here | Way::Kernel(_)));
+        here.extend(local.map(|(address, _)| server(port.2, *address)));
+    }
+    here
+}

@@ -1,0 +1,95 @@
+//! Backends here that take no new flows: after a time those they still have are ended too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::os::fd::AsFd as _;
+use std::time::Instant;
+
+use aya::Pod;
+use aya::maps::MapData;
+use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
+
+use super::backend_refs::Touched;
+use super::frontends::protocol_of;
+use crate::config::TransportAddr;
+use crate::dataplane::ebpf::maps::Maps;
+use crate::dataplane::ebpf::sys::{self, SysError};
+use crate::plan::DataPlane;
+
+/// Since when backends that were ever here have been without new flows; nothing once their flows have been ended.
+#[derive(Debug, Default)]
+pub(super) struct Drains(BTreeMap<TransportAddr, Option<Instant>>);
+
+/// The backends that flows are known of: an earlier agent may have removed them.
+pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
+    let ([v4, _], [v6, _]) = (&maps.flows4, &maps.flows6);
+    let mut here = BTreeSet::new();
+    sys::read_batches(v4.fd().as_fd(), WHAT, |keys: &[Tuple4], values: &[Endpoint4]| {
+        let pairs = keys.iter().zip(values);
+        here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
+    })?;
+    sys::read_batches(v6.fd().as_fd(), WHAT, |keys: &[Tuple6], values: &[Endpoint6]| {
+        let pairs = keys.iter().zip(values);
+        here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
+    })?;
+    Ok(here)
+}
+
+impl Drains {
+    /// Notes which of these take no new flows, where they were ever here.
+    pub(super) fn note(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
+        let now = Instant::now();
+        for Touched { server, uses, .. } in touched {
+            if uses.serves() {
+                self.0.remove(server);
+            } else if here.contains(server) {
+                self.0.entry(*server).or_insert(Some(now));
+            }
+        }
+    }
+
+    /// Ends the flows of those that have been draining for longer than is allowed: the next segment
+    /// of such a connection finds no record and is refused.
+    pub(super) fn end(&mut self, maps: &Maps, desired: &DataPlane) -> Result<(), SysError> {
+        let Some(limit) = desired.drain_timeout else {
+            return Ok(());
+        };
+        let now = Instant::now();
+        let over = |since: &Option<Instant>| since.is_some_and(|since| now - since >= limit);
+        let ended: BTreeSet<_> =
+            self.0.iter().filter(|(_, since)| over(since)).map(|(server, _)| *server).collect();
+        if ended.is_empty() {
+            return Ok(());
+        }
+        for map in &maps.flows4 {
+            forget(map, |tuple: &Tuple4, endpoint: &Endpoint4| {
+                ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
+            })?;
+        }
+        for map in &maps.flows6 {
+            forget(map, |tuple: &Tuple6, endpoint: &Endpoint6| {
+                ended.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
+            })?;
+        }
+        self.0.extend(ended.into_iter().map(|server| (server, None)));
+        Ok(())
+    }
+}
+
+const WHAT: &str = "a map of flows";
+
+fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
+    (address, port, protocol_of(protocol as u16))
+}
+
+fn forget<K: Pod + Default, V: Pod + Default>(
+    map: &MapData,
+    ended: impl Fn(&K, &V) -> bool,
+) -> Result<(), SysError> {
+    let mut gone = Vec::new();
+    sys::read_batches(map.fd().as_fd(), WHAT, |keys: &[K], values: &[V]| {
+        let pairs = keys.iter().zip(values).filter(|(key, value)| ended(key, value));
+        gone.extend(pairs.map(|(key, _)| *key));
+    })?;
+    gone.iter().try_for_each(|key| sys::remove(map.fd().as_fd(), WHAT, key))
+}

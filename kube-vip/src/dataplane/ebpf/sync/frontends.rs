@@ -1,0 +1,334 @@
+//! `TABLES` and `TABLES_SIZED`, `FRONTENDS` and the shorter way to them.
+
+use std::array::from_fn;
+use std::collections::BTreeSet;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::thread::{self, ScopedJoinHandle, available_parallelism};
+
+use kube_vip_common::frontend::{
+    Affinity, CLIENT_AFFINITY, FROM_NODE, Frontend, FrontendKey, HOST_ADDRESS, Protocol,
+    RESTRICTED, SILENT,
+};
+use kube_vip_common::history::Hosts;
+use kube_vip_common::rate;
+use kube_vip_common::table::{Line, TableSize, USUAL_LINES};
+
+use super::delta::Delta;
+use super::{Mirror, SyncError, ignore_missing, map_error};
+use crate::config::TransportAddr;
+use crate::dataplane::ebpf::history::{Before, Words};
+use crate::dataplane::ebpf::maps::Maps;
+use crate::dataplane::ebpf::sys::{self, Length};
+use crate::dataplane::ebpf::tables::Recipe;
+use crate::dataplane::ebpf::{clock, counters};
+
+/// So many tables are put in place with one call, which takes as long for one. Each is an open file until then.
+const TOGETHER: usize = 512;
+
+/// So many are worth a thread.
+const WORTH_A_THREAD: usize = 32;
+
+/// A table that a frontend is to have.
+struct Filled {
+    /// The frontend's number.
+    id: u32,
+    recipe: Arc<Recipe>,
+    table: OwnedFd,
+    /// Another one is pinned in its place until it is in use.
+    succeeds: bool,
+}
+
+/// A map of tables, and its name.
+type Outer<'a> = (BorrowedFd<'a>, &'static str);
+
+/// What histories depend on besides tables.
+struct HistoryInputs {
+    /// Hosts that they may name.
+    kept: Hosts,
+    /// Next hops of translated packets.
+    hops: Hosts,
+    /// No history names any other host.
+    all_kept: bool,
+}
+
+impl Mirror {
+    /// Fills new tables and puts them in place. Each carries the histories of its slots, which follow from the table
+    /// it replaces; hosts that are not `kept` are left out.
+    pub(super) fn swap_tables(
+        &mut self,
+        maps: &Maps,
+        mut recipes: Vec<(TransportAddr, Arc<Recipe>)>,
+        kept: &BTreeSet<u32>,
+    ) -> Result<usize, SyncError> {
+        let known = HistoryInputs {
+            kept: from_fn(|node| kept.contains(&(node as u32))),
+            hops: from_fn(|node| self.is_hop(node as u32)),
+            all_kept: self.remembered.is_subset(kept),
+        };
+        if !known.all_kept {
+            self.add_others(&mut recipes);
+        }
+        self.remembered.extend(kept);
+        let mut numbered = Vec::with_capacity(recipes.len());
+        for (port, recipe) in &recipes {
+            let id = self.frontends.get_or_take(&(*port, recipe.size), "frontends")?;
+            numbered.push((id, recipe));
+        }
+        let mut placed = Vec::new();
+        let result = self.replace_tables(maps, &numbered, &known, &mut placed);
+        let count = placed.len();
+        for (id, recipe) in placed {
+            self.leftover_tables.remove(&id);
+            self.recipes.insert(id, recipe);
+        }
+        result?;
+        self.remembered.clone_from(kept);
+        Ok(count)
+    }
+
+    /// Makes tables and adds those to `placed` that are in use. The kernel takes a while to put some in place, in which
+    /// the next are made.
+    fn replace_tables(
+        &self,
+        maps: &Maps,
+        recipes: &[(u32, &Arc<Recipe>)],
+        known: &HistoryInputs,
+        placed: &mut Vec<(u32, Arc<Recipe>)>,
+    ) -> Result<(), SyncError> {
+        thread::scope(|scope| {
+            let mut under_way: Option<ScopedJoinHandle<'_, _>> = None;
+            let mut parts = recipes.chunks(TOGETHER).peekable();
+            while let Some(some) = parts.next() {
+                let filled = self.fill_all(maps, some, known);
+                if let Some(before) = under_way.take() {
+                    placed.extend(joined(before)?);
+                }
+                let filled = filled?;
+                if parts.peek().is_some() {
+                    under_way = Some(scope.spawn(|| self.place(maps, filled)));
+                } else {
+                    placed.extend(self.place(maps, filled)?);
+                }
+                (self.progress)();
+            }
+            Ok(())
+        })
+    }
+
+    /// Has frontends use these tables.
+    fn place(
+        &self,
+        maps: &Maps,
+        filled: Vec<Filled>,
+    ) -> Result<Vec<(u32, Arc<Recipe>)>, SyncError> {
+        for usual in [true, false] {
+            let (map, name) = outer(maps, usual);
+            let tables = filled.iter().filter(|it| it.recipe.size.is_usual() == usual);
+            let (ids, fds): (Vec<u32>, Vec<u32>) =
+                tables.map(|it| (it.id, it.table.as_raw_fd().cast_unsigned())).unzip();
+            sys::update_batch(map, name, &ids, &fds)?;
+        }
+        let successors = filled.iter().filter(|it| it.succeeds);
+        successors.for_each(|it| self.table_pins.replace(it.id));
+        Ok(filled.into_iter().map(|it| (it.id, it.recipe)).collect())
+    }
+
+    /// New tables in place of those that are not as they should be. Many are divided among this host's processors:
+    /// clients wait for them when an agent starts.
+    fn fill_all(
+        &self,
+        maps: &Maps,
+        recipes: &[(u32, &Arc<Recipe>)],
+        known: &HistoryInputs,
+    ) -> Result<Vec<Filled>, SyncError> {
+        let outer = [true, false].map(|usual| outer(maps, usual));
+        let fill = |some: &[(u32, &Arc<Recipe>)]| -> Result<Vec<Filled>, SyncError> {
+            let filled = some.iter().map(|(id, recipe)| self.fill(outer, *id, recipe, known));
+            filled.filter_map(Result::transpose).collect()
+        };
+        if recipes.len() <= WORTH_A_THREAD {
+            return fill(recipes);
+        }
+        let processors = available_parallelism().map_or(1, usize::from);
+        thread::scope(|scope| {
+            let each = recipes.len().div_ceil(processors).max(WORTH_A_THREAD);
+            let parts = recipes.chunks(each);
+            let parts: Vec<_> = parts.map(|some| scope.spawn(move || fill(some))).collect();
+            let mut filled = Vec::with_capacity(recipes.len());
+            for part in parts {
+                filled.extend(joined(part)?);
+            }
+            Ok(filled)
+        })
+    }
+
+    /// A new table in place of a frontend's, if that is not as it should be.
+    fn fill(
+        &self,
+        outer: [Outer<'_>; 2],
+        id: u32,
+        recipe: &Arc<Recipe>,
+        HistoryInputs { kept, hops, all_kept }: &HistoryInputs,
+    ) -> Result<Option<Filled>, SyncError> {
+        let same = self.recipes.get(&id).is_some_and(|known| known == recipe);
+        if same && *all_kept {
+            return Ok(None);
+        }
+        let before = self.table_before(outer, id, recipe.size)?;
+        if same && before.as_ref().is_none_or(|before| !before.names_other_than(kept)) {
+            return Ok(None);
+        }
+        let mut new = recipe.table();
+        let before = before.unwrap_or_else(|| match recipe.without_this_host() {
+            Some(others) => Before::of(&others.table().slots),
+            None => Before::of(&new.slots),
+        });
+        let pasts = before.follow(&mut new.slots, kept, hops);
+        let lines = new.lines(&pasts, clock::seconds());
+        // Of a usual table the rest stays empty.
+        let (entries, length) = match recipe.size.is_usual() {
+            true => (USUAL_LINES, Length::One),
+            false => (lines.len() as u32, Length::Any),
+        };
+        let table = self.pattern.create(entries, length)?;
+        let keys: Vec<u32> = (0..lines.len() as u32).collect();
+        sys::update_batch::<u32, Line>(table.as_fd(), "a table", &keys, &lines)?;
+        let is_first = !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id);
+        let succeeds = self.table_pins.prepare(id, table.as_fd(), is_first);
+        Ok(Some(Filled { id, recipe: Arc::clone(recipe), table, succeeds }))
+    }
+
+    /// Adds the tables of all ports that have not changed.
+    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<Recipe>)>) {
+        let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
+        let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
+        let known =
+            others.filter_map(|(port, it)| Some((*port, Arc::clone(self.recipes.get(&it.id)?))));
+        recipes.extend(known);
+    }
+
+    /// The frontend's table in the kernel, this agent's or an earlier one's.
+    fn table_before(
+        &self,
+        [usual, sized]: [Outer<'_>; 2],
+        id: u32,
+        size: TableSize,
+    ) -> Result<Option<Before>, SyncError> {
+        if !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id) {
+            return Ok(None);
+        }
+        let (map, name) = if size.is_usual() { usual } else { sized };
+        let Some(number) = sys::inner_id(map, name, id)? else {
+            return Ok(None);
+        };
+        let opened = self.table_pins.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
+        let Ok(table) = opened else {
+            // Not pinned, and not for us to open: the last host of each slot is still known.
+            return Ok(self.recipes.get(&id).map(|recipe| Before::of(&recipe.table().slots)));
+        };
+        let mut lines = Vec::new();
+        sys::read_batches(table.as_fd(), "a table", |_: &[u32], some: &[Words]| {
+            lines.extend_from_slice(some);
+        })?;
+        Ok(Before::read(&lines, size.slots()))
+    }
+
+    pub(super) fn switch_frontends(
+        &mut self,
+        maps: &mut Maps,
+        Delta { changed, gone, .. }: &Delta,
+    ) -> Result<usize, SyncError> {
+        let (mut keys, mut values, mut old) = (Vec::new(), Vec::new(), Vec::new());
+        for (port, frontend) in changed {
+            let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
+            let affinity = frontend.affinity == Affinity::ClientIp;
+            // The service proxy may have connections that were never recorded here, or were evicted.
+            let is_shared = frontend.host_address || frontend.delegated.is_some();
+            let flags = if affinity { CLIENT_AFFINITY } else { 0 }
+                | if is_shared { HOST_ADDRESS } else { 0 }
+                | if frontend.from_node { FROM_NODE } else { 0 }
+                | if frontend.sources.is_some() { RESTRICTED } else { 0 }
+                | if frontend.silent { SILENT } else { 0 };
+            let (seed, slots) = (frontend.seed, frontend.size.slots());
+            let interval = frontend.rate_limit.map_or(0, rate::interval);
+            let value = Frontend { seed, id, slots, flags, interval };
+            let before = self.ports.get(port).copied();
+            if before == Some(value) {
+                continue;
+            }
+            if before.is_none_or(|before| before.id != id) && self.frontends.was_anothers(id) {
+                counters::clear(&mut maps.frontend_stats, id);
+            }
+            keys.push(key(port));
+            values.push(value);
+            old.extend(before.and_then(|before| {
+                let size = TableSize::from_slots(before.slots)?;
+                (before.id != id).then_some((*port, size))
+            }));
+        }
+        sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
+        for (key, value) in keys.iter().zip(&values) {
+            self.ports.insert(port(key), *value);
+        }
+        for port in gone {
+            ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
+            self.partial.remove(port);
+            let size = self.ports.remove(port).map(|it| it.slots);
+            old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
+        }
+        self.switch_places(maps, &keys, gone)?;
+        for identity in old {
+            if let Some(id) = self.frontends.release(&identity) {
+                self.recipes.remove(&id);
+                self.leftover_tables.remove(&id);
+                // The slot keeps the old table until its number is used again: removing it would
+                // wait for a grace period each.
+            }
+        }
+        Ok(keys.len() + gone.len())
+    }
+
+    pub(super) fn switch_places(
+        &mut self,
+        maps: &Maps,
+        changed: &[FrontendKey],
+        gone: &[TransportAddr],
+    ) -> Result<(), SyncError> {
+        let changed: Vec<_> = if self.places.are_unknown() {
+            self.ports.iter().map(|(port, it)| (key(port), *it)).collect()
+        } else {
+            changed.iter().filter_map(|key| Some((*key, *self.ports.get(&port(key))?))).collect()
+        };
+        let gone: Vec<_> = gone.iter().map(key).collect();
+        Ok(self.places.update(maps, &changed, &gone)?)
+    }
+}
+
+fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// The map that tables of the usual size are in, or the others.
+fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
+    let (map, name) =
+        if usual { (&maps.tables, "TABLES") } else { (&maps.tables_sized, "TABLES_SIZED") };
+    (map.fd().as_fd(), name)
+}
+
+pub(super) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
+    FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
+}
+
+pub(super) fn port(key: &FrontendKey) -> TransportAddr {
+    (key.address.to_ip(), key.port, protocol_of(key.protocol))
+}
+
+pub(super) fn protocol_of(number: u16) -> Protocol {
+    match number {
+        number if number == Protocol::Udp as u16 => Protocol::Udp,
+        number if number == Protocol::Sctp as u16 => Protocol::Sctp,
+        _ => Protocol::Tcp,
+    }
+}

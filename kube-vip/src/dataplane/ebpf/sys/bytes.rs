@@ -1,0 +1,236 @@
+//! Maps whose keys and values are bytes to us: another version knows what they mean.
+
+use std::ffi::c_long;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::path::Path;
+
+use super::elements::{Batch, ELEMENTS, NO_EXIST, NOT_SUPPORTED, Update};
+use super::{
+    ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, map_info, number, owned, pinned,
+};
+
+/// A map, and how long its keys and values are.
+pub(crate) struct Bytes {
+    map: OwnedFd,
+    what: &'static str,
+    /// What the kernel says of it.
+    pub info: MapInfo,
+}
+
+impl Bytes {
+    /// The map that is pinned there.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn pinned(path: &Path, what: &'static str) -> Result<Self, SysError> {
+        let error = |source| SysError { call: "BPF_OBJ_GET", what, source };
+        Self::of(pinned(path).map_err(error)?, what)
+    }
+
+    /// The map with that descriptor.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
+        Ok(Self { info: map_info(map.as_fd(), what)?, map, what })
+    }
+
+    /// A new array with one element of that length.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn single(name: &'static str, length: usize) -> Result<Self, SysError> {
+        let mut map_name = [0; 16];
+        map_name[..name.len()].copy_from_slice(name.as_bytes());
+        let mut attr = MapCreate {
+            map_type: ARRAY,
+            key_size: size_of::<u32>() as u32,
+            value_size: length as u32,
+            max_entries: 1,
+            map_name,
+            ..MapCreate::default()
+        };
+        let error = |source| SysError { call: "BPF_MAP_CREATE", what: name, source };
+        let map = bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)?;
+        Ok(Self { info: map_info(map.as_fd(), name)?, map, what: name })
+    }
+
+    /// The map itself.
+    pub(crate) fn map(&self) -> &OwnedFd {
+        &self.map
+    }
+
+    /// Whether it has all its elements from the start.
+    pub(crate) fn is_array(&self) -> bool {
+        self.info.kind == ARRAY
+    }
+
+    /// Bytes of a key, and of a value.
+    fn sizes(&self) -> (usize, usize) {
+        (self.info.key_size as usize, self.info.value_size as usize)
+    }
+
+    fn error(&self, call: &'static str) -> impl FnOnce(io::Error) -> SysError {
+        let what = self.what;
+        move |source| SysError { call, what, source }
+    }
+
+    /// Reads the whole map, some elements at a time: their keys, one behind the other, and their
+    /// values. What changes meanwhile may be missed or seen twice.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer, or what became of the elements.
+    pub(crate) fn read(
+        &self,
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
+    ) -> Result<(), SysError> {
+        if self.info.kind == TRIE {
+            return self.read_singly(each);
+        }
+        let (key, value) = self.sizes();
+        let elements = ELEMENTS.min(self.info.max_entries as usize);
+        let (mut keys, mut values) = (vec![0_u8; key * elements], vec![0_u8; value * elements]);
+        // As in `read_batches`; a hash has the number of a bucket here, whatever its keys are.
+        let (mut from, mut next) = (0_u32, 0_u32);
+        let mut first = true;
+        loop {
+            let mut attr = Batch {
+                in_batch: if first { 0 } else { std::ptr::from_ref(&from) as u64 },
+                out_batch: std::ptr::from_mut(&mut next) as u64,
+                keys: keys.as_mut_ptr() as u64,
+                values: values.as_mut_ptr() as u64,
+                count: elements as u32,
+                map_fd: number(self.map.as_fd()),
+                elem_flags: 0,
+                flags: 0,
+            };
+            let last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
+                Ok(_) => false,
+                Err(end) if end.raw_os_error() == Some(libc::ENOENT) => true,
+                Err(source) => return Err(self.error("BPF_MAP_LOOKUP_BATCH")(source)),
+            };
+            let count = (attr.count as usize).min(elements);
+            each(&keys[..count * key], &values[..count * value])?;
+            if last {
+                return Ok(());
+            }
+            (from, first) = (next, false);
+        }
+    }
+
+    /// The same where there are no batches: tries have them since Linux 5.13.
+    fn read_singly(
+        &self,
+        mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
+    ) -> Result<(), SysError> {
+        let (mut key, mut next) = (None::<Vec<u8>>, vec![0_u8; self.sizes().0]);
+        loop {
+            let mut attr = Update {
+                map_fd: number(self.map.as_fd()),
+                pad: 0,
+                key: key.as_ref().map_or(0, |key| key.as_ptr() as u64),
+                value: next.as_mut_ptr() as u64,
+                flags: 0,
+            };
+            match bpf(command::MAP_GET_NEXT_KEY, &mut attr) {
+                Ok(_) => {}
+                Err(end) if end.raw_os_error() == Some(libc::ENOENT) => return Ok(()),
+                Err(source) => return Err(self.error("BPF_MAP_GET_NEXT_KEY")(source)),
+            }
+            if let Some(value) = self.get(&next)? {
+                each(&next, &value)?;
+            }
+            key = Some(next.clone());
+        }
+    }
+
+    /// Writes elements, whatever is there.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer; elements before the refused one are written.
+    pub(crate) fn write(&self, keys: &[u8], values: &[u8]) -> Result<(), SysError> {
+        let (key, value) = self.sizes();
+        let count = keys.len() / key;
+        assert_eq!((keys.len(), values.len()), (count * key, count * value), "whole elements");
+        if count == 0 {
+            return Ok(());
+        }
+        let mut attr = Batch {
+            in_batch: 0,
+            out_batch: 0,
+            keys: keys.as_ptr() as u64,
+            values: values.as_ptr() as u64,
+            count: count as u32,
+            map_fd: number(self.map.as_fd()),
+            elem_flags: 0,
+            flags: 0,
+        };
+        match bpf(command::MAP_UPDATE_BATCH, &mut attr) {
+            Ok(_) => Ok(()),
+            Err(no) if matches!(no.raw_os_error(), Some(NOT_SUPPORTED | libc::EOPNOTSUPP)) => {
+                let mut pairs = keys.chunks(key).zip(values.chunks(value));
+                pairs.try_for_each(|(key, value)| {
+                    self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, 0)
+                        .map(drop)
+                        .map_err(self.error("BPF_MAP_UPDATE_ELEM"))
+                })
+            }
+            Err(source) => Err(self.error("BPF_MAP_UPDATE_BATCH")(source)),
+        }
+    }
+
+    /// One call about one element; `value` has room for one, or is 0 where none is needed.
+    fn element(&self, call: c_long, key: &[u8], value: u64, flags: u64) -> io::Result<c_long> {
+        assert_eq!(key.len(), self.sizes().0, "a whole key");
+        let (map_fd, key) = (number(self.map.as_fd()), key.as_ptr() as u64);
+        bpf(call, &mut Update { map_fd, pad: 0, key, value, flags })
+    }
+
+    /// Writes an element where there is none; false where there is one.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn insert(&self, key: &[u8], value: &[u8]) -> Result<bool, SysError> {
+        assert_eq!(value.len(), self.sizes().1, "a whole value");
+        match self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, NO_EXIST) {
+            Ok(_) => Ok(true),
+            Err(there) if there.raw_os_error() == Some(libc::EEXIST) => Ok(false),
+            Err(source) => Err(self.error("BPF_MAP_UPDATE_ELEM")(source)),
+        }
+    }
+
+    /// The value of an element; nothing where there is none.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, SysError> {
+        let mut value = vec![0_u8; self.sizes().1];
+        match self.element(command::MAP_LOOKUP_ELEM, key, value.as_mut_ptr() as u64, 0) {
+            Ok(_) => Ok(Some(value)),
+            Err(none) if none.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+            Err(source) => Err(self.error("BPF_MAP_LOOKUP_ELEM")(source)),
+        }
+    }
+
+    /// Removes an element, if it is there.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer.
+    pub(crate) fn remove(&self, key: &[u8]) -> Result<(), SysError> {
+        match self.element(command::MAP_DELETE_ELEM, key, 0, 0) {
+            Err(source) if source.raw_os_error() != Some(libc::ENOENT) => {
+                Err(self.error("BPF_MAP_DELETE_ELEM")(source))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! A frontend's table, ready for the kernel.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_common::history::Past;
+use kube_vip_common::maglev::{self, Candidate};
+use kube_vip_common::node::THIS_NODE;
+use kube_vip_common::table::{
+    Geometry, Line, MAX_MEMBERS, SLOTS_PER_LINE, Slot, TableSize, USUAL_LOCALS,
+};
+
+use crate::config::Backend;
+
+/// A backend as a table has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Entry {
+    /// Its identity, with the port.
+    pub address: IpAddr,
+    /// Where it listens.
+    pub port: u16,
+    /// Its share.
+    pub weight: u16,
+    /// It fails its checks.
+    pub is_down: bool,
+    /// Index into `BACKENDS`.
+    pub backend: u32,
+    /// Index into `NODES`.
+    pub node: u16,
+}
+
+/// Everything a table depends on: as long as it is the same, the table is.
+#[derive(Clone, Debug)]
+pub(crate) struct Recipe {
+    /// Number of slots.
+    pub size: TableSize,
+    /// Agreed among all hosts.
+    pub seed: u64,
+    /// The backends, in any order.
+    backends: Arc<[Backend]>,
+    /// Where each of them is in the maps.
+    places: Box<[SlotTarget]>,
+}
+
+/// The list of backends may say more than a table depends on.
+impl PartialEq for Recipe {
+    fn eq(&self, other: &Self) -> bool {
+        (self.size, self.seed) == (other.size, other.seed) && self.entries().eq(other.entries())
+    }
+}
+
+impl Eq for Recipe {}
+
+/// A backend in the maps.
+#[derive(Clone, Copy, Debug)]
+struct SlotTarget {
+    backend: u32,
+    node: u16,
+    is_down: bool,
+}
+
+/// A table on its way into the kernel.
+pub(crate) struct Table {
+    /// By the flow's hash.
+    pub slots: Vec<Slot>,
+    /// Backends here.
+    pub locals: Vec<Slot>,
+}
+
+impl Recipe {
+    /// With these backends. A list that says the same of them may be shared: there may be thousands of tables.
+    pub(crate) fn new(
+        size: TableSize,
+        seed: u64,
+        entries: &[Entry],
+        known: Option<&Arc<[Backend]>>,
+    ) -> Self {
+        let backend = |it: &Entry| (it.address, it.port, it.weight);
+        let says = |known: &&Arc<[Backend]>| {
+            let backends = known.iter().map(|it| (it.address, it.port, it.weight));
+            backends.eq(entries.iter().map(backend))
+        };
+        let make = || {
+            let backends = entries.iter().map(backend);
+            backends.map(|(address, port, weight)| Backend { address, port, weight, node: None })
+        };
+        let place =
+            |it: &Entry| SlotTarget { backend: it.backend, node: it.node, is_down: it.is_down };
+        Self {
+            size,
+            seed,
+            backends: known.filter(says).map_or_else(|| make().collect(), Arc::clone),
+            places: entries.iter().map(place).collect(),
+        }
+    }
+
+    /// The backends, in any order.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Entry> {
+        self.backends.iter().zip(&self.places).map(|(backend, place)| {
+            let Backend { address, port, weight, .. } = *backend;
+            let SlotTarget { backend, node, is_down } = *place;
+            Entry { address, port, weight, is_down, backend, node }
+        })
+    }
+
+    /// Computes the table. Entries beyond what slots can name are left out.
+    pub(crate) fn table(&self) -> Table {
+        let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
+        let mut candidates: Vec<_> = (0..)
+            .zip(&entries)
+            .map(|(tag, Entry { address, port, weight, .. })| {
+                Candidate::new((*address).into(), *port, *weight, tag, self.seed, self.size)
+            })
+            .collect();
+        let mut indices = vec![0; self.size.slots() as usize];
+        maglev::fill(&mut indices, &mut candidates);
+
+        // The numbers in `indices` count in the order that `fill` left the candidates in.
+        let slot_of = |candidate: &Candidate| {
+            let Entry { backend, node, .. } = entries[candidate.tag as usize];
+            Slot::new(backend, node)
+        };
+        let members: Vec<_> = candidates.iter().map(slot_of).collect();
+        let slots = indices
+            .iter()
+            .map(|index| members.get(usize::from(*index)).copied().unwrap_or(Slot::NONE))
+            .collect();
+        let of = |candidate: &Candidate| &entries[candidate.tag as usize];
+        let is_here = |candidate: &&Candidate| of(candidate).node == THIS_NODE;
+        let any_serves = candidates.iter().any(|it| is_here(&it) && it.weight > 0);
+        // Who sends here may not know yet that the last one ends, which still answers.
+        let serves = |it: &&Candidate| match any_serves {
+            true => it.weight > 0,
+            false => !of(it).is_down,
+        };
+        let room = if self.size.is_usual() { USUAL_LOCALS } else { MAX_MEMBERS };
+        let locals = candidates.iter().filter(is_here).filter(serves);
+        let locals = locals.take(room).map(slot_of).collect();
+        Table { slots, locals }
+    }
+
+    /// The index into `NODES` that each slot leads to; 0 where it leads nowhere.
+    pub(crate) fn nodes(&self) -> Vec<u8> {
+        self.table().slots.iter().map(|slot| slot.node() as u8).collect()
+    }
+
+    /// The recipe of the others, as they used it before this host took part; nothing where this host
+    /// takes none.
+    pub(crate) fn without_this_host(&self) -> Option<Self> {
+        let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();
+        let is_less = entries.len() < self.places.len();
+        is_less.then(|| Self::new(self.size, self.seed, &entries, None))
+    }
+}
+
+impl Table {
+    /// What the kernel gets, at the beginning of the table, with the histories of the slots if any has one; `changed` is the second
+    /// in which it gets it.
+    pub(crate) fn lines(&self, pasts: &[Past], changed: u32) -> Vec<Line> {
+        let Self { slots, locals } = self;
+        let geometry = Geometry {
+            slots: slots.len() as u32,
+            locals: locals.len() as u32,
+            histories: !pasts.is_empty(),
+        };
+        let mut lines =
+            vec![Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] }; geometry.lines() as usize];
+        geometry.write(&mut lines, slots, locals, pasts, changed);
+        lines
+    }
+}

@@ -1,0 +1,150 @@
+//! Copies the records of one map into another, round by round, while programs write to either.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+
+use kube_vip_common::table::USUAL_SLOTS;
+
+use super::TakeoverError;
+use crate::dataplane::ebpf::layout::{Conversion, Layout};
+use crate::dataplane::ebpf::maps::Maps;
+use crate::dataplane::ebpf::pins::{Leftover, Pins};
+use crate::dataplane::ebpf::sys::{self, Bytes, SysError};
+use crate::dataplane::ebpf::table_pins::TablePins;
+
+/// A map and the one that its records go to.
+pub(super) struct Transfer {
+    from: Bytes,
+    to: Bytes,
+    conversion: Conversion,
+    hasher: RandomState,
+    /// What was written: hash of the key → hash of the value, and the round it was last seen in.
+    written: HashMap<u64, (u64, u32)>,
+    round: u32,
+}
+
+impl Transfer {
+    /// Nothing where one of the two has no such map.
+    ///
+    /// # Errors
+    ///
+    /// Its records cannot be converted.
+    pub(super) fn new(
+        (old, old_layout): (&Leftover, &Layout),
+        (new, new_layout): (&Pins, &Layout),
+        name: &'static str,
+    ) -> Result<Option<Self>, TakeoverError> {
+        let Some(known) = old_layout.0.get(name) else { return Ok(None) };
+        let known_here = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
+        let from = Bytes::pinned(&old.map(name), name)?;
+        let to = Bytes::pinned(&new.maps().join(name), name)?;
+        let sizes = |map: &Bytes| [map.info.key_size, map.info.value_size].map(|it| it as usize);
+        let conversion = Conversion::new((known, sizes(&from)), (known_here, sizes(&to)))
+            .map_err(|why| TakeoverError::Misfit { map: name, why })?;
+        let (hasher, written) = (RandomState::new(), HashMap::new());
+        Ok(Some(Self { from, to, conversion, hasher, written, round: 0 }))
+    }
+
+    /// How many records were copied and are there still.
+    pub(super) fn records(&self) -> usize {
+        self.written.len()
+    }
+
+    /// Copies what has changed since the last round, and removes what is gone. What programs have
+    /// written to the new map meanwhile stays.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's answer, `E2BIG` where there are more records than room.
+    pub(super) fn round(&mut self) -> Result<(), SysError> {
+        self.round += 1;
+        let Self { from, to, conversion, hasher, written, round } = self;
+        let (key, value) = (to.info.key_size as usize, to.info.value_size as usize);
+        from.read(|keys, values| {
+            let (keys, values) = (conversion.keys(keys), conversion.values(values));
+            let (mut new_keys, mut new_values) = (Vec::new(), Vec::new());
+            for (key, value) in keys.chunks(key).zip(values.chunks(value)) {
+                // All there is in an array that nobody has written.
+                if from.is_array() && value.iter().all(|byte| *byte == 0) {
+                    continue;
+                }
+                let (id, now) = (hasher.hash_one(key), hasher.hash_one(value));
+                let before = written.insert(id, (now, *round));
+                match before {
+                    Some((before, _)) if before == now => continue,
+                    Some((before, _)) => {
+                        let there = to.get(key)?;
+                        if there.is_none_or(|there| hasher.hash_one(&there[..]) != before) {
+                            continue;
+                        }
+                    }
+                    None if *round > 1 => {
+                        to.insert(key, value)?;
+                        continue;
+                    }
+                    None => {}
+                }
+                new_keys.extend_from_slice(key);
+                new_values.extend_from_slice(value);
+            }
+            to.write(&new_keys, &new_values)
+        })?;
+        let before = written.len();
+        let mut gone = HashMap::new();
+        written.retain(|id, (value, seen)| {
+            let stays = seen == round;
+            if !stays {
+                gone.insert(*id, *value);
+            }
+            stays
+        });
+        if before == written.len() {
+            return Ok(());
+        }
+        let mut removed = Vec::new();
+        to.read(|keys, values| {
+            let elements = keys.chunks(key).zip(values.chunks(value));
+            let theirs = elements.filter(|(key, value)| {
+                gone.get(&hasher.hash_one(*key)) == Some(&hasher.hash_one(*value))
+            });
+            removed.extend(theirs.map(|(key, _)| key.to_vec()));
+            Ok(())
+        })?;
+        removed.iter().try_for_each(|key| to.remove(key))
+    }
+}
+
+/// Puts the old tables into the new maps as they are: nobody writes to a table that is in place.
+///
+/// # Errors
+///
+/// They have another form, or one cannot be opened.
+pub(super) fn hand_tables(
+    (old, old_layout): (&Leftover, &Layout),
+    (new, new_layout): (&Pins, &Layout),
+    maps: &Maps,
+) -> Result<(), TakeoverError> {
+    let form = |layout: &Layout| layout.0.get("TABLE").cloned();
+    if form(old_layout) != form(new_layout) {
+        return Err(TakeoverError::Tables);
+    }
+    let outer = |name| Bytes::pinned(&old.map(name), name);
+    let (usual, sized) = (outer("TABLES")?, outer("TABLES_SIZED")?);
+    let (from, to) = (old.tables(), TablePins::beside(new));
+    for (_, frontend) in maps.frontends.iter().filter_map(Result::ok) {
+        let (id, is_usual) = (frontend.id, frontend.slots == USUAL_SLOTS);
+        let (old, map, name) = match is_usual {
+            true => (&usual, &maps.tables, "TABLES"),
+            false => (&sized, &maps.tables_sized, "TABLES_SIZED"),
+        };
+        let Some(number) = sys::inner_id(old.map().as_fd(), name, id)? else { continue };
+        let opened = from.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
+        let table = opened.map_err(|_| TakeoverError::Table(id))?;
+        let fd = table.as_raw_fd().cast_unsigned();
+        to.prepare(id, table.as_fd(), true);
+        sys::update(map.fd().as_fd(), name, &id, &fd)?;
+        to.replace(id);
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Backends that rules give nothing new any more, and the connections that connection tracking still
+//! leads to them.
+//!
+//! Those of TCP end by themselves, or after `drainTimeout`. UDP has no end: a client that always sends from
+//! the same port would never leave a backend that is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use kube_vip_common::frontend::Protocol;
+
+use crate::config::TransportAddr;
+use crate::netfilter::{Filter, FilterError};
+use crate::plan::{Backend, DataPlane, Way};
+
+/// A backend of a port.
+type Member = (TransportAddr, SocketAddr);
+
+/// The backends as they were last.
+#[derive(Default)]
+pub(crate) struct Leavers {
+    /// Those that UDP may go to.
+    reached: Option<BTreeSet<Member>>,
+    known: BTreeSet<Member>,
+    /// Since when they get nothing new; nothing once their connections were ended.
+    since: BTreeMap<Member, Option<Instant>>,
+}
+
+impl Leavers {
+    /// Ends what has to end.
+    pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
+        let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
+            let frontends = desired.frontends.iter();
+            let members = frontends.flat_map(|(port, frontend)| {
+                let some =
+                    frontend.backends.iter().filter(move |(_, backend)| wanted(port, backend));
+                some.map(|(address, _)| (*port, *address))
+            });
+            members.collect()
+        };
+        let reached = members(|port, backend| {
+            port.2 == Protocol::Udp && !backend.excluded && !matches!(backend.way, Way::None(_))
+        });
+        let serving = members(|_, backend| backend.weight > 0);
+        self.known.extend(members(|_, _| true));
+        self.since.retain(|member, _| !serving.contains(member));
+        let now = Instant::now();
+        for member in self.known.difference(&serving) {
+            self.since.entry(*member).or_insert(Some(now));
+        }
+        let over = |since: &Option<Instant>| {
+            desired.drain_timeout.zip(*since).is_some_and(|(limit, since)| now - since >= limit)
+        };
+        let over: BTreeSet<_> =
+            self.since.iter().filter(|(_, since)| over(since)).map(|(member, _)| *member).collect();
+        // Before the first time an earlier agent's may be there.
+        let has_udp = !reached.is_empty() || self.reached.as_ref().is_some_and(|it| !it.is_empty());
+        if over.is_empty() && (!has_udp || self.reached.as_ref() == Some(&reached)) {
+            self.reached = Some(reached);
+            return Ok(());
+        }
+        Filter::open()?.forget(|connection| {
+            let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+            let protocol = protocols.into_iter().find(|it| *it as u8 == connection.protocol);
+            let Some(protocol) = protocol else { return false };
+            let port = (connection.target.ip(), connection.target.port(), protocol);
+            let member = (port, connection.server);
+            // What nobody has translated leads to another host, which owns the VIP.
+            let ours =
+                desired.frontends.contains_key(&port) && connection.server != connection.target;
+            let lost = protocol == Protocol::Udp && ours && !reached.contains(&member);
+            over.contains(&member) || lost
+        })?;
+        self.since.extend(over.into_iter().map(|member| (member, None)));
+        self.reached = Some(reached);
+        Ok(())
+    }
+}

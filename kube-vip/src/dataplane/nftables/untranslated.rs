@@ -1,0 +1,37 @@
+//! Connections whose first packet came before the rules balanced its VIP.
+//!
+//! The kernel has routed that packet on and tracks the connection as untranslated. Only a first packet is translated, so
+//! every retransmission would end in the chain `missed`.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::netfilter::{Filter, FilterError};
+use crate::plan::DataPlane;
+
+/// The VIPs that the rules have balanced last.
+#[derive(Default)]
+pub(crate) struct Untranslated(BTreeSet<IpAddr>);
+
+impl Untranslated {
+    /// Has the kernel forget unanswered ones to VIPs that are balanced now and were not before.
+    pub(crate) fn forget(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
+        let is_here =
+            |vip: &IpAddr| desired.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());
+        let here: BTreeSet<IpAddr> =
+            desired.frontends.keys().map(|port| port.0).filter(is_here).collect();
+        let ports =
+            desired.frontends.keys().filter(|it| here.contains(&it.0) && !self.0.contains(&it.0));
+        let ports: BTreeSet<(SocketAddr, u8)> =
+            ports.map(|&(vip, port, protocol)| ((vip, port).into(), protocol as u8)).collect();
+        if !ports.is_empty() {
+            Filter::open()?.forget(|it| {
+                !it.is_replied
+                    && it.server == it.target
+                    && ports.contains(&(it.target, it.protocol))
+            })?;
+        }
+        self.0 = here;
+        Ok(())
+    }
+}

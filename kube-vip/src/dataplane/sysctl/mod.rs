@@ -1,0 +1,6 @@
+//! Sets the network sysctls that either data plane needs.
+
+pub(super) mod arp_announce;
+pub(super) mod arp_ignore;
+pub(super) mod forwarding;
+pub(super) mod parameters;

@@ -1,0 +1,119 @@
+//! How this host divides the Leases of Services with others, from one second to the next.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kube_vip_kubernetes::Part;
+use kube_vip_kubernetes::lease::{LeaseName, Several};
+use kube_vip_kubernetes::nodes::Node;
+use tokio::time::Instant;
+
+use super::ForServices;
+use super::locality::OwnLeases;
+use crate::election::{Placement, shard_assignment};
+use crate::peer_annotation;
+
+/// Nothing is given to others before it was theirs for so long: all have to see that.
+const SETTLED: Duration = Duration::from_secs(3);
+
+/// What was given back and nobody has taken is kept for so long.
+const KEPT: Duration = Duration::from_secs(300);
+
+pub(super) struct Sharing {
+    services: ForServices,
+    /// Since when this host has Leases that should be others'.
+    excess: BTreeMap<LeaseName, Instant>,
+    /// What it has given back, until somebody has taken it.
+    given: BTreeSet<LeaseName>,
+    keeps_until: Option<Instant>,
+}
+
+impl Sharing {
+    pub(super) fn new(services: ForServices) -> Self {
+        Self { services, excess: BTreeMap::new(), given: BTreeSet::new(), keeps_until: None }
+    }
+
+    pub(super) fn leases(&self) -> &Several {
+        &self.services.leases
+    }
+
+    /// What this host does about each Lease. `holder` says who has a Lease.
+    pub(super) fn parts(
+        &mut self,
+        own: &OwnLeases,
+        placement: &Placement,
+        holder: impl Fn(&LeaseName) -> Option<String>,
+    ) -> Vec<(LeaseName, Part)> {
+        let able = self.able(&placement.peers);
+        let able: BTreeSet<&str> = able.iter().map(String::as_str).collect();
+        let host = self.services.node.as_str();
+        let shared: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
+        let named: Vec<_> =
+            shared.iter().map(|(by, lease)| (&*lease.name, by.as_deref())).collect();
+        let parts = shard_assignment::of_shared(host, &able, &named);
+        let own = own.iter().map(|(lease, locality)| {
+            let holder = holder(lease);
+            let near = locality.pod_nodes(placement).map(|it| it.nodes);
+            let part = shard_assignment::of_own(
+                host,
+                &able,
+                (&lease.name, holder.as_deref()),
+                near.as_ref(),
+            );
+            (holder, lease.clone(), part)
+        });
+        let own: Vec<_> = own.collect();
+        let shared =
+            shared.into_iter().zip(parts).map(|((holder, lease), part)| (holder, lease, part));
+        let (all, now) = (shared.chain(own).collect::<Vec<_>>(), Instant::now());
+        let at_once = !able.contains(host);
+        all.into_iter()
+            .map(|(holder, lease, part)| {
+                let part = self.settled(&lease, holder.as_deref(), part, at_once, now);
+                (lease, part)
+            })
+            .collect()
+    }
+
+    /// The same part, but a Lease is given to others only where that is sure to do any good.
+    fn settled(
+        &mut self,
+        lease: &LeaseName,
+        holder: Option<&str>,
+        part: Part,
+        at_once: bool,
+        now: Instant,
+    ) -> Part {
+        let is_ours = holder == Some(&self.services.node);
+        if holder.is_some() && self.given.remove(lease) && is_ours {
+            self.keeps_until = Some(now + KEPT);
+        }
+        if part != Part::Leaves {
+            self.excess.remove(lease);
+            return part;
+        }
+        let since = *self.excess.entry(lease.clone()).or_insert(now);
+        let keeps = self.keeps_until.is_some_and(|until| now < until);
+        if keeps || !at_once && now < since + SETTLED {
+            return Part::Takes;
+        }
+        self.given.insert(lease.clone());
+        Part::Leaves
+    }
+
+    /// The nodes that can own and are not to be spared: this one, and those whose agents are there.
+    fn able(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
+        let ForServices { leases, node: host, nodes } = &self.services;
+        let nodes = nodes.borrow();
+        let is_there = |node: &Node| {
+            node.ready && peer_annotation::services_leases(node) == Some(leases.number)
+        };
+        let Some(nodes) = nodes.as_ref().filter(|nodes| nodes.contains_key(host)) else {
+            return [host.clone()].into();
+        };
+        let able = nodes.iter().filter(|(name, node)| {
+            !node.spared && (*name == host || peers.contains(*name) && is_there(node))
+        });
+        able.map(|(name, _)| name.clone()).collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! Connections that the kernel tracks (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`): to forget
+//! those that lead nowhere.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use tracing::{info, warn};
+
+use super::attributes::{self, Attributes};
+use super::batch::request;
+use super::{Filter, FilterError};
+
+/// `NFNL_SUBSYS_CTNETLINK` in the upper byte, then `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`.
+const GET: u16 = 1 << 8 | 1;
+const DELETE: u16 = 1 << 8 | 2;
+/// `CTA_TUPLE_ORIG` and `CTA_TUPLE_REPLY`.
+const FIRST: u16 = 1;
+const REPLY: u16 = 2;
+/// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
+const STATUS: u16 = 3;
+const SEEN_REPLY: u8 = 1 << 1;
+/// The kernel puts at most so much into one answer.
+const PART: usize = 32 << 10;
+
+/// A connection with ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Connection {
+    /// Its number in the IP header.
+    pub(crate) protocol: u8,
+    /// Where its first packet was sent.
+    pub(crate) target: SocketAddr,
+    /// Who answers.
+    pub(crate) server: SocketAddr,
+    /// Whom its packets come from and go to, then those of the replies.
+    pub(crate) addresses: [IpAddr; 4],
+    /// The source port after NAT.
+    pub(crate) source_port: u16,
+    /// A reply has been seen.
+    pub(crate) is_replied: bool,
+    /// What the kernel calls it.
+    name: Vec<u8>,
+}
+
+/// Has the kernel forget the connections from and to these addresses that `only` selects.
+pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
+    if addresses.is_empty() {
+        return;
+    }
+    let is_meant = |it: &Connection| {
+        it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
+    };
+    match tokio::task::block_in_place(|| Filter::open()?.forget(is_meant)) {
+        Ok(count) => info!("{count} tracked connections to and from {addresses:?} are forgotten"),
+        Err(error) => warn!("tracked connections to and from {addresses:?} stay: {error}"),
+    }
+}
+
+impl Filter {
+    /// Visits all tracked connections.
+    pub(crate) fn connections(&self, mut each: impl FnMut(Connection)) -> Result<(), FilterError> {
+        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), PART, |message| {
+            Connection::read(message).into_iter().for_each(&mut each);
+        })
+    }
+
+    /// Has the kernel forget these connections; how many there were. Their next packet is a new one.
+    pub(crate) fn forget(&self, these: impl Fn(&Connection) -> bool) -> Result<usize, FilterError> {
+        let mut found = Vec::new();
+        self.connections(|it| found.extend(Some(it).filter(&these)))?;
+        for connection in &found {
+            match self.send(&connection.deletion()) {
+                // It has ended by itself.
+                Err(FilterError::Refused(error)) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+        }
+        Ok(found.len())
+    }
+}
+
+impl Connection {
+    /// What stands behind the headers of an answer; nothing where it has no ports.
+    fn read(message: &[u8]) -> Option<Self> {
+        let name = attributes::find(message, FIRST)?;
+        let (protocol, client, target) = ends(name)?;
+        let (_, server, answered) = ends(attributes::find(message, REPLY)?)?;
+        let addresses = [client, target, server, answered].map(|end| end.ip());
+        let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
+        let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
+        Some(Self {
+            protocol,
+            target,
+            server,
+            addresses,
+            source_port: answered.port(),
+            is_replied,
+            name: name.to_owned(),
+        })
+    }
+
+    /// Has the kernel forget it.
+    fn deletion(&self) -> Vec<u8> {
+        let family = if self.target.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        request(DELETE, libc::NLM_F_ACK as u16, family as u8, |it: &mut Attributes<'_>| {
+            it.bytes(FIRST | attributes::NESTED, &self.name);
+        })
+    }
+}
+
+/// For fuzzers: an answer of the kernel's. What it is told to forget is what it has named.
+#[cfg(feature = "testing")]
+pub fn conntrack(bytes: &[u8]) {
+    /// Of netlink and of netfilter.
+    const HEADERS: usize = 16 + 4;
+    if let Some(connection) = Connection::read(bytes) {
+        let deletion = connection.deletion();
+        let named = attributes::find(&deletion[HEADERS..], FIRST);
+        assert_eq!(named, Some(&*connection.name));
+        assert_eq!(named.and_then(ends).map(|(_, _, target)| target), Some(connection.target));
+    }
+}
+
+/// Protocol, source and destination of one direction.
+fn ends(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
+    let (ip, proto) = (attributes::find(tuple, 1)?, attributes::find(tuple, 2)?);
+    let address = |v4: u16, v6: u16| -> Option<IpAddr> {
+        match attributes::find(ip, v4) {
+            Some(octets) => Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into()),
+            None => {
+                Some(Ipv6Addr::from(<[u8; 16]>::try_from(attributes::find(ip, v6)?).ok()?).into())
+            }
+        }
+    };
+    let port = |kind| Some(u16::from_be_bytes(attributes::find(proto, kind)?.try_into().ok()?));
+    let source = SocketAddr::new(address(1, 3)?, port(2)?);
+    let destination = SocketAddr::new(address(2, 4)?, port(3)?);
+    Some((*attributes::find(proto, 1)?.first()?, source, destination))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+    use crate::testing::namespace::in_namespace;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn only_those_connections_are_forgotten_that_are_meant() {
+        in_namespace(|| async {
+            let filter = Filter::open().unwrap();
+            // Nothing is tracked where no rule asks for it.
+            let rules =
+                "table inet t { chain c { type filter hook output priority 0; ct state new; }; }";
+            let status = std::process::Command::new("nft").arg(rules).status().unwrap();
+            assert!(status.success());
+            let sockets =
+                ["127.0.0.1:0", "127.0.0.1:0", "[::1]:0"].map(|at| UdpSocket::bind(at).unwrap());
+            let at: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
+            sockets[0].send_to(b"a", at[1]).unwrap();
+            sockets[1].send_to(b"b", at[0]).unwrap();
+            sockets[2].send_to(b"c", at[2]).unwrap();
+            let known = || {
+                let seen = std::cell::RefCell::new(Vec::new());
+                let note = |it: &Connection| {
+                    seen.borrow_mut().push((it.protocol, it.target, it.server));
+                    false
+                };
+                assert_eq!(filter.forget(note).unwrap(), 0);
+                seen.into_inner()
+            };
+            let both = known();
+            assert!(
+                both.contains(&(17, at[1], at[1])) && both.contains(&(17, at[2], at[2])),
+                "{both:?}"
+            );
+            let other: IpAddr = [192, 0, 2, 1].into();
+            assert_eq!(filter.forget(|it| it.addresses.contains(&other)).unwrap(), 0);
+            assert_eq!(filter.forget(|it| it.target == at[1]).unwrap(), 1);
+            let left = known();
+            assert!(
+                !left.contains(&(17, at[1], at[1])) && left.contains(&(17, at[2], at[2])),
+                "{left:?}"
+            );
+            assert_eq!(filter.forget(|it| it.addresses.contains(&at[2].ip())).unwrap(), 1);
+        });
+    }
+}

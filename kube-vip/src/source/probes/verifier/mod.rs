@@ -1,0 +1,224 @@
+//! Path verification for one peer address, without I/O.
+//!
+//! A round is a few probes that resemble forwarded packets and replies, followed by a control probe from this host's
+//! own address. The peer's eBPF program answers them all. A loss counts only if the control was answered, so an outage,
+//! a stalled process or a peer that does not know path probes blocks nothing.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::hysteresis::{Hysteresis, MAX_LOSSES};
+use crate::view::{PathReport, PathState, PathTarget, Paths, ProbeHop};
+
+/// The mean time between rounds while no path is suspect.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The wait for the control's answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The wait for other answers after the control's: probes may take different receive queues.
+const REORDERING: Duration = Duration::from_millis(100);
+/// Losses that block a path which has never worked.
+const FIRST_LOSSES: u32 = 5;
+/// A tunnel gets longer, because the peer's agent has to admit it first.
+const TUNNEL_LOSSES: u32 = 2 * MAX_LOSSES;
+/// A restarted peer sends no report until it has results again, a downgraded one never.
+const REPORT_LIFETIME: Duration = Duration::from_secs(10);
+
+/// What a probe resembles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    Control,
+    Direct,
+    OtherLink,
+    Tunnel,
+    Reply(IpAddr),
+    ServiceReply(IpAddr),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PathProbe {
+    pub(super) shape: Shape,
+    pub(super) hop: ProbeHop,
+    pub(super) nonce: u64,
+    answered: bool,
+}
+
+pub(super) struct Verifier {
+    target: Option<PathTarget>,
+    due: Instant,
+    round: Vec<PathProbe>,
+    /// The last control was answered. Until then, nothing is sent from a foreign address.
+    responsive: bool,
+    direct: Hysteresis,
+    other_links: Hysteresis,
+    tunnel: Hysteresis,
+    replies: Hysteresis,
+    peer_report: Option<PathReport>,
+    unreported_since: Option<Instant>,
+}
+
+impl Verifier {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            target: None,
+            due: now,
+            round: Vec::new(),
+            responsive: false,
+            direct: Hysteresis::default(),
+            other_links: Hysteresis::default(),
+            tunnel: Hysteresis::default(),
+            replies: Hysteresis::default(),
+            peer_report: None,
+            unreported_since: None,
+        }
+    }
+
+    pub(super) fn set_target(&mut self, now: Instant, target: Option<&PathTarget>) {
+        if self.target.as_ref() != target {
+            self.target = target.cloned();
+            if self.round.is_empty() {
+                self.due = now;
+            }
+        }
+    }
+
+    /// This host's address, while there is anything to probe.
+    pub(super) fn source(&self) -> Option<IpAddr> {
+        self.target.as_ref().map(|target| target.source)
+    }
+
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.target.as_ref().map(|_| self.due)
+    }
+
+    /// Evaluates a round that has ended, and returns the probes to send now.
+    pub(super) fn poll(&mut self, now: Instant) -> &[PathProbe] {
+        if self.due().is_none_or(|due| now < due) {
+            return &[];
+        }
+        let round = std::mem::take(&mut self.round);
+        if !round.is_empty() && !self.evaluate(now, &round) {
+            self.due = now + INTERVAL * (900 + (random() % 200) as u32) / 1000;
+            return &[];
+        }
+        let probe = |(shape, hop)| PathProbe { shape, hop, nonce: random(), answered: false };
+        self.round = self.shapes().into_iter().map(probe).collect();
+        self.due = now + TIMEOUT;
+        &self.round
+    }
+
+    fn shapes(&self) -> Vec<(Shape, ProbeHop)> {
+        let Some(target) = &self.target else { return Vec::new() };
+        let mut shapes = Vec::new();
+        if self.responsive {
+            if target.on_link {
+                shapes.push((Shape::Direct, target.hop));
+            }
+            if !target.on_link || self.direct.state() == PathState::Blocked {
+                shapes.push((Shape::Tunnel, target.hop));
+            }
+            shapes.extend(target.other_links.iter().map(|hop| (Shape::OtherLink, *hop)));
+            shapes.extend(target.vips.iter().map(|(vip, hop)| (Shape::Reply(*vip), *hop)));
+            let services = target.service_vips.iter();
+            shapes.extend(services.map(|(vip, hop)| (Shape::ServiceReply(*vip), *hop)));
+        }
+        // Last, so that a full queue drops it rather than the others.
+        shapes.push((Shape::Control, target.hop));
+        shapes
+    }
+
+    /// Returns whether the next round is urgent.
+    fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
+        let results = |wanted: fn(Shape) -> bool| {
+            round.iter().filter(move |it| wanted(it.shape)).map(|it| it.answered)
+        };
+        let all = |wanted| results(wanted).reduce(|a, b| a && b);
+        let control = all(|it| it == Shape::Control) == Some(true);
+        if !std::mem::replace(&mut self.responsive, control) {
+            return control;
+        }
+        let services = results(|it| matches!(it, Shape::ServiceReply(_))).reduce(|a, b| a || b);
+        let replies = results(|it| matches!(it, Shape::Reply(_))).chain(services);
+        let (before, mut is_urgent) = (self.direct.state(), !control);
+        let usual = (FIRST_LOSSES, MAX_LOSSES);
+        for (path, result, (first, later)) in [
+            (&mut self.direct, all(|it| it == Shape::Direct), usual),
+            (&mut self.other_links, all(|it| it == Shape::OtherLink), usual),
+            (&mut self.tunnel, all(|it| it == Shape::Tunnel), (TUNNEL_LOSSES, TUNNEL_LOSSES)),
+            (&mut self.replies, replies.reduce(|a, b| a && b), usual),
+        ] {
+            match result {
+                None => *path = Hysteresis::default(),
+                Some(_) if !control => path.inconclusive(),
+                Some(true) => path.passed(now),
+                Some(false) if path.state() == PathState::Unknown => path.lost(now, first),
+                Some(false) => path.lost(now, later),
+            }
+            is_urgent |= path.is_suspect();
+        }
+        if self.direct.state() == PathState::Open {
+            self.tunnel = Hysteresis::default();
+        }
+        is_urgent || before != PathState::Blocked && self.direct.state() == PathState::Blocked
+    }
+
+    /// Records an answer; false if it belongs to no probe of this round.
+    pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
+        let probe = self.round.iter_mut().find(|it| it.nonce == nonce && !it.answered);
+        let Some(probe) = probe else { return false };
+        probe.answered = true;
+        if probe.shape == Shape::Control {
+            self.due = now + REORDERING;
+        }
+        if self.round.iter().all(|it| it.answered) {
+            self.due = now;
+        }
+        true
+    }
+
+    /// The report for the peer, once there are results.
+    pub(super) fn report(&self, now: Instant) -> Option<PathReport> {
+        let target = self.target.as_ref()?;
+        let has_vips = !target.vips.is_empty() || !target.service_vips.is_empty();
+        let is_pending = target.on_link && self.direct.state() == PathState::Unknown
+            || has_vips && self.replies.state() == PathState::Unknown;
+        (!is_pending).then(|| PathReport {
+            needs_tunnel: !target.on_link || self.direct.was_blocked(now),
+            replies_blocked: self.replies.state() == PathState::Blocked,
+        })
+    }
+
+    /// Records the report in an authenticated notice of the peer.
+    pub(super) fn reported(&mut self, now: Instant, report: Option<PathReport>) {
+        if report.is_some() || now - *self.unreported_since.get_or_insert(now) >= REPORT_LIFETIME {
+            (self.peer_report, self.unreported_since) = (report, None);
+        }
+    }
+
+    pub(super) fn paths(&self) -> Paths {
+        let report = self.peer_report;
+        if self.target.is_none() {
+            return Paths { report, ..Paths::default() };
+        }
+        let direct = self.direct.state();
+        // A peer that was downgraded refuses tunnels from its own link.
+        let is_refused = direct == PathState::Blocked && !self.responsive && report.is_none();
+        let tunnel = if is_refused { PathState::Blocked } else { self.tunnel.state() };
+        Paths {
+            direct,
+            other_links: self.other_links.state(),
+            tunnel,
+            from_vip: self.replies.state(),
+            report,
+        }
+    }
+}
+
+fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+#[cfg(test)]
+mod tests;

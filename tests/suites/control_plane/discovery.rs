@@ -1,0 +1,264 @@
+//! Agents that elect by a Lease find each other by their Nodes, and tell each other of connections.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kube_vip_quorum::mesh::{Host as Peer, Mesh};
+use kube_vip_quorum::messaging::Receiver;
+use kube_vip_quorum::transport::{Answering, PublicKey};
+use lab::{
+    Agent, ApiServer, ControlPlane, Credentials, Host, LEASE, Lab, LongWatch, Topology, VIPS,
+    eventually, kubectl, managing,
+};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const BALANCED: [(&str, &str); 3] =
+    [("lb_enable", "true"), ("lb_port", "6443"), ("backend_health_check_interval", "1")];
+
+/// The usual manifests serve Services too.
+const ANNOTATION: &str = "kube-vip.io/services-peer";
+
+/// Where agents that do listen.
+const PORT: u16 = 10001;
+
+/// Three nodes with agents, whose virtual IP leads to the API server of a fourth one without.
+struct Cluster {
+    agents: BTreeMap<String, Agent>,
+    server: ApiServer,
+    credentials: Arc<Credentials>,
+    lab: Lab,
+}
+
+impl Cluster {
+    fn start() -> Result<Self> {
+        let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
+        let plain = lab.host("x1");
+        let credentials = Credentials::new(&plain.directory().join("kubernetes"), &[plain])?;
+        let credentials = Arc::new(credentials);
+        let server = ApiServer::start_with(plain, plain.v4().into(), &credentials)?;
+        lab.nodes().chain([plain]).try_for_each(|node| server.register(node, true))?;
+        let kubeconfig = server.kubeconfig();
+        let agent = |node: &Host| {
+            let agent = Agent::start_as(node, "", &managing(node, &kubeconfig, &BALANCED))?;
+            Ok((node.name().to_owned(), agent))
+        };
+        let agents = lab.nodes().map(agent).collect::<Result<_>>()?;
+        Ok(Self { agents, server, credentials, lab })
+    }
+
+    fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        test(&mut self).map_err(|error| {
+            let of = |(name, agent): (&String, &Agent)| {
+                let status = agent.cli(&["status"]).unwrap_or_else(|error| format!("{error:#}"));
+                format!("== {name} ==\n{}\n{status}", agent.log())
+            };
+            let all: Vec<_> = self.agents.iter().map(of).collect();
+            anyhow::anyhow!("{error:#}\n{}", all.join("\n"))
+        })
+    }
+
+    fn agent(&mut self, name: &str) -> Result<&mut Agent> {
+        self.agents.get_mut(name).with_context(|| format!("no agent on {name}"))
+    }
+
+    /// Waits for an owner of both addresses who is not that one.
+    fn owner_other_than(&self, old: &str) -> Result<String> {
+        eventually(PATIENCE, "an owner", || {
+            let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
+            let (v4, v6, holder) = (v4?, v6?, self.server.holder(LEASE)?);
+            ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
+            ensure!(v4 != old, "still {old}");
+            Ok(v4)
+        })
+    }
+
+    /// What an agent has written on its Node.
+    fn card(&self, node: &str) -> Result<String> {
+        let path = format!("jsonpath={{.metadata.annotations.{}}}", ANNOTATION.replace('.', "\\."));
+        let words = ["get", "node", node, "-o", &path];
+        kubectl(self.lab.host("x1"), &self.server.kubeconfig(), &words)
+    }
+}
+
+/// Waits until an agent has told so many others of so many translated connections, and of all it has.
+fn told(agent: &Agent, others: usize, connections: u64) -> Result<()> {
+    let knows = |host: &Value| {
+        host["reached"] == true
+            && host["behind"] == 0
+            && host["sweeping"] == false
+            && host["translations"].as_u64().is_some_and(|told| told >= connections)
+    };
+    eventually(PATIENCE, "the others are told", || {
+        let replication = agent.status()?["replication"].take();
+        let hosts = replication["hosts"].as_array().context("nobody is told anything")?;
+        ensure!(hosts.len() == others && hosts.iter().all(knows), "{replication}");
+        println!("{}: {replication}", agent.host().name());
+        Ok(())
+    })
+}
+
+/// How often an agent has changed Nodes since it started.
+fn patches(agent: &Agent) -> Result<u64> {
+    let status = agent.status()?;
+    let requests = status["kubernetes"]["requests"].as_array().cloned().unwrap_or_default();
+    let of_nodes = requests.iter().filter(|it| it["verb"] == "patch" && it["resource"] == "nodes");
+    Ok(of_nodes.filter_map(|it| it["count"].as_u64()).sum())
+}
+
+#[test]
+fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lost() -> Result<()> {
+    const EACH: usize = 6;
+    Cluster::start()?.explain(|cluster| {
+        let first = cluster.owner_other_than("nobody")?;
+        let open = |vip: IpAddr| {
+            eventually(PATIENCE, "an answer through the address", || {
+                LongWatch::start(cluster.lab.host("c1"), vip, &cluster.credentials)
+            })
+        };
+        let watches = VIPS.iter().flat_map(|vip| (0..EACH).map(|_| open(*vip)));
+        let watches = watches.collect::<Result<Vec<_>>>()?;
+        let all_hear = |of: &str| watches.iter().try_for_each(|it| it.hears_of(of, PATIENCE));
+        all_hear(&first)?;
+        let count = watches.len() as u64;
+
+        told(cluster.agent(&first)?, 2, count)?;
+        ensure!(cluster.agent(&first)?.stop()?.success(), "{first} ended badly");
+        let second = cluster.owner_other_than(&first)?;
+        all_hear(&second).with_context(|| format!("after {first} ended"))?;
+        ensure!(cluster.card(&first)?.is_empty(), "{first} has left its annotation");
+
+        cluster.agent(&first)?.restart()?;
+        told(cluster.agent(&second)?, 2, count)?;
+        cluster.lab.unplug(&second)?;
+        let third = cluster.owner_other_than(&second)?;
+        all_hear(&third).with_context(|| format!("after {second} was lost"))?;
+        println!("{count} connections went on through {first}, {second} and {third}");
+        for agent in cluster.agents.values().filter(|agent| agent.host().name() != second) {
+            let patches = patches(agent)?;
+            ensure!(patches == 1, "{:?} has changed its Node {patches} times", agent.host());
+        }
+        Ok(())
+    })
+}
+
+struct Deaf;
+
+impl Receiver for Deaf {
+    fn receive(&self, _: &str, _: Vec<u8>) -> Answering {
+        Box::pin(async { None })
+    }
+}
+
+/// Says something to the agent of a node under the name of another one, with a key of his own.
+fn intrude(from: &Host, node: &Host, key: PublicKey, name: &str) -> Result<String> {
+    let address = (node.v4(), PORT).into();
+    let known = Peer { name: node.name().to_owned(), key, addresses: vec![address] };
+    from.in_net(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let mesh = Mesh::listen(name, ([127, 0, 0, 1], 0).into(), Arc::new(Deaf)).await?;
+            mesh.know(vec![known]);
+            let post = mesh.post();
+            let to = post.hosts().into_keys().next().context("nobody to speak to")?;
+            // A greeting, which every agent answers.
+            match post.send(to, vec![1, 0], PATIENCE).await {
+                Ok(answer) => anyhow::bail!("the stranger was answered {answer:?}"),
+                Err(error) => Ok(error.to_string()),
+            }
+        })
+    })
+}
+
+#[test]
+fn a_stranger_is_not_answered_whatever_he_knows_and_calls_himself() -> Result<()> {
+    Cluster::start()?.explain(|cluster| {
+        told(cluster.agent("n1")?, 2, 0)?;
+        let card: Value = serde_json::from_str(&cluster.card("n1")?)?;
+        let key: PublicKey = serde_json::from_value(card["key"].clone())?;
+        for name in ["n2", "c1"] {
+            let said = intrude(cluster.lab.host("c1"), cluster.lab.host("n1"), key, name)?;
+            ensure!(said.contains("does not know the other's key"), "{said}");
+        }
+        let log = cluster.agent("n1")?.log();
+        ensure!(log.contains("connection to the peers' port refused"), "n1 says nothing of it");
+        told(cluster.agent("n2")?, 2, 0)
+    })
+}
+
+#[test]
+fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result<()> {
+    ControlPlane::start(&BALANCED)?.explain(|plane| {
+        told(plane.agent("n1"), 2, 0)?;
+        let forget = ["annotate", "node", "n1", &format!("{ANNOTATION}-")];
+        plane.administer(&forget)?;
+        eventually(PATIENCE, "the annotation is back", || {
+            let node = plane.administer(&["get", "node", "n1", "-o", "yaml"])?;
+            ensure!(node.contains(ANNOTATION), "{node}");
+            Ok(())
+        })?;
+        told(plane.agent("n1"), 2, 0)?;
+
+        let rights = plane.rights()?;
+        let fewer = rights.replacen("  - patch\n", "", 1);
+        ensure!(fewer != rights, "no right to patch nodes in {rights}");
+        plane.grant(&fewer)?;
+        plane.administer(&forget)?;
+        let refused = r#"cannot patch resource "nodes""#;
+        eventually(PATIENCE, "it says that it may not", || {
+            let shown = plane.agent("n1").cli(&["status"])?;
+            ensure!(shown.contains("nobody is told") && shown.contains(refused), "{shown}");
+            Ok(())
+        })?;
+        told(plane.agent("n2"), 1, 0)?;
+
+        let owner = plane.owner()?;
+        ensure!(plane.agent(&owner).stop()?.success(), "{owner} ended badly");
+        plane.owner_other_than(&owner)?;
+        plane.expect_kubectl_everywhere()?;
+        let lines = plane.agent("n1").log().lines().filter(|it| it.contains(refused)).count();
+        ensure!(lines == 1, "n1 has said so {lines} times");
+        Ok(())
+    })
+}
+
+/// What an agent says of the API server's IPv6 address as a backend.
+fn backend(agent: &Agent, address: IpAddr) -> Result<Value> {
+    let status = agent.status()?;
+    let frontends = status["frontends"].as_array().context("no frontends")?;
+    let backends = frontends.iter().filter_map(|frontend| frontend["backends"].as_array());
+    let wanted = address.to_string();
+    let found = backends.flatten().find(|backend| backend["address"] == wanted.as_str());
+    found.cloned().with_context(|| format!("no backend {wanted}: {status}"))
+}
+
+#[test]
+fn all_leave_out_what_the_owner_does_not_reach_and_nothing_else() -> Result<()> {
+    Cluster::start()?.explain(|cluster| {
+        let owner = cluster.owner_other_than("nobody")?;
+        let other = if owner == "n1" { "n2" } else { "n1" };
+        let address = IpAddr::from(cluster.lab.host("x1").v6());
+        // The agents themselves speak with the API server over IPv4.
+        let cut = |host: &str| {
+            let rules = "table ip6 cut { chain leaving { type filter hook output priority 0; ";
+            let rules = format!("{rules} ip6 daddr {address} tcp dport 6443 drop; }}; }}");
+            cluster.lab.host(host).feed(&["nft", "-f", "-"], &rules)
+        };
+        let expect = |agreed: bool| {
+            eventually(PATIENCE, "the owner's word counts", || {
+                let seen = backend(&cluster.agents[other], address)?;
+                ensure!(seen["health"]["up"] == false && seen["agreed"] == agreed, "{seen}");
+                println!("{other}: {seen}");
+                Ok(())
+            })
+        };
+        cut(other)?;
+        expect(true)?;
+        cut(&owner)?;
+        expect(false)
+    })
+}

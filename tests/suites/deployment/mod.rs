@@ -1,0 +1,7 @@
+//! Manifests, charts, packages and the documented quick starts.
+
+pub(crate) mod charts;
+pub(crate) mod documents;
+pub(crate) mod manifests;
+pub(crate) mod packaging;
+pub(crate) mod systemd;

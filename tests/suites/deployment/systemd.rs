@@ -1,0 +1,62 @@
+//! The unit in `manifests/`, under a real systemd.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::{BACKEND_PORT, Config, Lab, Server, VIPS, eventually, owner, program, web};
+
+const UNIT: &str = include_str!("../../../manifests/kube-vip.service");
+
+/// A manager for this host alone, as a user has one; the machine's own is left alone, where there is one.
+/// It goes by this directory to see whether systemd has started the system.
+const MANAGER: &str = "mkdir -p /run/systemd/system /run/user; chmod 700 /run/user; \
+    exec /lib/systemd/systemd --user --unit=kube-vip.service";
+
+/// What such a manager cannot give.
+const FOR_SYSTEM: [&str; 4] = ["CapabilityBoundingSet=", "LimitMEMLOCK=", "Private", "Protect"];
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+#[test]
+fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
+    let lab = Lab::bridge(1, 1)?;
+    let (node, client) = (lab.host("n1"), lab.host("c1"));
+    let _server = Server::on_port(node, BACKEND_PORT)?;
+    let (log, config) = (node.directory().join("tries"), node.directory().join("late.yaml"));
+    fs::write(&config, Config::of(&lab, node, &web(&lab)).to_string())?;
+    let text = |path: &std::path::Path| path.to_str().map(str::to_owned).context("not UTF-8");
+    let log_to = format!("[Service]\nStandardError=append:{}", text(&log)?);
+    let unit = UNIT
+        .replace("/usr/local/bin/kube-vip", &text(&program()?)?)
+        .replace("/etc/kube-vip/config.yaml", &text(&config)?)
+        .replace("[Service]", &log_to);
+    let fits = |line: &&str| !FOR_SYSTEM.iter().any(|name| line.starts_with(name));
+    let unit: Vec<&str> = unit.lines().filter(fits).collect();
+    let units = node.directory().join("systemd/user");
+    fs::create_dir_all(&units)?;
+    fs::write(units.join("kube-vip.service"), unit.join("\n"))?;
+
+    // Those of IPv6 would go with the link.
+    node.sysctl(&[("net.ipv6.conf.eth0.keep_addr_on_down", "1")])?;
+    node.shell("ip link set eth0 down; ip link set eth0 name later")?;
+    let mut manager = node.command("sh");
+    manager.args(["-ec", MANAGER]).env("XDG_RUNTIME_DIR", "/run/user");
+    manager.env("HOME", node.directory()).env("XDG_CONFIG_HOME", node.directory());
+    let mut manager = node.spawn("systemd", manager)?;
+    let tries = || fs::read_to_string(&log).map_or(0, |log| log.matches("error: ").count());
+    // systemd's own limit is five in ten seconds.
+    let tried = eventually(PATIENCE, "more tries than systemd allows by itself", || {
+        ensure!(tries() > 7, "{} tries", tries());
+        Ok(())
+    });
+    tried.with_context(|| manager.log())?;
+    node.shell("ip link set later name eth0; ip link set eth0 up")?;
+    let answered = eventually(PATIENCE, "an answer for the VIP", || {
+        ensure!(owner(client, VIPS[0])? == node.mac(), "from somebody else");
+        Ok(())
+    });
+    answered.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
+    manager.terminate(PATIENCE)?;
+    Ok(())
+}

@@ -1,0 +1,334 @@
+//! Services of type LoadBalancer on three nodes: a real API server, its own controllers, Pods behind bridges.
+
+mod address_requests;
+mod affinity;
+pub(crate) mod churn;
+mod claims;
+pub(crate) mod compatibility;
+mod contest;
+mod datagrams;
+pub(crate) mod interfaces;
+mod lifecycle;
+mod links;
+mod many;
+mod namespaces;
+mod networks;
+pub(crate) mod pools;
+mod rbac;
+mod recreation;
+pub(crate) mod rolling_update;
+pub(crate) mod shards;
+mod slices;
+mod switches;
+pub(crate) mod tenants;
+mod workloads;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::{
+    Agent, Attempt, Burst, Config, Host, Launch, Pod, Services, arp_reply, eventually, kube_proxy,
+};
+use serde_json::json;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const WEB: [&str; 2] = ["10.77.0.110", "fd77::110"];
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+const VISITOR: &str = env!("CARGO_BIN_EXE_visitor");
+
+/// Pods and processes on all nodes, the owner's among them, reach the Service.
+fn expect_answers_inside(cluster: &Services) -> Result<()> {
+    for address in addresses() {
+        for from in cluster.pods().iter().map(Pod::host).chain(cluster.lab.nodes()) {
+            for kind in ["tcp", "udp"] {
+                visit(from, kind, address, 20)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A process there is answered at this address so many times.
+fn visit(from: &Host, kind: &str, address: IpAddr, count: usize) -> Result<()> {
+    let (target, number) = (SocketAddr::new(address, 80).to_string(), count.to_string());
+    let answers = from.run(&[VISITOR, kind, &target, &number])?;
+    let good = answers.lines().filter(|line| line.starts_with("ok")).count();
+    ensure!(good == count, "{kind} from {} to {target}: {answers}", from.name());
+    Ok(())
+}
+
+fn annotated(addresses: &[&str]) -> String {
+    format!("annotations: {{kube-vip.io/loadbalancerIPs: \"{}\"}}", addresses.join(","))
+}
+
+fn addresses() -> [IpAddr; 2] {
+    WEB.map(|address| address.parse().expect("an address"))
+}
+
+#[test]
+fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()> {
+    Services::start(&[])?.explain(|cluster| {
+        for node in NODES {
+            cluster.run_pod(node, "web")?;
+        }
+        cluster.serve("web", "web", &annotated(&WEB))?;
+        for address in addresses() {
+            cluster.expect_all_pods(address).with_context(|| format!("at {address}"))?;
+        }
+        let owner = cluster.lab.owner_of(addresses()[0])?;
+        eventually(PATIENCE, "the Service's status", || {
+            let service = cluster.service("web")?;
+            let told = &service["status"]["loadBalancer"]["ingress"];
+            let places: Vec<_> =
+                told.as_array().into_iter().flatten().map(|it| &it["ip"]).collect();
+            ensure!(places == WEB, "{service:#}");
+            let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
+            ensure!(*host == *owner, "{host} instead of {owner}");
+            Ok(())
+        })?;
+        println!("{}", cluster.agent(&owner).cli(&["status"])?);
+
+        expect_answers_inside(cluster)?;
+        let nodes: Vec<_> = cluster.lab.nodes().cloned().collect();
+        let proxies = nodes.iter().map(|node| kube_proxy(&cluster.server, node));
+        let _proxies = proxies.collect::<Result<Vec<_>>>()?;
+        expect_answers_inside(cluster).context("beside kube-proxy")?;
+        addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))?;
+
+        // The next owner has the same tables.
+        let target = SocketAddr::new(addresses()[0], 80);
+        let opened = cluster.client.connect(Burst::new(target, 200).hold())?;
+        opened.expect_all(200)?;
+        let mut held = opened.held;
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        eventually(PATIENCE, "another owner", || {
+            let now = cluster.lab.owner_of(addresses()[0])?;
+            ensure!(now != owner, "still {owner}");
+            Ok(())
+        })?;
+        let all = held.len();
+        held.retain_mut(|(who, connection)| {
+            let again = connection.who();
+            again.as_ref().is_ok_and(|again| again.host == who.host)
+        });
+        println!("{} of {all} connections outlived {owner}'s agent", held.len());
+        ensure!(held.len() == all, "{} of {all} connections are lost", all - held.len());
+        cluster.agent(&owner).restart()?;
+        cluster.agent(&owner).wait_until("ready", |status| status["ready"] == true)?;
+
+        // Nobody serves it: nobody answers for its address.
+        for node in NODES {
+            cluster.end_pods(node)?;
+        }
+        eventually(PATIENCE, "nobody at the address", || {
+            let owners = lab::who_has(cluster.lab.host("c1"), addresses()[0])?;
+            ensure!(owners.is_empty(), "{owners:?}");
+            Ok(())
+        })?;
+        cluster.run_pod("n2", "web")?;
+        addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))
+    })
+}
+
+#[test]
+fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+    let address = |number: usize| -> Result<IpAddr> { Ok(format!("10.77.0.12{number}").parse()?) };
+    Services::start(&[("svc_election", "true")])?.explain(|cluster| {
+        cluster.run_pod("n1", "all")?;
+        for (number, name) in NAMES.iter().enumerate() {
+            let more = annotated(&[&address(number)?.to_string()]);
+            // The last two are owned together.
+            let more = match number {
+                2.. => more.replace('}', ", kube-vip.io/leaseName: pair}"),
+                _ => more,
+            };
+            cluster.serve(name, "all", &more)?;
+        }
+        let owners = |cluster: &Services| -> Result<Vec<String>> {
+            (0..NAMES.len()).map(|number| cluster.lab.owner_of(address(number)?)).collect()
+        };
+        let before = eventually(PATIENCE, "an owner of each", || owners(cluster))?;
+        for (lease, owner) in
+            [("kubevip-a", &before[0]), ("kubevip-b", &before[1]), ("pair", &before[2])]
+        {
+            let path = format!("/apis/coordination.k8s.io/v1/namespaces/default/leases/{lease}");
+            let held = cluster.admin.get(&path)?["spec"]["holderIdentity"].take();
+            ensure!(held == **owner, "{lease} is {held}'s, not {owner}'s");
+            // It goes with its Service.
+            let object = cluster.admin.get(&path)?;
+            let of = &object["metadata"]["ownerReferences"][0]["uid"];
+            let service = lease.strip_prefix("kubevip-").map(|name| cluster.service(name));
+            let uid =
+                service.transpose()?.map(|it| it["metadata"]["uid"].clone()).unwrap_or_default();
+            ensure!(*of == uid, "{lease} is of {of}, not of {uid}");
+        }
+        ensure!(before[2] == before[3], "{before:?}");
+
+        // Somebody else has its Lease for five seconds: the others stay where they are.
+        cluster.admin.apply(
+            "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: kubevip-a, \
+             namespace: default}, spec: {holderIdentity: stranger, leaseDurationSeconds: 5}}",
+        )?;
+        eventually(PATIENCE, "nobody at the address", || {
+            let owners = lab::who_has(cluster.lab.host("c1"), address(0)?)?;
+            ensure!(owners.is_empty(), "{owners:?}");
+            Ok(())
+        })?;
+        for (number, owner) in before.iter().enumerate().skip(1) {
+            let now = cluster.lab.owner_of(address(number)?)?;
+            ensure!(now == *owner, "{now} instead of {owner}");
+        }
+        let after = eventually(PATIENCE, "an owner again", || owners(cluster))?;
+        ensure!(after[1..] == before[1..], "{after:?} after {before:?}");
+        let client = &cluster.client;
+        (0..NAMES.len()).try_for_each(|number| {
+            let report = client.connect(Burst::new(SocketAddr::new(address(number)?, 80), 50))?;
+            report.expect_all(50)
+        })
+    })
+}
+
+#[test]
+fn a_lease_is_lost_alone_without_bpf() -> Result<()> {
+    lab::without_bpf(a_service_with_a_lease_of_its_own_is_lost_alone)
+}
+
+#[test]
+fn a_service_says_what_becomes_of_it() -> Result<()> {
+    const HELD: &str = "10.77.0.112";
+    const OWN: &str = "10.77.0.113";
+    Services::start(&[])?.explain(|cluster| {
+        let [address, _] = addresses();
+        cluster.run_pod("n2", "web")?;
+        cluster.serve("web", "web", &annotated(&WEB[..1]))?;
+        cluster.expect_told("web", &WEB[..1])?;
+        let owner = cluster.lab.owner_of(address)?;
+        let taken = format!("node {owner} answers for {address}");
+        cluster.expect_event("web", "VirtualIPTaken", &taken)?;
+        let [stranger, node] = ["c1", &owner].map(|name| cluster.lab.host(name).clone());
+        let IpAddr::V4(vip) = address else { unreachable!("the first address is IPv4") };
+        let claim = arp_reply(stranger.mac(), vip, (node.mac(), node.v4()));
+        stranger.send_frame("eth0", &claim)?;
+        cluster.expect_event("web", "VirtualIPConflict", &stranger.mac().to_string())?;
+
+        // One has an address that another instance on the owner's node has, one a port that is taken.
+        let mut config = Config::of(&cluster.lab, &node, &[]);
+        (config.remotes, config.vips) = (Vec::new(), vec![HELD.parse()?]);
+        config.extra = "instance: other\nsingleNode: true\n".to_owned();
+        let launch = Launch::default().instance("other");
+        let mut other = Agent::start_as(&node, &config.to_string(), &launch)?;
+        other.wait_until("ready", |status| status["ready"] == true)?;
+        cluster.serve("held", "web", &annotated(&[HELD]))?;
+        cluster.serve("late", "web", &annotated(&WEB[..1]))?;
+        cluster.expect_event("held", "NotOnThisNode", "\"other\"")?;
+        cluster.expect_event("late", "PortTaken", "TCP port 80 of 10.77.0.110 is default/web's")?;
+        let status = cluster.agent(&owner).cli(&["status"])?;
+        println!("{status}");
+        ensure!(status.contains("is default/web's"), "a Service without its trouble");
+        ensure!(other.stop()?.success(), "the other instance ended badly");
+        let target = SocketAddr::new(HELD.parse()?, 80);
+        eventually(PATIENCE, "an answer at the address that is free again", || {
+            cluster.client.connect(Burst::new(target, 20).patience(PATIENCE / 60))?.expect_all(20)
+        })?;
+
+        // An address that stands nowhere but in the status stays there.
+        cluster.serve("own", "web", "labels: {}")?;
+        let ingress = json!({ "loadBalancer": { "ingress": [{ "ip": OWN }] } });
+        cluster.admin.set_status("/api/v1/namespaces/default/services/own", &ingress)?;
+        let target = SocketAddr::new(OWN.parse()?, 80);
+        eventually(PATIENCE, "an answer at an address out of a status", || {
+            cluster.client.connect(Burst::new(target, 20).patience(PATIENCE / 60))?.expect_all(20)
+        })?;
+        cluster.end_pods("n2")?;
+        cluster.expect_told("web", &[])?;
+        cluster.expect_event("web", "NoEndpoints", WEB[0])?;
+        cluster.expect_event("own", "NoEndpoints", OWN)?;
+        cluster.expect_told("own", &[OWN])?;
+
+        // While only the owner changes, everybody is told the same. The port would be whose Pod is heard of first.
+        cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
+        cluster.run_pod("n3", "web")?;
+        cluster.expect_told("web", &WEB[..1])?;
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        let mut told = BTreeSet::new();
+        eventually(PATIENCE, "another owner's name", || {
+            told.insert(cluster.told("web")?);
+            let service = cluster.service("web")?;
+            let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
+            ensure!(*host != *owner, "still {owner}");
+            Ok(())
+        })?;
+        ensure!(told.len() == 1, "it was told to be at {told:?}, one after the other");
+        cluster.expect_event("web", "VirtualIPReleased", &owner)
+    })
+}
+
+#[test]
+fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<()> {
+    Services::start(&[("enable_service_security", "true")])?.explain(|cluster| {
+        for node in NODES {
+            cluster.run_pod(node, "web")?;
+        }
+        let ([address, _], client) = (addresses(), cluster.lab.host("c1").clone());
+        let target = SocketAddr::new(address, 80);
+        let allow = |cluster: &Services, ranges: &str| {
+            let spec = format!("loadBalancerSourceRanges: [{ranges}]");
+            cluster.serve_with("web", "web", &annotated(&WEB[..1]), &spec)
+        };
+        let silent = |port| {
+            let attempt = Attempt::to(&client, SocketAddr::new(address, port), PATIENCE / 30)?;
+            ensure!(attempt == Attempt::Silence, "{attempt:?} at port {port}");
+            Ok(())
+        };
+        allow(cluster, &format!("{}/32", client.v4()))?;
+        cluster.expect_all_pods(address)?;
+        let mut open = cluster.client.connect(Burst::new(target, 60).hold())?;
+        open.expect_all(60)?;
+        for node in cluster.lab.nodes() {
+            let answer = node.run(&[VISITOR, "tcp", &target.to_string(), "1"])?;
+            ensure!(answer.contains("ConnectionRefused"), "{} got {answer}", node.name());
+        }
+
+        // Nodes and Pods, and not the client any more.
+        allow(cluster, "10.77.0.0/28, 10.244.0.0/16")?;
+        eventually(PATIENCE, "no answer", || silent(80))?;
+        for from in cluster.pods().iter().map(Pod::host).chain(cluster.lab.nodes()) {
+            eventually(PATIENCE, "answers inside", || visit(from, "tcp", address, 20))?;
+        }
+        for (who, connection) in &mut open.held {
+            let again = connection.who()?;
+            ensure!(again.host == who.host, "{again:?} instead of {who:?}");
+        }
+
+        silent(81)?;
+        let counted = |name: &str| {
+            let statuses = NODES.iter().map(|node| cluster.status_of(node));
+            statuses
+                .map(|status| Ok(status?["counters"][name].as_u64().unwrap_or(0)))
+                .sum::<Result<u64>>()
+        };
+        for name in ["source_excluded", "client_excluded", "not_served"] {
+            ensure!(counted(name)? > 0, "no {name}");
+        }
+
+        // A first IPv6 address: other kernel programs take over, and the connections go on.
+        cluster.serve("new", "web", &annotated(&WEB[1..]))?;
+        cluster.expect_all_pods(addresses()[1])?;
+        for node in NODES {
+            let reloads =
+                cluster.agent(node).log().matches("reloaded the eBPF programs with IPv6").count();
+            ensure!(reloads == 1, "{node} has reloaded its programs {reloads} times");
+        }
+        for (who, connection) in &mut open.held {
+            let again = connection.who()?;
+            ensure!(again.host == who.host, "{again:?} instead of {who:?}, after the new programs");
+        }
+        Ok(())
+    })
+}

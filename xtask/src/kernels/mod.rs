@@ -1,0 +1,297 @@
+//! The kernels that tests run in virtual machines: Debian's own, fetched once for all checkouts on this
+//! machine.
+
+mod compile;
+mod debian;
+pub(crate) mod release;
+
+use std::env;
+use std::env::consts::ARCH;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, bail};
+
+use self::debian::Debian;
+use crate::kubernetes;
+use crate::progress::Step;
+use crate::setup::{self, Need};
+use crate::toolchain::ToolchainArgs;
+
+/// Names a directory that has them already: in `6.1/boot` and `6.1/lib/modules` what a package has there.
+pub(crate) const VARIABLE: &str = "KUBE_VIP_KERNELS";
+
+/// A kernel of Debian's.
+#[derive(Clone, Copy, Debug)]
+struct Kernel {
+    /// What tests call it.
+    name: &'static str,
+    /// The release of Debian that has it.
+    release: &'static str,
+    architecture: &'static str,
+    /// Its package, the one that depends on the newest of the release, or the one with its source.
+    package: &'static str,
+}
+
+impl Kernel {
+    const fn of(
+        name: &'static str,
+        release: &'static str,
+        architecture: &'static str,
+        package: &'static str,
+    ) -> Self {
+        Self { name, release, architecture, package }
+    }
+
+    fn is_compiled(&self) -> bool {
+        self.package.starts_with("linux-source")
+    }
+
+    /// One for this machine, without drivers of real hardware.
+    const fn here(name: &'static str, release: &'static str) -> Self {
+        Self::of(name, release, "amd64", "linux-image-cloud-amd64")
+    }
+}
+
+const KERNELS: [Kernel; 4] = [
+    Kernel::here("5.10", "bullseye"),
+    Kernel::here("6.1", "bookworm"),
+    Kernel::here("6.12", "trixie"),
+    Kernel::of("6.18", "trixie-backports", "amd64", "linux-image-6.18.15+deb13-cloud-amd64"),
+];
+
+/// What the tests that need them are called.
+const TESTS: [&str; 7] = [
+    "kernels::cards::",
+    "kernels::confined::",
+    "kernels::host::",
+    "kernels::ipvs::",
+    "kernels::stacked::",
+    "kernels::verifier::",
+    "kernels::vlan::",
+];
+
+/// Their test program, and its package.
+const PROGRAM: &str = "kernels";
+const TESTS_PACKAGE: &str = "kube-vip-tests";
+
+/// The directory that has them; nothing where none of the tests that these arguments of `cargo test` choose
+/// needs one.
+pub(crate) fn ensure_for(
+    arguments: &[String],
+    toolchain: ToolchainArgs,
+) -> Result<Option<PathBuf>> {
+    if !are_needed(arguments, PROGRAM, &TESTS) {
+        return Ok(None);
+    }
+    let kernels = ensure(toolchain);
+    let instead =
+        "leave the tests of other kernels out with\n  cargo xtask test -- --skip kernels::";
+    kernels.map(Some).map_err(|error| error.context(instead))
+}
+
+/// The directory that has them, with what runs them.
+pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<PathBuf> {
+    setup(&[Need::Machines], toolchain)?;
+    Store::with(&KERNELS, &[BUSYBOX])
+}
+
+fn setup(needs: &[Need], toolchain: ToolchainArgs) -> Result<()> {
+    if ARCH != "x86_64" {
+        bail!("virtual machines are for tests on x86_64 only, and this machine is {ARCH}");
+    }
+    setup::ensure(needs, toolchain).map(drop)
+}
+
+/// A root file system: packages of a Debian release, unpacked with their dependencies.
+#[derive(Clone, Copy, Debug)]
+struct Tools {
+    name: &'static str,
+    release: &'static str,
+    architecture: &'static str,
+    packages: &'static [&'static str],
+}
+
+/// The shell of guests with this machine's architecture.
+const BUSYBOX: Tools = Tools {
+    name: "busybox-amd64",
+    release: "trixie",
+    architecture: "amd64",
+    packages: &["busybox-static"],
+};
+
+/// Installed, these would start as services of the machine.
+const ROUTERS: Tools = Tools {
+    name: "routers",
+    release: "bookworm",
+    architecture: "amd64",
+    packages: &["frr", "bird2", "gobgpd"],
+};
+
+/// The variable that tells the lab where FRR, BIRD and GoBGP are unpacked, and its value.
+pub(crate) fn routers() -> Result<(&'static str, PathBuf)> {
+    Ok(("KUBE_VIP_ROUTERS", Store::with(&[], &[ROUTERS])?.join(ROUTERS.name)))
+}
+
+/// Whether the tests that these arguments of `cargo test` choose may need [`routers`].
+pub(crate) fn need_routers(arguments: &[String]) -> bool {
+    are_needed(
+        arguments,
+        "suites",
+        &["bgp::", "egress::paths::", "handover::locality::", "routing_table::", "without_bpf::"],
+    )
+}
+
+const GATEWAYS: Tools = Tools {
+    name: "gateways",
+    packages: &["dnsmasq-base", "kea-dhcp4-server", "kea-dhcp6-server", "miniupnpd-nftables"],
+    ..ROUTERS
+};
+
+/// Like [`routers`] for dnsmasq, Kea and miniupnpd, if the tests that these arguments choose need them.
+pub(crate) fn gateways(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
+    if !are_needed(arguments, "suites", &["dhcp::", "upnp::"])
+        && !are_needed(arguments, PROGRAM, &["kernels::vlan::"])
+    {
+        return Ok(None);
+    }
+    Ok(Some(("KUBE_VIP_GATEWAYS", Store::with(&[], &[GATEWAYS])?.join(GATEWAYS.name))))
+}
+
+const WIREGUARD: Tools =
+    Tools { name: "wireguard", packages: &["wireguard-go", "wireguard-tools"], ..ROUTERS };
+
+/// Like [`gateways`] for wireguard-go and `wg`.
+pub(crate) fn wireguard(arguments: &[String]) -> Result<Option<(&'static str, PathBuf)>> {
+    if !are_needed(arguments, "suites", &["wireguard::"])
+        && !are_needed(arguments, PROGRAM, &["kernels::wireguard::"])
+    {
+        return Ok(None);
+    }
+    Ok(Some(("KUBE_VIP_WIREGUARD", Store::with(&[], &[WIREGUARD])?.join(WIREGUARD.name))))
+}
+
+/// What has been fetched, for one process at a time.
+struct Store {
+    directory: PathBuf,
+    _lock: File,
+}
+
+impl Store {
+    /// The directory that has all these.
+    fn with(kernels: &[Kernel], tools: &[Tools]) -> Result<PathBuf> {
+        if let Some(named) = env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
+            return Ok(named.into());
+        }
+        let store = Self::open()?;
+        let fetched = kernels.iter().try_for_each(|kernel| store.kernel(kernel));
+        let fetched = fetched.and_then(|()| tools.iter().try_for_each(|tools| store.tools(tools)));
+        fetched.with_context(|| {
+            let names = kernels.iter().map(|it| it.name).chain(tools.iter().map(|it| it.name));
+            let names = names.collect::<Vec<_>>().join(", ");
+            format!("{names} cannot be fetched; name a directory that has them in {VARIABLE}")
+        })?;
+        // What is not used for long is removed from there.
+        File::open(&store.directory)?.set_modified(SystemTime::now())?;
+        Ok(store.directory)
+    }
+
+    fn open() -> Result<Self> {
+        let directory = kubernetes::cache()?.join("kernels");
+        fs::create_dir_all(&directory)
+            .with_context(|| format!("cannot make {}", directory.display()))?;
+        let lock = File::create(directory.join("lock"))?;
+        lock.lock().with_context(|| format!("cannot lock {}", directory.display()))?;
+        Ok(Self { directory, _lock: lock })
+    }
+
+    fn kernel(&self, kernel: &Kernel) -> Result<()> {
+        self.ensure(kernel.name, &format!("Linux {}", kernel.name), |new| {
+            if kernel.is_compiled() {
+                return compile::kernel(new, kernel.release, kernel.package);
+            }
+            Debian::fetch(new, kernel.release, kernel.architecture)?.unpack_kernel(kernel.package)
+        })
+    }
+
+    fn tools(&self, tools: &Tools) -> Result<()> {
+        self.ensure(tools.name, &format!("tools for {}", tools.architecture), |new| {
+            let debian = Debian::fetch(new, tools.release, tools.architecture)?;
+            debian.unpack_with_needs(tools.packages)?;
+            Ok(tools.packages.join(", "))
+        })
+    }
+
+    /// Has what is missing fetched into a new directory, which it is moved out of when it is whole.
+    fn ensure(
+        &self,
+        name: &str,
+        what: &str,
+        fetch: impl FnOnce(&Path) -> Result<String>,
+    ) -> Result<()> {
+        let at = self.directory.join(name);
+        if at.is_dir() {
+            return Ok(());
+        }
+        let step = Step::start(&format!("fetching {what}"), "for tests; unpacked, not installed");
+        let new = self.directory.join("new");
+        let _ = fs::remove_dir_all(&new);
+        let fetched = fetch(&new).with_context(|| what.to_owned())?;
+        fs::rename(new.join(debian::ROOT), &at)?;
+        fs::remove_dir_all(&new)?;
+        step.done(&fetched);
+        Ok(())
+    }
+}
+
+/// Whether one of `tests`, name prefixes in a test program, is among those that these arguments choose.
+fn are_needed(arguments: &[String], program: &str, tests: &[&str]) -> bool {
+    let mut ours = arguments.iter().map(String::as_str).take_while(|word| *word != "--");
+    while let Some(word) = ours.next() {
+        let chosen = match word {
+            "-p" | "--package" => ours.next() == Some(TESTS_PACKAGE),
+            "--test" => ours.next() == Some(program),
+            flag if flag.starts_with('-') => true,
+            name => tests.iter().any(|test| test.contains(name) || name.starts_with(test)),
+        };
+        if !chosen {
+            return false;
+        }
+    }
+    let skipped: Vec<&str> = arguments
+        .windows(2)
+        .filter(|words| words[0] == "--skip")
+        .map(|words| words[1].as_str())
+        .collect();
+    !tests.iter().all(|test| skipped.iter().any(|skipped| test.contains(skipped)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PROGRAM, TESTS, are_needed};
+
+    #[test]
+    fn kernels_are_fetched_where_their_tests_run() {
+        let needed = |words: &str| {
+            let words: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
+            are_needed(&words, PROGRAM, &TESTS)
+        };
+        for words in [
+            "",
+            "kernels::",
+            "kernels::verifier::linux_6_1",
+            "-p kube-vip-tests",
+            "--test kernels",
+            "kernels -- --nocapture",
+            "-- --skip kernels::host",
+        ] {
+            assert!(needed(words), "{words}");
+        }
+        for words in
+            ["arp", "-p kube-vip", "--test suites", "lifecycle::restarts::", "-- --skip kernels::"]
+        {
+            assert!(!needed(words), "{words}");
+        }
+    }
+}
