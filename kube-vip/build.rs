@@ -1,7 +1,7 @@
-//! Finds the compiled kernel programs that the agent carries inside.
+//! Locates the compiled eBPF object that is embedded in the agent.
 //!
-//! It compiles nothing: building must work for somebody without a BPF toolchain. Where there is no
-//! object at all the agent gets an empty one, which it refuses to load.
+//! The script compiles nothing, so building needs no BPF toolchain. If no object exists, it embeds an empty one,
+//! which the agent refuses to load.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -18,7 +18,7 @@ fn main() -> io::Result<()> {
     let object = match named {
         Some(named) => workspace.join(named),
         None if built.is_file() => built,
-        // Whoever has no compiler for BPF takes those that come with the source.
+        // Fall back to the prebuilt object shipped with the source.
         None => {
             watch_for(&built);
             manifest.join("kernel-programs/kube-vip-ebpf.o")
@@ -31,8 +31,8 @@ fn main() -> io::Result<()> {
     } else {
         watch_for(&object);
         println!(
-            "cargo:warning=no kernel programs at {}: this kube-vip can be checked and tested, but \
-             not started; `cargo xtask build-ebpf` compiles them",
+            "cargo:warning=no eBPF object at {}: this build can be checked and tested, but \
+             not started; run `cargo xtask build-ebpf`",
             object.display()
         );
         let stub = PathBuf::from(variable("OUT_DIR")?).join("no-kernel-programs.o");
@@ -43,8 +43,8 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Has cargo run this again when the object appears. Watching a missing file would run it, and
-/// compile the agent, each time; watching the directory waits.
+/// Reruns this script when the object appears. Watches the directory, because watching a missing file would rebuild
+/// the agent every time.
 fn watch_for(object: &Path) {
     if let Some(dir) = object.parent() {
         if fs::create_dir_all(dir).is_ok() {

@@ -1,6 +1,6 @@
-//! What is read from outside, as functions of bytes, for fuzzers and for tests with random input.
+//! Fuzzing entry points for every parser of external input.
 //!
-//! None may panic, whatever the bytes are.
+//! No entry point may panic on any input.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,6 @@ use crate::settings::{File, Words, resolve};
 pub use crate::source::kubernetes::fuzzing::cluster;
 use crate::{dataplane, source};
 
-/// Takes any bytes.
 pub type Entry = fn(&[u8]);
 
 /// Every entry by the name of its fuzz target.
@@ -57,14 +56,14 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("wireguard", wireguard),
 ];
 
-/// What a backend answers when it is looked at.
+/// A backend's response to an HTTP health check.
 pub fn answer(bytes: &[u8]) {
     if let Some(status) = source::health::http_status(bytes) {
         assert!(status < 1000);
     }
 }
 
-/// The configuration file: refused on one line, or taken.
+/// The configuration file. Errors must fit on one line.
 pub fn config(bytes: &[u8]) {
     if let Err(error) = Config::parse_bytes(bytes, "f", "host") {
         assert!(!error.to_string().contains('\n'));
@@ -93,7 +92,7 @@ pub fn event(bytes: &[u8]) {
     }
 }
 
-/// What arrives at a link while it is asked there who has an address.
+/// ARP and NDP frames received during duplicate address detection.
 pub fn frame(bytes: &[u8]) {
     if let Some((address, mac)) = frames::claim(bytes) {
         let announced = match address {
@@ -104,17 +103,17 @@ pub fn frame(bytes: &[u8]) {
     }
 }
 
-/// A file that says who holds a lock.
+/// The contents of a lock file.
 pub fn lock(bytes: &[u8]) {
     let _ = holder_of(bytes).to_string();
 }
 
-/// The kernel's table of mounts, which shows names that anybody chose.
+/// `/proc/self/mountinfo`, which contains user-chosen names.
 pub fn mountinfo(bytes: &[u8]) {
     let _ = mounts(&String::from_utf8_lossy(bytes));
 }
 
-/// Another agent's question or answer.
+/// A peer's probe request or reply.
 pub fn probe(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<{ WORDS * 4 }>() else {
         return;
@@ -128,7 +127,7 @@ pub fn probe(bytes: &[u8]) {
     }
 }
 
-/// A message of the kernel's about links, addresses, routes or neighbours.
+/// A netlink message about links, addresses, routes or neighbours.
 pub fn netlink(bytes: &[u8]) {
     let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(bytes) else {
         return;
@@ -139,7 +138,7 @@ pub fn netlink(bytes: &[u8]) {
     }
 }
 
-/// The file with the hosts' secret, which no message may repeat.
+/// The secret file. Errors must not leak its contents.
 pub fn secret(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     match text.parse::<Secrets>() {
@@ -163,7 +162,7 @@ pub fn settings(bytes: &[u8]) {
     }
 }
 
-/// What an agent answers on its socket, and what is shown of it.
+/// A status response from the control socket, and its rendering.
 pub fn status(bytes: &[u8]) {
     if let Ok(status) = serde_json::from_slice::<Status>(bytes) {
         let _ = render(&status, Style { wide: false, colour: false });

@@ -1,4 +1,4 @@
-//! The agent: it learns what is (sources), decides what should be (plan) and makes it so (drivers).
+//! The kube-vip agent. Sources observe, the planner computes the desired state, and drivers apply it.
 //!
 //! ```text
 //! sources, election ──> View ──plan()──> Desired ──> drivers: address, proxy, dataplane, announce, report, …

@@ -1,4 +1,4 @@
-//! The log: lines for people or JSON for collectors, on standard error.
+//! Logging to standard error, as text or JSON.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,22 +7,21 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
 
-/// How a line looks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// A line for people.
+    /// Human-readable lines
     #[default]
     Text,
-    /// A JSON object per line.
+    /// One JSON object per line
     Json,
 }
 
-/// Sets up the log of this process; records of the `log` crate (libraries') come along.
+/// Initializes logging, including records from libraries that use the `log` crate.
 ///
-/// `level` wins over the variable `RUST_LOG`; without either it is `info`.
+/// `level` overrides `RUST_LOG`. The default is `info`.
 ///
 /// # Errors
-/// The level is none, or a log has been set up before.
+/// The level is invalid, or logging is already initialized.
 pub fn init(format: Format, level: Option<&str>) -> anyhow::Result<()> {
     let from_environment = std::env::var("RUST_LOG").ok().filter(|level| !level.is_empty());
     let filter = match (level, from_environment) {
@@ -30,7 +29,7 @@ pub fn init(format: Format, level: Option<&str>) -> anyhow::Result<()> {
         (None, Some(level)) => filter(&level).context("RUST_LOG")?,
         (None, None) => filter("info")?,
     };
-    // A line that cannot be written is dropped: to say so on standard error, too, would end the process.
+    // Ignore write errors: reporting them on a broken standard error would panic.
     let log = fmt()
         .with_env_filter(filter)
         .with_writer(|| OneLine(io::stderr()))
@@ -39,14 +38,14 @@ pub fn init(format: Format, level: Option<&str>) -> anyhow::Result<()> {
         Format::Text => log.compact().with_ansi(io::stderr().is_terminal()).finish().try_init(),
         Format::Json => log.json().flatten_event(true).finish().try_init(),
     };
-    result.context("the log cannot be set up")
+    result.context("failed to initialize logging")
 }
 
-/// Writes each record as one line, whatever text of others is in it.
+/// Escapes line breaks in each record, to prevent log injection.
 struct OneLine<W>(W);
 
 impl<W: Write> Write for OneLine<W> {
-    /// `record` is a whole one, with the end of its line.
+    /// `record` must be complete, including its trailing newline.
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         let (line, end) = match record {
             [line @ .., b'\n'] => (line, &b"\n"[..]),
@@ -70,24 +69,24 @@ impl<W: Write> Write for OneLine<W> {
     }
 }
 
-/// A level, or directives like `info,kube_vip::announce=debug`.
+/// Parses a level, or directives like `info,kube_vip::announce=debug`.
 fn filter(text: &str) -> anyhow::Result<EnvFilter> {
-    // By itself an unknown word would be read as the name of a module, and silence all others.
+    // `EnvFilter` would read a mistyped level as a module name and silence all other modules.
     for directive in text.split(',').filter(|directive| !directive.contains(['=', '['])) {
         let level = directive.trim();
         if level.is_empty() || level.parse::<LevelFilter>().is_err() {
             anyhow::bail!(
-                "{directive:?} is not a log level; write error, warn, info, debug or trace"
+                "invalid log level {directive:?}: expected error, warn, info, debug or trace"
             );
         }
     }
-    // What the consensus log does in detail is for who asks for it: `info,openraft=debug`. What a watch of the API
-    // server meets is said by whoever follows it, once, and what a request meets by whoever made it.
+    // Raft internals are opt-in (`info,openraft=debug`). Watch and request errors are already logged by their
+    // callers.
     const QUIET: &str = "openraft=off,kube_runtime=off,kube_client::client::builder=off,";
     let quiet = if text == "off" { "" } else { QUIET };
     EnvFilter::builder()
         .parse(format!("{quiet}{text}"))
-        .with_context(|| format!("log level {text:?}"))
+        .with_context(|| format!("invalid log level {text:?}"))
 }
 
 #[cfg(test)]
@@ -103,7 +102,7 @@ mod tests {
             assert!(filter(bad).is_err(), "{bad}");
         }
         let error = filter("inof").unwrap_err().to_string();
-        assert_eq!(error, "\"inof\" is not a log level; write error, warn, info, debug or trace");
+        assert_eq!(error, "invalid log level \"inof\": expected error, warn, info, debug or trace");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Starts the program; what it can do is in `kube_vip::cli`.
+//! The `kube-vip` binary. Its commands are in `kube_vip::cli`.
 
 use std::process::ExitCode;
 

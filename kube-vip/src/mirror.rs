@@ -1,4 +1,4 @@
-//! Driver: `mirror_dest_interface` without eBPF programs, by a `mirred` filter in each direction of a clsact qdisc.
+//! Implements `mirror_dest_interface` without eBPF, using a `mirred` filter in each direction of a clsact qdisc.
 
 use std::collections::BTreeSet;
 
@@ -61,9 +61,6 @@ impl MirrorFilters {
     }
 
     /// Removes the filters from these interfaces, and returns whether there were any.
-    ///
-    /// # Errors
-    /// The kernel refused.
     pub async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
         let mut found = false;
         for (index, ingress) in interfaces.into_iter().flat_map(|it| [(it, true), (it, false)]) {

@@ -1,4 +1,4 @@
-//! What an agent says of itself in an annotation of its Node.
+//! The Node annotation through which agents discover each other.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use kube_vip_kubernetes::nodes::Node;
 use kube_vip_quorum::transport::PublicKey;
 use serde::{Deserialize, Serialize};
 
-/// What the annotation says. What a later version adds an earlier one ignores.
+/// The annotation's JSON value. Unknown fields are ignored for forward compatibility.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PeerAnnotation {
     pub(crate) port: u16,
@@ -22,19 +22,18 @@ fn one() -> u32 {
     1
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for it")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires a reference")]
 fn is_one(number: &u32) -> bool {
     *number == 1
 }
 
-/// How many Leases the agent for Services on a node spreads their addresses over; nothing without one that
-/// others can find.
+/// The number of Service Leases that the node's agent uses; `None` without a valid annotation.
 pub(crate) fn services_leases(node: &Node) -> Option<u32> {
     let card: PeerAnnotation = serde_json::from_str(node.peers.get(SERVICES_PEER)?).ok()?;
     Some(card.leases)
 }
 
-/// The addresses that a node has on further links, as its agents say; nothing where there is none.
+/// The node's addresses on additional links; `None` without a valid annotation.
 pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let cards = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
     let mut cards = cards.filter_map(|card| serde_json::from_str::<PeerAnnotation>(card).ok());

@@ -1,4 +1,4 @@
-//! What the documentation lists is what there is.
+//! Checks that the documentation matches the code.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -88,7 +88,7 @@ fn pages_name_files_and_directories_that_exist() {
     };
     for page in ["docs/design.md", "docs/develop.md", "docs/operate.md"] {
         let text = read(page);
-        // That section names files that are yet to be written.
+        // Skip the section that names planned files.
         let present = between(&text, "", "## Where the next modes go");
         for name in present.split('`').filter(is_path) {
             let found = homes.iter().any(|home| root().join(home).join(name).exists());
@@ -100,7 +100,7 @@ fn pages_name_files_and_directories_that_exist() {
 #[test]
 fn hosts_lists_each_key() {
     let text = read("docs/hosts.md");
-    // A key that is like no other is answered with all that are known.
+    // The error for an unknown key with no close match lists all valid keys.
     for file in [
         "qqqqqqqqqqqq: 1\n",
         "localPeer: {qqqqqqqqqqqq: 1}\n",
@@ -133,7 +133,7 @@ fn settings_are_documented_as_their_table_has_them() {
     if std::env::var_os("KUBE_VIP_WRITE_DOCS").is_some() {
         fs::write(root().join("docs/settings.md"), &page).expect("docs/settings.md");
     }
-    assert!(read("docs/settings.md") == page, "docs/settings.md is old: its first lines say how");
+    assert!(read("docs/settings.md") == page, "docs/settings.md is outdated: run this test with KUBE_VIP_WRITE_DOCS=1");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn the_manifest_is_of_this_version_and_starts_what_there_is() {
     assert_eq!(words, ["start", "-c", "/etc/kube-vip/config.yaml", "--keep-on-exit"]);
 }
 
-/// Each names the commands that print its files. With `KUBE_VIP_WRITE_DOCS=1` the files are written instead.
+/// Each kustomization lists the commands that generate its files. `KUBE_VIP_WRITE_DOCS=1` regenerates them.
 #[test]
 fn kustomize_bases_are_what_the_program_prints() {
     for base in ["control-plane", "services"] {
@@ -186,7 +186,7 @@ fn kustomize_bases_are_what_the_program_prints() {
     }
 }
 
-/// The tests with clusters type the README's.
+/// The cluster tests run only the README's commands.
 #[test]
 fn kubeadm_is_used_in_the_same_way_on_both_pages() {
     let commands = |name| between(&read(name), "```sh\nkube-vip kubeadm init", "```").to_owned();

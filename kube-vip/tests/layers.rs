@@ -1,4 +1,4 @@
-//! Which of the agent's modules may use which.
+//! Enforces the dependency order of the agent's modules.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -48,7 +48,7 @@ fn code(path: &Path) -> String {
     lines.filter(|line| !line.trim_start().starts_with("//")).collect()
 }
 
-/// The top modules that paths from `crate::` name.
+/// The top-level modules that `code` references through `crate::`.
 fn used(code: &str) -> BTreeSet<&str> {
     let paths = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
         Some(list) => list.split('}').next().unwrap().split(',').collect(),

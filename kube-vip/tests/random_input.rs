@@ -1,5 +1,4 @@
-//! Everything that is read from outside, with random bytes: what `fuzz/` does for hours, for a
-//! moment, so that neither the entries nor their targets are forgotten.
+//! Runs every fuzzing entry point briefly on random input, and checks that each has a target in `fuzz/`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,12 +7,12 @@ use kube_vip::fuzzing::ENTRIES;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-/// What gets past the first bytes, by the name of its entry: a little of what fuzzers have found.
+/// Loads an entry point's seed corpus.
 fn seeds(name: &str) -> Vec<Vec<u8>> {
     let corpus = fuzz().join("corpus").join(name);
     let files = fs::read_dir(&corpus).unwrap_or_else(|_| panic!("{}", corpus.display()));
     let mut files: Vec<PathBuf> = files.map(|file| file.expect("a name").path()).collect();
-    // The same cases each time.
+    // Sort for a reproducible order.
     files.sort_unstable();
     let mut seeds: Vec<_> = files.iter().map(|file| fs::read(file).expect("a file")).collect();
     if name == "config" {

@@ -1,4 +1,4 @@
-//! The settings of the manager, as the program itself reads them.
+//! Tests how the binary reads the manager's settings.
 
 use std::process::{Command, Output};
 
@@ -15,7 +15,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-const WELL: [(&str, &str); 3] =
+const VALID: [(&str, &str); 3] =
     [("vip_arp", "true"), ("cp_enable", "1"), ("address", "192.168.0.40")];
 
 #[test]
@@ -24,7 +24,7 @@ fn check_says_what_holds_and_who_says_so() {
     std::fs::write(&file, "port: 7443\nleaseDuration: 20\n").expect("a file");
     let name = file.to_str().expect("its name");
     let line = format!("check -o json --port 6444 --config-file {name}");
-    let output = run(&line, &[&WELL[..], &[("bgp_peerpass", "hush")]].concat());
+    let output = run(&line, &[&VALID[..], &[("bgp_peerpass", "hush")]].concat());
     std::fs::remove_file(&file).expect("the file");
     assert!(output.status.success(), "{}", text(&output.stderr));
     let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -39,7 +39,7 @@ fn check_says_what_holds_and_who_says_so() {
     ] {
         assert_eq!(shown["settings"][name], json!({ "value": value, "from": from }), "{name}");
     }
-    let table = text(&run("check", &[&WELL[..], &[("bgp_peerpass", "hush")]].concat()).stdout);
+    let table = text(&run("check", &[&VALID[..], &[("bgp_peerpass", "hush")]].concat()).stdout);
     assert!(table.contains("(secret)") && !table.contains("hush"), "{table}");
 }
 
@@ -47,7 +47,7 @@ fn check_says_what_holds_and_who_says_so() {
 fn everything_that_is_wrong_is_said_at_once() {
     for command in ["manager", "service", "check"] {
         let line = format!("{command} --port 0 --bgp");
-        let output = run(&line, &[&WELL[..], &[("vip_leaseduration", "x")]].concat());
+        let output = run(&line, &[&VALID[..], &[("vip_leaseduration", "x")]].concat());
         let said = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{said}");
         for part in [
@@ -65,17 +65,17 @@ fn a_manifest_comes_alone_on_standard_output() {
     let output = run("--arp manifest pod --bgp", &[]);
     assert!(output.status.success());
     assert!(text(&output.stdout).starts_with("apiVersion: v1\nkind: Pod\n"));
-    assert!(text(&output.stderr).contains("warning: kube-vip would not start so: --bgp"));
+    assert!(text(&output.stderr).contains("warning: kube-vip would not start with these settings: --bgp"));
 }
 
 #[test]
 fn nothing_is_dropped_without_a_word() {
-    let (arp, address) = (WELL[0], WELL[2]);
+    let (arp, address) = (VALID[0], VALID[2]);
     let old = [arp, ("vip_address", "192.168.0.40"), ("vip_leaderelection", "true")];
-    let unknown = [&WELL[..], &[("vip_leaderelectaliveduration", "30")]].concat();
+    let unknown = [&VALID[..], &[("vip_leaderelectaliveduration", "30")]].concat();
     for (line, variables, expected) in [
         ("check", &unknown[..], "vip_leaderelectaliveduration: there is no such variable"),
-        ("check --port=6443 --port=9345", &WELL, "--port: is there 2 times"),
+        ("check --port=6443 --port=9345", &VALID, "--port: is there 2 times"),
         ("check", &[arp, address, ("svc_enable", "true")], "no effect without cp_enable"),
         ("check", &old, "as in manifests with `start`"),
     ] {

@@ -1,4 +1,4 @@
-//! Finds out which backends clients come to, where they are to stay with theirs.
+//! Periodically scans and replicates session affinity records.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -10,23 +10,22 @@ use tracing::warn;
 use crate::dataplane::Sessions;
 use crate::peers::Peers;
 
-/// Between two looks at the records.
-const LOOK: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looking takes at most this part of the time.
-const SHARE: u32 = 20;
+/// Scanning takes at most about 1/20 of the time.
+const IDLE_FACTOR: u32 = 20;
 
-/// Looks for ever, and has other hosts told.
+/// Scans the affinity records and sends changes to peers. Never returns.
 pub(super) async fn follow(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut took = Duration::ZERO;
     loop {
-        sleep(LOOK.max(took * SHARE)).await;
+        sleep(SCAN_INTERVAL.max(took * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;
         }
         let (began, known) = (Instant::now(), sessions.clone());
         if let Ok(Err(error)) = spawn_blocking(move || known.look()).await {
-            warn!("clients may lose the backends they stay with: {error:#}");
+            warn!("failed to scan session affinity records; clients may change backend: {error:#}");
         }
         took = began.elapsed();
         if let Some(peers) = peers.as_ref().and_then(Weak::upgrade) {

@@ -1,5 +1,5 @@
-//! The clock of the kernel programs goes with the main loop: it is the sign by which they, and whoever wants to take
-//! them away, know that there is an agent.
+//! Advances the `CLOCK` map while the main loop runs. The eBPF programs and `kube-vip cleanup` use it to detect a
+//! live agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,21 +10,20 @@ use tracing::error;
 
 use crate::dataplane::ClockWriter;
 
-/// Between two movements.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Moves the clock as long as the main loop comes round, or does a part of something long. `late` is told when it had
-/// stood for so long that the programs went on without an agent.
+/// Advances the clock on the main loop's heartbeats. Notifies `late` if the clock had stalled long enough for the
+/// eBPF programs to consider the agent gone.
 pub(super) async fn advance(
     mut clock_writer: ClockWriter,
-    mut beaten: watch::Receiver<Instant>,
+    mut heartbeat: watch::Receiver<Instant>,
     late: Arc<Notify>,
 ) {
-    while beaten.changed().await.is_ok() {
+    while heartbeat.changed().await.is_ok() {
         match clock_writer.set() {
             Ok(true) => late.notify_one(),
             Ok(false) => {}
-            Err(error) => error!("writing CLOCK: {error}"),
+            Err(error) => error!(%error, "failed to write the CLOCK map"),
         }
         sleep(TICK).await;
     }

@@ -1,4 +1,4 @@
-//! Goes by another configuration, as far as this host can.
+//! Validates configuration changes against this host and applies them.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use crate::preflight::{check_change, check_host, check_host_ports, keep_uplinks}
 use crate::source::Change;
 
 impl Agent {
-    /// Takes up what has changed. Says whether all that follows from it has been done.
-    pub(super) async fn take_up(&mut self, change: Result<Change, ConfigError>) -> bool {
+    /// Applies a change from the source. Returns `true` if no reconciliation is needed.
+    pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let config = match change {
             Ok(Change::Ports(changed)) => return self.follow_pods(changed).await,
             Ok(Change::All(config, ports)) => {
                 let state = &mut *Arc::clone(&self.state).lock_owned().await;
-                self.take_ports(state, &ports);
+                self.set_next_ports(state, &ports);
                 if self.revise(state, &config) {
                     return false;
                 }
@@ -30,7 +30,7 @@ impl Agent {
         false
     }
 
-    /// Has others serve these ports of Services. Says whether nothing else follows from that, as nearly always.
+    /// Fast path for Service endpoint changes. Returns `false` if a full reconciliation is needed.
     async fn follow_pods(&mut self, changed: Vec<(TransportAddr, Arc<LoadBalancer>)>) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
@@ -43,26 +43,26 @@ impl Agent {
         if !follows {
             let mut ports = state.view.ports.clone();
             ports.extend(changed);
-            self.take_ports(state, &ports);
+            self.set_next_ports(state, &ports);
             return false;
         }
         state.view.ports.extend(changed);
         let awaits_ipv6 = self.awaits_ipv6(state);
         let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
-        result.inspect_err(|error| warn!("all is written anew: {error:#}")).is_ok()
+        result.inspect_err(|error| warn!("failed to update backends; falling back to a full resync: {error:#}")).is_ok()
     }
 
-    /// Has the next plan go by these ports of Services.
-    fn take_ports(&mut self, state: &State, ports: &ServicePorts) {
+    /// Sets the Service ports for the next plan.
+    fn set_next_ports(&mut self, state: &State, ports: &ServicePorts) {
         let before = self.next_ports.replace(ports.clone());
         let before = before.as_ref().unwrap_or(&state.view.ports);
         let mut changed = before.changes(ports).flat_map(|change| change.values());
         if !changed.all(|it| plan::run_on_peers(&state.config, &it.backends)) {
-            self.find_ways(state);
+            self.resolve_next_hops(state);
         }
     }
 
-    /// Goes by a configuration in which a few Services have changed. False where it has to be checked whole.
+    /// Applies a change to a few Services incrementally. Returns `false` if full validation is needed.
     fn revise(&mut self, state: &mut State, new: &Config) -> bool {
         if state.refused.is_some() || state.cluster.is_none() {
             return false;
@@ -73,17 +73,17 @@ impl Agent {
         let has_interface = |vip| new.vips.get(vip).is_some_and(|it| it.interface.is_some());
         self.is_pruned |= self.read.vips.differences(&new.vips).any(has_interface);
         self.read = new.clone();
-        self.follow(state, revised);
+        self.activate(state, revised);
         true
     }
 
-    /// Has the ways found to all hosts and backends that need one.
-    fn find_ways(&self, state: &State) {
+    /// Requests next-hop resolution for peers and backends.
+    fn resolve_next_hops(&self, state: &State) {
         let ports = self.next_ports.as_ref().unwrap_or(&state.view.ports);
         self.sources.resolve(&state.config, ports);
     }
 
-    /// Goes by a changed configuration, or refuses it whole.
+    /// Validates and applies a new configuration, or rejects all of it.
     async fn configure(&mut self, read: Result<Config, ConfigError>) {
         let state = Arc::clone(&self.state);
         let mut state = state.lock().await;
@@ -110,33 +110,33 @@ impl Agent {
                 let limits = &state.config.limits;
                 new.limits = Limits { ipv6: limits.ipv6 || new.limits.ipv6, ..limits.clone() };
                 self.sources.check(&new);
-                if let Some(vacancy) = &self.vacancy {
-                    vacancy.ask(&new, &self.sources.links.borrow());
+                if let Some(conflict_detector) = &self.conflict_detector {
+                    conflict_detector.ask(&new, &self.sources.links.borrow());
                 }
-                self.follow(&mut state, new);
+                self.activate(&mut state, new);
             }
             Err(error) => {
                 let why = format!("{error:#}");
                 if state.refused.as_ref() != Some(&why) {
-                    error!("refused, the old configuration stays in force: {why}");
+                    error!("configuration refused; keeping the previous one: {why}");
                 }
                 state.refused = Some(why);
             }
         }
     }
 
-    /// Goes by a configuration that has been checked.
-    fn follow(&mut self, state: &mut State, new: Config) {
+    /// Activates a validated configuration.
+    fn activate(&mut self, state: &mut State, new: Config) {
         new.warnings_since(&self.written).iter().for_each(|warning| warn!("{warning}"));
-        info!("{} has changed: taken up", state.config_path.display());
+        info!(source = %state.config_path.display(), "reloaded configuration");
         let before = std::mem::replace(&mut self.written, Arc::new(new));
         self.election.configure(&before, &self.written);
         self.add_members(state);
         state.refused = None;
     }
 
-    /// Takes up what this host could not serve and now can: a file that named an interface without an address, for
-    /// one, or Services' addresses that another instance had.
+    /// Retries deferred configuration and pruned VIPs. An interface may have gained an address, or another instance
+    /// may have released a VIP.
     pub(super) async fn try_again(&mut self) {
         if let Some(deferred) = self.deferred.take() {
             self.configure(Ok(deferred)).await;
@@ -154,7 +154,7 @@ impl Agent {
         }
     }
 
-    /// Adds the hosts to the configuration that take part and that the file does not name.
+    /// Adds quorum members that the file does not list to the configured peers.
     pub(super) fn add_members(&mut self, state: &mut State) {
         let unnamed =
             self.election.member().map(|it| it.unnamed(&self.written)).unwrap_or_default();
@@ -165,7 +165,7 @@ impl Agent {
         if state.config != config {
             let before = std::mem::replace(&mut state.config, config);
             if !before.has_same_rest(&state.config) {
-                self.find_ways(state);
+                self.resolve_next_hops(state);
             }
         }
     }

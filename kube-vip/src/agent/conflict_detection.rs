@@ -1,5 +1,5 @@
-//! Whether a virtual IP that no host has owned yet is somebody else's: the network is asked before this host answers
-//! for it (RFC 5227 §2.1, RFC 4862 §5.4). What goes from host to host is not asked for, and loses no time.
+//! Duplicate address detection before a VIP's first use (RFC 5227 §2.1, RFC 4862 §5.4). Failovers skip it, so it does
+//! not delay them.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -13,32 +13,32 @@ use crate::source::duplicates::{self, Answer, Answers, Questions, Segment};
 use crate::source::links::Links;
 use crate::view::{Mac, Standing, Standings};
 
-pub(super) struct Vacancy {
+pub(super) struct ConflictDetector {
     questions: watch::Sender<Questions>,
     answers: watch::Receiver<Answers>,
-    /// Those that were free, or that another host owns or has owned.
+    /// VIPs that need no more probes: found unused, or already owned by a peer.
     settled: BTreeSet<IpAddr>,
-    /// Who answers for the others.
+    /// Conflicting VIPs and the MAC address that answers for each.
     taken: BTreeMap<IpAddr, Mac>,
 }
 
-impl Vacancy {
-    /// Begins to ask for all that a configuration has.
+impl ConflictDetector {
+    /// Starts probing the configured VIPs.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
         let (questions, asked) = watch::channel(Questions::default());
-        // Asking for one that an earlier agent has left here would take it away meanwhile.
+        // Skip VIPs left on the interface by a previous agent: they would be removed while being probed.
         let addresses = links.get(&config.interface).into_iter().flat_map(|link| &link.addresses);
         let settled =
             addresses.map(ipnet::IpNet::addr).filter(|it| config.vips.contains(it)).collect();
         let taken = BTreeMap::new();
-        let vacancy = Self { questions, answers: duplicates::follow(asked), settled, taken };
-        vacancy.ask(config, links);
-        vacancy
+        let conflict_detector = Self { questions, answers: duplicates::follow(asked), settled, taken };
+        conflict_detector.ask(config, links);
+        conflict_detector
     }
 
-    /// Asks for what is new in another configuration.
+    /// Updates the set of probed VIPs from the configuration.
     pub(super) fn ask(&self, config: &Config, links: &Links) {
-        // Those of Services were asked for before they got here.
+        // The Kubernetes source has already probed Service addresses.
         let of_services: HashSet<&IpAddr> =
             config.services.values().flat_map(|it| &it.vips).collect();
         let on_link =
@@ -56,16 +56,16 @@ impl Vacancy {
         update(&self.questions, questions);
     }
 
-    /// Waits until more is known.
+    /// Waits for a new probe result.
     pub(super) async fn changed(&mut self) {
         if self.answers.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Leaves out what this host is to own and somebody else has, or may have. `first_epoch` is that of a VIP's
-    /// first owner; it decides where `is_verified` has no record.
-    pub(super) fn judge(
+    /// Withholds ownership of VIPs that conflict or are still being probed. If `is_verified` returns `None`, a VIP
+    /// counts as new when its epoch is `first_epoch`.
+    pub(super) fn withhold_conflicts(
         &mut self,
         standings: &mut Standings,
         first_epoch: u64,
@@ -102,7 +102,7 @@ impl Vacancy {
         self.questions.borrow().addresses.keys().copied().collect()
     }
 
-    /// Why this host does not answer for a virtual IP.
+    /// Describes the first address conflict, if any.
     pub(super) fn notice(&self) -> Option<String> {
         self.taken.first_key_value().map(|(vip, mac)| taken(*vip, *mac))
     }
@@ -110,7 +110,7 @@ impl Vacancy {
     fn settle(&mut self, vip: &IpAddr) {
         self.settled.insert(*vip);
         if self.taken.remove(vip).is_some() {
-            info!("{vip} is free now");
+            info!(%vip, "VIP is no longer in use by another host");
         }
         self.questions.send_modify(|asked| {
             asked.addresses.remove(vip);
@@ -120,8 +120,8 @@ impl Vacancy {
 
 fn taken(vip: IpAddr, mac: Mac) -> String {
     format!(
-        "{vip} is taken: {mac} answers for it; take another address, or end that one's part \
-         (conflictDetection: false takes it all the same)"
+        "{vip} is already in use by {mac}; choose another address or remove it from that host \
+         (conflictDetection: false skips this check)"
     )
 }
 
@@ -132,24 +132,24 @@ mod tests {
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 
-    /// Whether a host that the election names answers for the address, and whether it is asked for on.
-    fn judged(answer: Option<Answer>, standing: Standing, epoch: u64) -> (bool, bool) {
+    /// Returns whether this host owns the VIP and whether probing continues.
+    fn evaluate(answer: Option<Answer>, standing: Standing, epoch: u64) -> (bool, bool) {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.100\n";
         let config = Config::parse(text, "test", "a").unwrap();
         let links = Links::from([("eth0".to_owned(), link(2, &["10.0.0.1/24"]))]);
         let answers = answer.map(|answer| (VIP, answer)).into_iter().collect();
-        let mut vacancy = Vacancy {
+        let mut conflict_detector = ConflictDetector {
             questions: watch::channel(Questions::default()).0,
             answers: watch::channel(answers).1,
             settled: BTreeSet::new(),
             taken: BTreeMap::new(),
         };
-        vacancy.ask(&config, &links);
+        conflict_detector.ask(&config, &links);
         let mut standings: Standings = [(VIP, standing)].into();
-        vacancy.judge(&mut standings, epoch, |_| None);
+        conflict_detector.withhold_conflicts(&mut standings, epoch, |_| None);
         let owns = matches!(standings.get(&VIP), Some(Standing::Owner { .. }));
-        let asks = !vacancy.questions.borrow().addresses.is_empty();
-        assert_eq!(vacancy.notice().is_some(), !vacancy.taken.is_empty());
+        let asks = !conflict_detector.questions.borrow().addresses.is_empty();
+        assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.taken.is_empty());
         (owns, asks)
     }
 
@@ -157,12 +157,12 @@ mod tests {
     fn only_a_first_owner_minds_who_answers() {
         let owner = Standing::Owner { epoch: 1 };
         let somebody = || Some(Answer::Somebody(Mac([2, 0, 0, 0, 0, 9])));
-        assert_eq!(judged(None, owner, 1), (false, true), "not known yet");
-        assert_eq!(judged(Some(Answer::Nobody), owner, 1), (true, false));
-        assert_eq!(judged(somebody(), owner, 1), (false, true));
-        assert_eq!(judged(somebody(), owner, 0), (true, false), "it was another host's");
+        assert_eq!(evaluate(None, owner, 1), (false, true), "not known yet");
+        assert_eq!(evaluate(Some(Answer::Nobody), owner, 1), (true, false));
+        assert_eq!(evaluate(somebody(), owner, 1), (false, true));
+        assert_eq!(evaluate(somebody(), owner, 0), (true, false), "it was another host's");
         let follower = |owner: Option<&str>| Standing::Follower { owner: owner.map(Into::into) };
-        assert_eq!(judged(somebody(), follower(Some("b")), 1), (false, false));
-        assert_eq!(judged(somebody(), follower(None), 1), (false, true));
+        assert_eq!(evaluate(somebody(), follower(Some("b")), 1), (false, false));
+        assert_eq!(evaluate(somebody(), follower(None), 1), (false, true));
     }
 }

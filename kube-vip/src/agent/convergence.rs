@@ -1,20 +1,19 @@
-//! When a host may begin to attract routed VIPs. No I/O, no clock of its own.
+//! Decides when this host may start announcing routes. Performs no I/O and reads no clock.
 //!
-//! A router sends a new path its share of the open connections at once. A host that does not yet forward as the others do
-//! would reset them.
+//! A router immediately moves some open connections to a new ECMP path. A host whose tables have not converged would
+//! reset them.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A host that has something to announce waits no longer: a dead peer or API server must not keep it out for good.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum time to hold routes back, so that a dead peer or API server cannot block them forever.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// From the first way to a peer until all have been found and have answered.
-const RETURN: Duration = Duration::from_secs(3);
+/// Time allowed for all peers to answer once the first is reachable again.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(3);
 
-/// Between two looks while it waits.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Convergence {
@@ -24,41 +23,42 @@ pub(super) struct Convergence {
     link: Link,
 }
 
-/// Between this host and the others.
+/// Connectivity between this host and its peers.
 #[derive(Clone, Copy, Debug, Default)]
 enum Link {
     #[default]
-    Whole,
+    Connected,
     Lost,
     BackSince(Instant),
 }
 
 impl Convergence {
-    /// Whether routes may be announced. `is_complete`: programs, hosts and peers are all known; `had_routes`: the last plan
-    /// had something to announce. What is announced is never withdrawn for a peer that is new.
-    pub(super) fn judge(&mut self, is_complete: bool, had_routes: bool, now: Instant) -> bool {
+    /// Returns whether routes may be announced. `is_complete` means that the eBPF programs are loaded and all peers
+    /// are known; `had_routes`, that the last plan had routes. A new peer never withdraws announced routes.
+    pub(super) fn evaluate(&mut self, is_complete: bool, had_routes: bool, now: Instant) -> bool {
         let since = self.waits_since.take().unwrap_or(now);
         self.is_converged =
-            is_complete || had_routes && (self.is_converged || now >= since + PATIENCE);
+            is_complete || had_routes && (self.is_converged || now >= since + CONVERGENCE_TIMEOUT);
         self.waits_since = (had_routes && !self.is_converged).then_some(since);
         self.is_converged
     }
 
-    /// Whether this host's tables may lack hosts that are well. A router that has not noticed a cut sends at once.
+    /// Returns whether a partition may have removed healthy peers from this host's tables. A router that missed the
+    /// partition resumes sending immediately.
     pub(super) fn is_cut_off(&mut self, has_lost_all_peers: bool, now: Instant) -> bool {
         self.link = match self.link {
             _ if has_lost_all_peers => Link::Lost,
             Link::Lost => Link::BackSince(now),
-            Link::BackSince(then) if now < then + RETURN => self.link,
-            _ => Link::Whole,
+            Link::BackSince(then) if now < then + RECOVERY_PERIOD => self.link,
+            _ => Link::Connected,
         };
-        !matches!(self.link, Link::Whole)
+        !matches!(self.link, Link::Connected)
     }
 
-    /// The time after which a judgement may be otherwise without any event.
+    /// Time until the next evaluation, if the result can change without an event.
     pub(super) fn changes_in(&self, has_routes: bool) -> Option<Duration> {
         (has_routes && !self.is_converged || matches!(self.link, Link::BackSince(_)))
-            .then_some(LOOK)
+            .then_some(POLL_INTERVAL)
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
             (60, false, true, false),
             (61, true, true, true),
             (62, false, true, true),
-            // The server has gone, and with it the list of hosts.
+            // The API server is down, so the node list is unknown.
             (63, false, false, false),
             (70, false, true, false),
             (74, false, true, false),
@@ -82,7 +82,7 @@ mod tests {
             (76, false, true, true),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(convergence.judge(is_complete, had_routes, now), expected, "at {second} s");
+            assert_eq!(convergence.evaluate(is_complete, had_routes, now), expected, "at {second} s");
             assert_eq!(convergence.changes_in(true).is_none(), expected);
         }
     }

@@ -1,4 +1,4 @@
-//! The two ways in which an agent is run.
+//! Agent entry points for plain hosts and for Kubernetes.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ use crate::source::kubernetes::least_limits;
 /// `keep_on_exit`, SIGTERM leaves the data plane to the next agent.
 ///
 /// # Errors
-/// The agent cannot start; nothing was changed on the host then.
+/// Startup failed. The host is left unchanged.
 pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let source = file::watch(origin, config);
@@ -26,10 +26,7 @@ pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> any
     start::run(setup, &mut Preload::default(), &mut signals).await
 }
 
-/// As [`run_file`], on a node of Kubernetes.
-///
-/// # Errors
-/// As [`run_file`].
+/// Like [`run_file`], but for a Kubernetes node.
 pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
@@ -39,7 +36,7 @@ pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
         preload = Preload::begin(&instance, &limits) => preload,
         _ = signals.end() => return Ok(()),
     };
-    // `status` gets an answer while the API server is awaited. A socket that is taken fails the start later.
+    // Answer `kube-vip status` while waiting for the API server. A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
     let answer = async {
         match &socket {

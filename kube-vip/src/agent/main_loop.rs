@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{debug, info, warn};
 
-use super::conflict_detection::Vacancy;
-use super::shutdown::Ending;
+use super::conflict_detection::ConflictDetector;
+use super::shutdown::ShutdownMode;
 use super::signals::Signals;
 use super::state::Agent;
 use crate::config::ConfigError;
@@ -24,31 +24,31 @@ use crate::observe::events;
 use crate::plan;
 use crate::source::Change;
 
-/// Changes that no event reports (a foreign program has detached ours, a map was edited) are looked for this often.
+/// Interval between checks for changes that raise no event, such as a detached program or an edited map.
 const RESYNC: Duration = Duration::from_secs(10);
 
-/// After a failure the next try waits this long.
+/// Delay before retrying a failed reconciliation.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Between two heartbeats of the main loop.
+/// Interval between heartbeats of the main loop.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What wakes the main loop, besides the agent's own parts.
+/// External events that wake the main loop.
 pub(super) struct Events {
     pub(super) changes: mpsc::Receiver<Result<Change, ConfigError>>,
     /// Foreign claims to VIPs.
     pub(super) claims: mpsc::Receiver<Claim>,
-    /// The programs' clock has stood for so long that they went on without an agent.
+    /// Signalled when the clock stalled long enough for the eBPF programs to consider the agent gone.
     pub(super) late: Arc<Notify>,
-    /// This host has been drained, or is no longer.
+    /// Signalled by `kube-vip drain` and `drain --undo`.
     pub(super) ordered: Arc<Notify>,
 }
 
-/// The tasks beside the main loop; they end before the hand-over.
+/// Background tasks, stopped before the handover at shutdown.
 pub(super) struct Tasks {
     pub(super) set: JoinSet<()>,
     pub(super) claims: mpsc::Sender<Claim>,
-    /// Clients of translated connections whose packets come from a new MAC address.
+    /// Clients of NAT flows whose packets arrive from a new MAC address.
     pub(super) moved: mpsc::Sender<IpAddr>,
 }
 
@@ -69,7 +69,7 @@ impl Agent {
         tasks: &mut Tasks,
         signals: &mut Signals,
         keep_on_exit: bool,
-    ) -> Ending {
+    ) -> ShutdownMode {
         let [mut tick, mut resync] = [TICK, RESYNC].map(interval);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -80,7 +80,7 @@ impl Agent {
                 signal = signals.end() => {
                     let keep = keep_on_exit || self.written.keep_on_exit;
                     let keep = keep && signal == SignalKind::terminate();
-                    return if keep { Ending::Keep } else { Ending::Clear };
+                    return if keep { ShutdownMode::Keep } else { ShutdownMode::Clear };
                 }
                 _ = tick.tick() => {
                     self.tick().await;
@@ -91,7 +91,7 @@ impl Agent {
                     }
                 }
                 Some(change) = events.changes.recv() => {
-                    if self.take_up(change).await {
+                    if self.apply_change(change).await {
                         self.beat();
                         continue;
                     }
@@ -111,7 +111,7 @@ impl Agent {
                         tasks.listen_to(dataplane);
                     }
                 }
-                Some(()) = OptionFuture::from(self.vacancy.as_mut().map(Vacancy::changed)) => {}
+                Some(()) = OptionFuture::from(self.conflict_detector.as_mut().map(ConflictDetector::changed)) => {}
                 () = self.sources.changed() => {
                     // A Service may be waiting for its VLAN link.
                     if !self.written.network.vlans.is_empty() {
@@ -137,7 +137,7 @@ impl Agent {
         }
     }
 
-    /// The housekeeping of each second.
+    /// Housekeeping that runs once a second.
     async fn tick(&mut self) {
         self.beat();
         let state = Arc::clone(&self.state).lock_owned().await;
@@ -145,7 +145,7 @@ impl Agent {
         let ports = state.view.ports.clone();
         drop(state);
         self.election.tick(&self.written, &ports).await;
-        // A changed health wakes the main loop; a first check that finds all well does not.
+        // A successful first health check does not wake the main loop, so report it here.
         if let Some(member) = self.election.member().filter(|member| member.was_unsure()) {
             member.tell(&plan::sights(&self.written, &self.sources.health.borrow()));
         }
@@ -157,7 +157,7 @@ impl Agent {
         }
     }
 
-    /// The time after which there is something to do without any event.
+    /// Time until the next timer-driven reconciliation.
     async fn changes_in(&self) -> Option<Duration> {
         let state = self.state.lock().await;
         let report = state.cluster.as_ref().and_then(|it| it.reporter.settles_in(Instant::now()));
@@ -186,25 +186,25 @@ impl Agent {
         let known = dataplane.vips.get(&address).is_some_and(|vip| vip.owner.is_some());
         let is_its_mac = state.config.vips.macvlan(&address).is_some_and(|it| it.mac == mac.0);
         if !owned && !known || is_its_mac {
-            debug!(%address, "{mac} announces it by {}", claim.by);
+            debug!(%address, %mac, protocol = claim.by, "ignoring VIP announcement");
             return;
         }
         let peer = dataplane.senders.get(&mac);
-        // A new owner's announcement may arrive before the election's word of the failover.
+        // A new owner's announcement may arrive before the election reports the failover.
         if let Some(peer) = peer.filter(|_| state.config.election.fails_over()) {
-            debug!(%address, "{peer} announces it by {}", claim.by);
+            debug!(%address, %peer, protocol = claim.by, "peer announced the VIP");
             return;
         }
         let of_ours = peer.is_some();
         warn!(
             %address, %mac, interface = claim.interface,
-            "address conflict: somebody else claims the VIP by {}", claim.by
+            "address conflict: another host claims the VIP by {}", claim.by
         );
         if let Some(cluster) = &state.cluster {
             cluster.reporter.conflict(&claim);
         }
         if state.conflicts.note(claim, of_ours || !owned, Instant::now()) {
-            info!(%address, "announced once more, against {mac} (RFC 5227 §2.4)");
+            info!(%address, %mac, "defending the VIP with an announcement (RFC 5227 §2.4)");
             state.drivers.defend(address);
         }
     }

@@ -1,13 +1,13 @@
-//! Starts all parts, and connects them by the main loop.
+//! Starts the agent's components and connects them in the main loop.
 //!
 //! | file | step |
 //! |---|---|
-//! | `launch` | the two ways in: a file, or Kubernetes |
-//! | `start` | checks, locks, and each part in its turn |
+//! | `launch` | entry points for plain hosts and Kubernetes |
+//! | `start` | runs preflight checks, takes locks, starts components |
 //! | `main_loop` | waits for an event |
-//! | `configuration` | takes up a changed configuration, or refuses it |
+//! | `configuration` | applies or rejects a configuration change |
 //! | `reconcile` | `sources` → view → plan → `drivers` |
-//! | `ending` | hands over, and leaves the host as it was found |
+//! | `shutdown` | hands over VIPs and restores the host |
 
 mod affinity;
 mod clock;

@@ -1,7 +1,7 @@
-//! Where replies of translated connections go when packets of their client come from another place on the link.
+//! Updates the next hop of NAT replies when a client's packets arrive from a new MAC address.
 //!
-//! The client, or the router before it, may have another network card now. Or somebody else speaks in its name, and
-//! would get the replies. The kernel's neighbour table knows which.
+//! The client or its router may have a new NIC, or an attacker may be spoofing it to receive the replies. The
+//! kernel's neighbour table decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,54 +18,54 @@ use crate::source::links::Links;
 use crate::source::neighbours::{self, Hops};
 use crate::view::Hop;
 
-/// A neighbour that was known is asked anew within this time.
-const ROUND: Duration = Duration::from_secs(5);
-/// Between two looks at its answer. All records are read then, whoever makes this host do it.
-const PACE: Duration = Duration::from_millis(300);
-/// Clients at once. Those behind one router take one place.
-const MOST: usize = 64;
+/// Time within which the kernel revalidates a cached neighbour.
+const VERIFY_PERIOD: Duration = Duration::from_secs(5);
+/// Limits the rate of updates, because each scans all NAT flows and remote hosts can trigger it.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of clients verified at once. Clients behind one router count once.
+const MAX_CLIENTS: usize = 64;
 
-/// The way back to clients, and whether it leads through a router.
-type Ways = BTreeMap<IpAddr, (Link, bool)>;
+/// Each client's return path, and whether it goes through a router.
+type ReturnPaths = BTreeMap<IpAddr, (Link, bool)>;
 
-/// Looks for clients that come from elsewhere, until nobody tells of them any more.
+/// Verifies the next hop of each reported client, until the channel closes.
 pub(super) async fn follow(
     records: Records,
     links: watch::Receiver<Links>,
-    mut elsewhere: mpsc::Receiver<IpAddr>,
+    mut moved: mpsc::Receiver<IpAddr>,
 ) {
     let records = Arc::new(records);
-    while let Some(first) = elsewhere.recv().await {
+    while let Some(first) = moved.recv().await {
         let wanted = watch::Sender::new(BTreeSet::from([first]));
         let hops = match neighbours::follow(wanted.subscribe()).await {
             Ok(hops) => hops,
             Err(error) => {
-                warn!("replies to {first} go where they went: {error}");
+                warn!(%error, client = %first, "failed to resolve the next hop of NAT replies");
                 continue;
             }
         };
-        let (end, mut written) = (Instant::now() + ROUND, Ways::new());
+        let (end, mut written) = (Instant::now() + VERIFY_PERIOD, ReturnPaths::new());
         while Instant::now() < end {
-            while let Ok(client) = elsewhere.try_recv() {
-                wanted.send_if_modified(|all| all.len() < MOST && all.insert(client));
+            while let Ok(client) = moved.try_recv() {
+                wanted.send_if_modified(|all| all.len() < MAX_CLIENTS && all.insert(client));
             }
-            let now = ways(&hops.borrow(), &links.borrow());
+            let now = paths(&hops.borrow(), &links.borrow());
             if now != written {
-                let (records, ways) = (Arc::clone(&records), now.clone());
-                match spawn_blocking(move || records.lead_back(&ways)).await {
+                let (records, paths) = (Arc::clone(&records), now.clone());
+                match spawn_blocking(move || records.lead_back(&paths)).await {
                     Ok(Ok(0)) | Err(_) => {}
-                    Ok(Ok(count)) => info!("replies of {count} connections go another way now"),
-                    Ok(Err(error)) => debug!("replies go where they went: {error}"),
+                    Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
+                    Ok(Err(error)) => debug!(%error, "failed to update the next hop of NAT replies"),
                 }
                 written = now;
             }
-            sleep(PACE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn ways(hops: &Hops, links: &Links) -> Ways {
-    let way = |(client, hop): (&IpAddr, &Hop)| {
+fn paths(hops: &Hops, links: &Links) -> ReturnPaths {
+    let path = |(client, hop): (&IpAddr, &Hop)| {
         let (interface, there, routed) = match hop {
             Hop::Neighbour { mac, interface } => (*interface, *mac, false),
             Hop::Routed { mac: Some(mac), interface, .. } => (*interface, *mac, true),
@@ -74,5 +74,5 @@ fn ways(hops: &Hops, links: &Links) -> Ways {
         let own = links.values().find(|link| link.index == interface)?.mac;
         Some((*client, (Link { interface, there, own }, routed)))
     };
-    hops.iter().filter_map(way).collect()
+    hops.iter().filter_map(path).collect()
 }

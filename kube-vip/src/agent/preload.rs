@@ -1,4 +1,4 @@
-//! Loads the kernel programs while an agent in Kubernetes still waits for the API server.
+//! Loads the eBPF programs while the agent waits for the API server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,10 +13,9 @@ use crate::plan::choose_hooks;
 use crate::publish::{InstanceLock, LockError};
 use crate::source::links::{self, Links};
 
-/// Between two looks whether another agent has ended.
-const LOOK: Duration = Duration::from_millis(200);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The instance's name, and programs for it. Nothing for an agent that knows all from the start.
+/// The instance lock and the eBPF programs being loaded. Empty on plain hosts.
 #[derive(Default)]
 pub(super) struct Preload {
     lock: Option<InstanceLock>,
@@ -24,10 +23,10 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Begins as soon as no other agent has the name. Where Pods of one kind take the place of another kind's, the
-    /// new one is there first, and a kubelet would wait for minutes before it starts one again that has failed.
+    /// Waits for the instance lock, then starts loading. A replacement Pod may start before the old one exits, and
+    /// failing would put it into the kubelet's restart backoff for minutes.
     pub(super) async fn begin(instance: &str, limits: &Limits) -> Self {
-        let lock = free(&run_dir(), instance).await;
+        let lock = wait_for_lock(&run_dir(), instance).await;
         // The uplink is not known yet.
         let links = links::snapshot().await.unwrap_or_default();
         let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
@@ -36,25 +35,22 @@ impl Preload {
         Self { lock, programs }
     }
 
-    /// The instance's name, taken now if not before.
-    ///
-    /// # Errors
-    /// As [`InstanceLock::acquire`].
+    /// Returns the instance lock, acquiring it if necessary.
     pub(super) fn lock(&mut self, dir: &Path, instance: &str) -> Result<InstanceLock, LockError> {
         self.lock.take().map_or_else(|| InstanceLock::acquire(dir, instance), Ok)
     }
 
-    /// Has the maps made with these sizes.
+    /// Sets the map sizes.
     pub(super) fn resize(&mut self, limits: &Limits) {
         self.programs = self.programs.take().map(|programs| programs.resize(limits));
     }
 
-    /// Its programs, once the kernel has looked at them.
+    /// Waits for the verifier and returns the loaded programs.
     pub(super) async fn programs(&mut self) -> Option<Begun> {
         self.programs.take()?.finish().await
     }
 
-    /// Takes back what nobody has taken: the agent does not start.
+    /// Unloads unused programs after a failed start.
     pub(super) async fn discard(self) {
         if let Some(programs) = self.programs {
             programs.discard().await;
@@ -72,23 +68,23 @@ pub(super) fn likely_hook<'a>(
     if is_tc { Hook::Tc } else { Hook::Xdp }
 }
 
-/// The instance's name, once it is free. Nothing where no lock is to be had: who asks for it later is told why.
-async fn free(dir: &Path, instance: &str) -> Option<InstanceLock> {
+/// Waits for the instance lock. Returns `None` on other errors, which [`Preload::lock`] reports later.
+async fn wait_for_lock(dir: &Path, instance: &str) -> Option<InstanceLock> {
     let mut waits = false;
     loop {
         match InstanceLock::acquire(dir, instance) {
             Ok(lock) => {
                 if waits {
-                    info!("the other agent has ended: this one begins");
+                    info!("the other agent has exited; starting");
                 }
                 return Some(lock);
             }
             Err(error @ LockError::InstanceTaken { .. }) => {
                 if !waits {
-                    warn!("this agent waits until the other one has ended: {error}");
+                    warn!("waiting for the other agent to exit: {error}");
                 }
                 waits = true;
-                sleep(LOOK).await;
+                sleep(LOCK_POLL_INTERVAL).await;
             }
             Err(_) => return None,
         }
@@ -109,7 +105,7 @@ mod tests {
     async fn a_name_is_waited_for() {
         let dir = TempDir::new();
         let other = InstanceLock::acquire(dir.path(), "a").unwrap();
-        let (dir, mut free) = (dir.path(), Box::pin(free(dir.path(), "a")));
+        let (dir, mut free) = (dir.path(), Box::pin(wait_for_lock(dir.path(), "a")));
         assert!(timeout(Duration::from_mins(1), &mut free).await.is_err());
         drop(other);
         let lock = timeout(Duration::from_secs(1), free).await.unwrap();

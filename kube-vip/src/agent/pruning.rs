@@ -1,4 +1,4 @@
-//! The part of a configuration that this host can serve: an address of a Service that does not fit is left out alone.
+//! Removes Service addresses that this host cannot serve from a configuration, so that the rest still applies.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,10 +11,10 @@ use crate::preflight::{find_vip_interfaces, unfit_vip, use_first_names};
 use crate::publish::VipLocks;
 use crate::source::links::Links;
 
-/// With more changed addresses it is sooner to check all.
-const FEW: usize = 64;
+/// With more changed addresses than this, full validation is faster.
+const MAX_INCREMENTAL_CHANGES: usize = 64;
 
-/// This host's interfaces without the VIPs that it holds there: one may have to go to another.
+/// Returns `links` without the VIPs held on them, since a VIP may need to move to another interface.
 pub(super) fn without(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
     for (name, link) in &mut links {
         let here = held.iter().filter(|it| it.interface == name.as_str()).map(|it| it.address);
@@ -26,8 +26,8 @@ pub(super) fn without(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
     links
 }
 
-/// Finds the interfaces of Services' addresses, and takes those out that this host cannot serve, so that the
-/// others are. Says whether that may come out in another way later.
+/// Assigns Service addresses to interfaces and removes those that this host cannot serve. Returns whether a later
+/// attempt could give a different result.
 pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) -> bool {
     use_first_names(config, links);
     let has_interfaces = config.vips.interfaces().next().is_some();
@@ -39,16 +39,16 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     has_interfaces || whole.is_some()
 }
 
-/// What `new` comes to, where it differs from `read` in a few Services that this host can serve, and `read` came to
-/// `written`. Nothing where all has to be checked; [`VipLocks::change`] then lets go of what was taken here.
+/// Prunes `new` incrementally, given that `read` was pruned to `written`. Returns `None` if full validation is
+/// needed; [`VipLocks::change`] then releases the locks taken here.
 pub(super) fn revise(
     (read, written): (&Config, &Config),
     new: &Config,
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
-    let changed: Vec<IpAddr> = read.vips.differences(&new.vips).take(FEW + 1).copied().collect();
-    if changed.len() > FEW || !read.has_same_rest(new) {
+    let changed: Vec<IpAddr> = read.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
+    if changed.len() > MAX_INCREMENTAL_CHANGES || !read.has_same_rest(new) {
         return None;
     }
     let (mut config, mut of_services) = (written.clone(), BTreeSet::new());
@@ -63,7 +63,7 @@ pub(super) fn revise(
         config.vips.get(vip).is_some_and(|it| config.interface_for(it).is_some())
     };
     let was_pruned = |vip: &IpAddr| read.vips.contains(vip) && !is_served(written, vip);
-    // Any other address that comes or goes is the control plane's.
+    // Any other added or removed address belongs to the control plane.
     let is_known = |vip: &IpAddr| {
         of_services.contains(vip) || read.vips.contains(vip) && new.vips.contains(vip)
     };
@@ -99,7 +99,7 @@ mod tests {
     use crate::preflight::keep_uplinks;
     use crate::testing::{TempDir, link};
 
-    /// Services with an address each, and the interface that it is to be on; nothing for one that is not there.
+    /// Builds a configuration with one Service per (last address byte, interface); `None` entries are skipped.
     fn config(services: &[Option<(u8, &str)>]) -> Config {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n";
         let mut config = Config::parse(text, "test", "a").unwrap();
@@ -131,7 +131,7 @@ mod tests {
                 proptest::sample::select(vec!["", "", "", "auto", "eth0", "eth1", "eth9"]),
             ))), 1..20),
         ) {
-            // Of the Services' addresses the first is this host's own, and the second is on another interface.
+            // 10.0.0.1 is the host's own address, and 10.0.0.2 is on another interface.
             let links = [("eth0", link(1, &["10.0.0.1/24"])), ("eth1", link(2, &["10.1.0.1/24", "10.0.0.2/32"]))];
             let links: Links = links.map(|(name, link)| (name.to_owned(), link)).into();
             let scratch = TempDir::new();

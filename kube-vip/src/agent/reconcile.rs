@@ -1,4 +1,4 @@
-//! One turn of the main loop: observations become a view, the view a plan, the plan what drivers do.
+//! One reconciliation: builds a view from observations, plans, and applies the plan through the drivers.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use kube_vip_base::Change;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
-use super::conflict_detection::Vacancy;
+use super::conflict_detection::ConflictDetector;
 use super::drivers::{Outcome, Transition};
 use super::state::{Agent, Phase, State};
 use crate::election::{Eligibility, Placement, Priority};
@@ -17,15 +17,15 @@ use crate::peers::Peers;
 use crate::plan::{self, Desired, HeldAddress, Last};
 use crate::view::{Forwards, Probe, Standing, Standings, View};
 
-/// What the election says at one moment.
+/// A snapshot of the election results.
 struct Elected {
     standings: Standings,
-    /// The backends that a quorum has agreed to leave out.
+    /// Backends that the quorum has excluded as unhealthy.
     unready: Option<BTreeSet<String>>,
 }
 
 impl Agent {
-    /// View, plan, drivers. False where something has to be tried again.
+    /// Runs one reconciliation. Returns `false` if it must be retried.
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = Arc::clone(&self.state);
         let state = &mut *state.lock().await;
@@ -46,7 +46,7 @@ impl Agent {
         let last = Last { view: &state.view, desired: &state.desired };
         let desired = plan::replan(&view, self.has_planned.then_some(last));
         (self.has_planned, self.next_ports) = (true, None);
-        // Without Services there is too little for an audit to cost anything.
+        // Without Services an audit is cheap, so always run it.
         let is_audit = std::mem::take(&mut self.is_audit_due)
             || view.config.services.is_empty()
             || self.phase != Phase::Serving
@@ -78,7 +78,7 @@ impl Agent {
                 cluster.reporter.link_error(&state.config.network, link, error);
             }
         }
-        // Nobody is told of half a Service, unless the other half does not come.
+        // Delay reports while IPv6 is loading, so that dual-stack Services are not published with one address.
         if let Some(cluster) = state.cluster.as_mut().filter(|_| !transition.awaits_ipv6) {
             cluster.reporter.apply(&view, &desired, self.phase == Phase::Leaving);
         }
@@ -93,12 +93,12 @@ impl Agent {
         state.failures.is_empty()
     }
 
-    /// Whether plans are without IPv6 for the moment, as its programs are being loaded.
+    /// Whether plans omit IPv6 because its programs are still loading.
     pub(super) fn awaits_ipv6(&self, state: &State) -> bool {
         lacks_ipv6(state) && self.ipv6_upgrade.refused.is_none()
     }
 
-    /// Sets the kernel's parameters. They come before the plan, which has to know whether the kernel forwards.
+    /// Sets sysctls. Runs before planning, which needs to know whether the kernel forwards.
     fn set_parameters(&mut self, state: &State, outcome: &mut Outcome) -> Option<Forwards> {
         let uplinks: Vec<_> = state.config.interfaces().collect();
         let on_macvlans = state.config.vips.records().filter(|vip| vip.macvlan.is_some());
@@ -119,7 +119,7 @@ impl Agent {
         has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
     }
 
-    /// Lets the election and the detection of address conflicts take their next step.
+    /// Advances the election and duplicate address detection.
     fn elect(&mut self, state: &mut State) -> Elected {
         state.quorum = self.election.member().map(|member| member.standing());
         self.election.settle(&self.written);
@@ -127,16 +127,16 @@ impl Agent {
             Phase::Preparing => Standings::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(&self.written),
         };
-        if let Some(vacancy) = &mut self.vacancy {
-            vacancy.judge(&mut standings, self.election.summary().first_epoch, |vip| {
+        if let Some(conflict_detector) = &mut self.conflict_detector {
+            conflict_detector.withhold_conflicts(&mut standings, self.election.summary().first_epoch, |vip| {
                 self.election.is_verified(vip)
             });
-            self.election.set_unverified(&vacancy.unverified());
+            self.election.set_unverified(&conflict_detector.unverified());
         }
         Elected { standings, unready: self.election.member().and_then(|member| member.unready()) }
     }
 
-    /// Everything that is known now.
+    /// Collects the current observations for the planner.
     fn view(&self, state: &State, elected: Elected, forwards: Option<Forwards>) -> View {
         let (Elected { standings, unready }, summary) = (elected, self.election.summary());
         let config = match lacks_ipv6(state) {
@@ -144,7 +144,7 @@ impl Agent {
             false => Arc::clone(&state.config),
         };
         let probes = match self.phase {
-            // So near the end no tables are made for peers that come or go.
+            // Do not rebuild tables for peer changes during shutdown.
             Phase::Leaving => state.view.probes.clone(),
             Phase::Preparing | Phase::Serving => {
                 self.stale_peers.mark(self.sources.probes.borrow().clone())
@@ -187,17 +187,17 @@ impl Agent {
     /// Whether routed VIPs may be announced. `is_partial`: the programs with IPv6 are not loaded yet.
     fn converge(&mut self, state: &State, view: &View, is_partial: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
-        let is_judged = |address| view.probes.get(address).is_some_and(|it| *it != Probe::Pending);
+        let is_probed = |address| view.probes.get(address).is_some_and(|it| *it != Probe::Pending);
         // Without programs no connection is forwarded to a peer.
         let knows_peers = view.forwards.is_some()
             || !routing.awaits_hosts
-                && plan::targets(view, &state.desired.dataplane).peers.keys().all(is_judged);
+                && plan::targets(view, &state.desired.dataplane).peers.keys().all(is_probed);
         let is_complete =
             self.has_planned && !is_partial && knows_peers && plan::is_server_up(view).is_some();
-        self.convergence.judge(is_complete, state.has_routes(), Instant::now())
+        self.convergence.evaluate(is_complete, state.has_routes(), Instant::now())
     }
 
-    /// Tells the other hosts the results of this host's health checks.
+    /// Sends this host's health check results to its peers.
     fn share_health(&mut self, state: &State, view: &View) {
         if let Some(member) = self.election.member() {
             member.tell(&plan::sights(&self.written, &view.health));
@@ -207,7 +207,7 @@ impl Agent {
         }
     }
 
-    /// Lets other hosts come first while they serve better than this one.
+    /// Lowers this host's election priority while it is degraded, unhealthy or catching up.
     pub(super) fn set_priority(&mut self, state: &State, view: &View) {
         let catching_up = |peers: &Peers| {
             let standings = self.election.standings(&self.written);
@@ -218,7 +218,7 @@ impl Agent {
         };
         let balances = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
         let priority = Priority {
-            // Rules of nf_tables hide the client's address, and their connections end with the owner.
+            // The nftables data plane hides client addresses and loses connections on failover.
             degraded: balances && state.drivers.dataplane.unavailable.is_some(),
             catching_up: state.drivers.peers.as_deref().is_some_and(catching_up),
             health: &self.sources.health.borrow(),
@@ -250,18 +250,18 @@ impl Agent {
         self.election.set_eligibility(&self.written, eligibility);
     }
 
-    /// Keeps a turn's result for the status and for the next plan, and logs what is new.
+    /// Stores a reconciliation's result for the status and the next plan, and logs new failures.
     fn record(&mut self, state: &mut State, view: View, desired: Desired, outcome: Outcome) {
         for failure in outcome.failures.iter().filter(|failure| !state.failures.contains(failure)) {
             error!("{failure}");
         }
-        tell_all_down(&state.desired, &desired);
+        log_all_down(&state.desired, &desired);
         let foreign = |HeldAddress { address, interface }: &HeldAddress| {
-            format!("{address} was on {interface} before, and stays when kube-vip ends")
+            format!("{address} was on {interface} before kube-vip started and will not be removed on exit")
         };
         state.foreign = outcome.foreign.iter().map(foreign).collect();
-        state.unserved = self.pages.apply(&state.config);
-        let taken = self.vacancy.as_ref().and_then(Vacancy::notice);
+        state.unserved = self.http.apply(&state.config);
+        let taken = self.conflict_detector.as_ref().and_then(ConflictDetector::notice);
         state.election_notice = taken.or_else(|| self.election.summary().notice);
         state.firewall_warnings = self.sources.check_firewall(&view, &desired);
         if let Some(event) = state.path_events.follow(&view, Instant::now())
@@ -274,13 +274,13 @@ impl Agent {
     }
 }
 
-/// Whether IPv6 is needed and the programs do not know it yet.
+/// Whether IPv6 is needed but the loaded programs do not support it.
 fn lacks_ipv6(state: &State) -> bool {
     state.config.limits.ipv6 && state.drivers.dataplane.lacks_ipv6()
 }
 
-/// Says where all backends of a load balancer have gone down, and where some are up again.
-fn tell_all_down(before: &Desired, now: &Desired) {
+/// Logs when all backends of a frontend go down, and when any recovers.
+fn log_all_down(before: &Desired, now: &Desired) {
     for Change { key: port, old, new } in
         before.dataplane.frontends.changes(&now.dataplane.frontends)
     {
@@ -288,9 +288,9 @@ fn tell_all_down(before: &Desired, now: &Desired) {
         let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
         match (before, frontend.all_down) {
             (false, true) => {
-                warn!("{name} at {address}: all backends fail their checks, so all are kept");
+                warn!(frontend = %name, %address, "all backends are unhealthy; failing open");
             }
-            (true, false) => info!("{name} at {address}: backends pass their checks again"),
+            (true, false) => info!(frontend = %name, %address, "backends are healthy again"),
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! What the agent answers at its socket, and for its pages.
+//! Handles requests from the control socket, the HTTP endpoints and SIGUSR1.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::status;
 use crate::agent::state::State;
 use crate::publish::{self, Answer, Question, Reply, Request};
 
-/// Answers a request at the agent's socket; `beat` is when the main loop came round last.
+/// Handles a control socket request. `beat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
     state: &Arc<Mutex<State>>,
     beat: &watch::Receiver<Instant>,
@@ -42,19 +42,19 @@ pub(super) async fn reply(
         {
             return Reply::Now(answer);
         }
-        let why = "the hosts do not elect among themselves here (`election: file`): the files say \
-                   who owns the virtual addresses and who takes part";
+        let why = "this command requires a quorum: with `election: file`, the configuration files set \
+         VIP owners and members";
         return Reply::Now(Answer::Refused(why.to_owned()));
     };
     let Some(orders) = orders.borrow().clone() else {
-        let why = "this host takes no part now; `kube-vip status` says why";
+        let why = "this host is not a quorum member; see `kube-vip status` for the reason";
         return Reply::Now(Answer::Refused(why.to_owned()));
     };
-    info!(?order, "asked for at the socket");
+    info!(command = %serde_json::to_string(&order).unwrap_or_default(), "received admin command");
     Reply::Later(Box::pin(async move { Answer::Ordered(orders.give(order).await) }))
 }
 
-/// Takes this host out of the routers' paths, or back in; nothing where no router is told of VIPs.
+/// Withdraws or restores this host's routes. Returns `None` without BGP or a routing table.
 fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
     let routing = state.config.routing.as_ref()?;
     if host != state.config.local_peer.id {
@@ -65,29 +65,30 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
     }
     if routing.drained && !drained {
         let why = format!(
-            "its Node drains it; undo that: kubectl annotate node {host} kube-vip.io/drain-"
+            "drained by a Node annotation; to undo: kubectl annotate node {host} \
+             kube-vip.io/drain-"
         );
         return Some(Answer::Refused(why));
     }
-    info!(drained, "asked for at the socket");
+    info!(drained, "received drain command");
     state.drain_ordered = drained;
     state.ordered.notify_one();
     Some(Answer::Ordered(Ok(())))
 }
 
-/// Answers for an agent that has yet to begin.
+/// Handles requests while startup waits for the API server.
 pub(super) async fn reply_early(request: Request) -> Reply {
     Reply::Now(match request {
         Request::Silence => Answer::Silence(Duration::ZERO),
         Request::Status | Request::Service(_) | Request::Order(_) => Answer::Refused(
-            "the agent is about to begin, and waits for the API server: its log says for what"
+            "the agent is starting and waiting for the API server; see its log for details"
                 .to_owned(),
         ),
     })
 }
 
-/// Answers what the agent's pages ask, one after the other. Who has stopped waiting gets nothing.
-pub(super) async fn tell(state: &Mutex<State>, mut questions: mpsc::Receiver<Question>) {
+/// Handles queries from the HTTP endpoints in order, skipping those that have timed out.
+pub(super) async fn serve_queries(state: &Mutex<State>, mut questions: mpsc::Receiver<Question>) {
     while let Some(question) = questions.recv().await {
         let state = state.lock().await;
         match question {
@@ -102,7 +103,7 @@ pub(super) async fn tell(state: &Mutex<State>, mut questions: mpsc::Receiver<Que
     }
 }
 
-/// Prints all there is to know to standard output whenever that signal comes.
+/// Prints the state dump to standard output on each `signal`.
 pub(super) async fn dump(state: &Mutex<State>, mut signal: Signal) {
     while signal.recv().await.is_some() {
         let text = {
@@ -111,7 +112,7 @@ pub(super) async fn dump(state: &Mutex<State>, mut signal: Signal) {
             publish::dump(&status::of(&state), manager)
         };
         if let Err(error) = std::io::stdout().lock().write_all(text.as_bytes()) {
-            debug!("nothing is printed: {error}");
+            debug!(%error, "failed to write the state dump");
         }
     }
 }

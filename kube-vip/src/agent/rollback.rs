@@ -1,4 +1,4 @@
-//! What a start that fails leaves on the host: nothing.
+//! Guards that undo changes to the host if startup fails.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use crate::config::Vips;
 use crate::dataplane::Driver;
 use crate::source::links::Links;
 
-/// The directory with sockets and locks. It goes with the last of them, which have to be dropped before.
+/// The directory for sockets and locks. Removed on drop if empty, so drop those first.
 pub(super) struct RunDir(PathBuf);
 
 impl RunDir {
@@ -34,12 +34,11 @@ impl Drop for RunDir {
 /// A data plane that is removed again if the start fails.
 pub(super) struct Rollback {
     driver: Driver,
-    /// What is there stays: it serves without an agent, or keeps addresses silent that an earlier one has left.
+    /// Keep the data plane: it already serves traffic, or fences addresses left by a previous agent.
     stays: bool,
 }
 
 impl Rollback {
-    /// Of a host with these interfaces.
     pub(super) fn of(driver: Driver, vips: &Vips, links: &Links) -> Self {
         let goes_on = driver.unavailable.is_none() && !driver.begins_anew();
         let mut here = links.values().flat_map(|link| &link.addresses);
@@ -47,7 +46,7 @@ impl Rollback {
         Self { driver, stays }
     }
 
-    /// The start has succeeded.
+    /// Disarms the rollback after a successful start.
     pub(super) fn commit(mut self) -> Driver {
         self.stays = true;
         std::mem::replace(&mut self.driver, Driver::idle())

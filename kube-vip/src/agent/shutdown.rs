@@ -1,4 +1,4 @@
-//! The end of an agent: what it owns goes to others, and the host is left as it was found, or with its data plane.
+//! Graceful shutdown: hands over VIPs, then removes or keeps the data plane.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,67 +14,67 @@ use crate::config::Routing;
 use crate::peers::Peers;
 use crate::source::links;
 
-/// What this host owns is taken over within this time, or ends by itself.
-const HAND_OVER: Duration = Duration::from_secs(1);
+/// Time allowed for peers to take over. After that, ownership is left to expire.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// So long is waited at the end until others know of all connections that are translated here.
-const FLUSH: Duration = Duration::from_millis(500);
+/// Time allowed for replicating the remaining NAT flows.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What others have sent on its way here when they hear of the end arrives within this time.
-const PARTING: Duration = Duration::from_millis(100);
+/// Time allowed for in-flight packets after peers are notified of the shutdown.
+const DRAIN_DELAY: Duration = Duration::from_millis(100);
 
-/// What an agent leaves on the host.
+/// Whether the data plane outlives the agent.
 #[derive(Clone, Copy)]
-pub(super) enum Ending {
-    /// Nothing.
+pub(super) enum ShutdownMode {
+    /// Remove everything from the host.
     Clear,
-    /// Its data plane. Ownership runs out by its deadline, unless the next agent extends it.
+    /// Keep the data plane. Ownership expires unless the next agent renews it.
     Keep,
 }
 
 impl Agent {
-    /// Lets the other hosts have what this one owns, and takes it out of addresses and maps.
+    /// Hands this host's VIPs to peers and removes them from interfaces and maps.
     async fn hand_over(&mut self) {
         self.phase = Phase::Leaving;
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_eligibility(&state, &state.view);
         drop(state);
-        let deadline = Instant::now() + HAND_OVER;
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
         loop {
             let owns = self.election.summary().can_hand_over;
-            // What was given up a moment ago is taken out and told of too.
+            // Reconcile at least once, to remove and report VIPs that were just released.
             self.reconcile().await;
             if !owns {
                 break;
             }
             if timeout_at(deadline, self.election.changed(self.last_turn)).await.is_err() {
-                warn!("nobody has taken over what this host owns: it ends by its deadline");
+                warn!("VIP handover timed out; ownership will end when the lease expires");
                 break;
             }
         }
         let peers = self.state.lock().await.drivers.peers.clone();
         if let Some(peers) = peers {
-            peers.flush(FLUSH).await;
+            peers.flush(FLUSH_TIMEOUT).await;
         }
     }
 
-    /// Ends the agent.
-    pub(super) async fn end(mut self, ending: Ending) {
+    pub(super) async fn end(mut self, ending: ShutdownMode) {
         for announcer in &mut self.state.lock().await.drivers.announcers {
-            announcer.leave(matches!(ending, Ending::Keep));
+            announcer.leave(matches!(ending, ShutdownMode::Keep));
         }
         let takeover = match ending {
-            Ending::Clear => Takeover::watch(&*self.state.lock().await),
-            Ending::Keep => None,
+            ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
+            ShutdownMode::Keep => None,
         };
         self.hand_over().await;
         if let Some(takeover) = takeover {
             self.await_takeover(takeover).await;
         }
         match ending {
-            Ending::Clear => info!("ending: the host is left as it was found"),
-            Ending::Keep => info!(
-                "ending: the data plane stays for the next agent (`kube-vip cleanup` removes it)"
+            ShutdownMode::Clear => info!("shutting down; restoring the host"),
+            ShutdownMode::Keep => info!(
+                "shutting down; the data plane stays for the next agent (`kube-vip cleanup` \
+                 removes it)"
             ),
         }
         self.election.stop().await;
@@ -82,23 +82,23 @@ impl Agent {
         let mut state = self.state.lock().await;
         state.drivers.stop_announcing().await;
         match ending {
-            Ending::Clear => {
-                // The peers stop forwarding here before their packets would be lost.
-                if self.sources.probes_anybody() {
+            ShutdownMode::Clear => {
+                // Let peers stop forwarding to this host first, so that no packet is lost.
+                if self.sources.has_probe_targets() {
                     self.sources.notifier.goodbye().await;
-                    sleep(PARTING).await;
+                    sleep(DRAIN_DELAY).await;
                 }
                 state.drivers.close().await;
                 self.parameters.close();
             }
-            Ending::Keep => {
+            ShutdownMode::Keep => {
                 vacate(&mut state).await;
-                // Objects without a pin, and filters at clsact, would go with their driver.
+                // Dropping the driver would remove unpinned objects and clsact filters.
                 std::mem::forget(Arc::clone(&self.state));
             }
         }
-        // The API server may take a second, for which no probe is to be answered and no lock held.
-        drop((self.sources, self.pages, self.locks, self.heartbeat));
+        // Stop probes and release locks first, because the last API writes may take a second.
+        drop((self.sources, self.http, self.locks, self.heartbeat));
         let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
         tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)));

@@ -1,46 +1,42 @@
-//! The signals that end an agent.
+//! Shutdown signal handling.
 
 use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// SIGTERM and SIGINT. One listener has to hear them from an agent's first moment to its last: the first
-/// process of a container is not ended by those that nobody listens for, and what comes between two listeners
-/// is lost.
+/// Listener for SIGTERM and SIGINT. It must span the agent's lifetime: PID 1 in a container ignores unhandled
+/// signals, so one that arrived between two listeners would be lost.
 pub(super) struct Signals {
-    /// The first of them, once there is one.
-    told: watch::Receiver<Option<SignalKind>>,
+    /// The first signal received.
+    received: watch::Receiver<Option<SignalKind>>,
 }
 
 impl Signals {
-    /// Listens from now on.
-    ///
-    /// # Errors
-    /// The kernel refuses a handler.
+    /// Installs the signal handlers.
     pub(super) fn listen() -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let (tell, told) = watch::channel(None);
+        let (sender, received) = watch::channel(None);
         tokio::spawn(async move {
             let by = tokio::select! {
                 _ = terminate.recv() => SignalKind::terminate(),
                 _ = interrupt.recv() => SignalKind::interrupt(),
             };
-            tell.send_replace(Some(by));
+            sender.send_replace(Some(by));
         });
-        Ok(Self { told })
+        Ok(Self { received })
     }
 
-    /// Waits until the agent is to end, and says by which signal.
+    /// Waits for a shutdown signal and returns it.
     pub(super) async fn end(&mut self) -> SignalKind {
-        let told = self.told.wait_for(Option::is_some).await.ok().and_then(|by| *by);
-        // The listener ends with the runtime only.
-        told.unwrap_or(SignalKind::terminate())
+        let received = self.received.wait_for(Option::is_some).await.ok().and_then(|by| *by);
+        // The sender is dropped early only when the runtime shuts down.
+        received.unwrap_or(SignalKind::terminate())
     }
 
-    /// The first of them, once there is one, for whoever is in the middle of something long.
-    pub(super) fn told(&self) -> watch::Receiver<Option<SignalKind>> {
-        self.told.clone()
+    /// A receiver that lets long operations notice a shutdown signal.
+    pub(super) fn received(&self) -> watch::Receiver<Option<SignalKind>> {
+        self.received.clone()
     }
 }

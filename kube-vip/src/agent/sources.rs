@@ -1,4 +1,4 @@
-//! The sources that every agent has besides that of its configuration.
+//! Starts and connects the observers of links, next hops, peers and backend health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,10 +23,10 @@ use crate::source::probes::{self, Notifier};
 use crate::source::{egress, service_proxy};
 use crate::view::{Check, EgressPods, EgressPorts, Hop, Probes, Targets, View};
 
-/// The kernel resolves the peers that are there within this time.
-const RESOLUTION: Duration = Duration::from_millis(100);
+/// Time allowed for the kernel to resolve reachable peers.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Each source's latest observation, and what it is asked to observe.
+/// Each source's output channel, and the input channel that selects its targets.
 pub(super) struct Sources {
     pub(super) links: watch::Receiver<Links>,
     pub(super) hops: watch::Receiver<Hops>,
@@ -36,7 +36,7 @@ pub(super) struct Sources {
     pub(super) notifier: Notifier,
     pub(super) health: watch::Receiver<Healths>,
     checks: watch::Sender<BTreeSet<Check>>,
-    /// The backends that the owner leaves out, where hosts elect by a Lease.
+    /// Backends that the owner has excluded, with Lease election.
     pub(super) said: watch::Receiver<Said>,
     /// The other interfaces that answer ARP on an uplink's segment.
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
@@ -49,13 +49,11 @@ pub(super) struct Sources {
     pub(super) egress_ports: watch::Receiver<Arc<EgressPorts>>,
     egress: watch::Sender<Arc<Egress>>,
     pub(super) dhcp_interfaces: watch::Receiver<BTreeSet<u32>>,
-    /// What UPnP gateways have reported.
+    /// External addresses reported by UPnP gateways.
     pub(super) external_addresses: watch::Receiver<BTreeMap<Name, Option<IpAddr>>>,
 }
 
 impl Sources {
-    /// # Errors
-    /// Netlink does not work.
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = watch::Sender::new(plan::checks(config));
@@ -85,7 +83,7 @@ impl Sources {
         })
     }
 
-    /// Has the next hops found to all hosts and backends that need one.
+    /// Requests next-hop resolution for peers and backends.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
         update(&self.destinations, plan::wanted(config, ports));
     }
@@ -98,33 +96,33 @@ impl Sources {
         update(&self.egress, Arc::clone(&config.egress));
     }
 
-    /// Has a service proxy looked for from now on.
+    /// Starts detecting a service proxy such as kube-proxy.
     pub(super) fn look_for_service_proxy(&mut self, server: Access) {
         self.has_service_proxy = service_proxy::follow(server);
     }
 
-    /// Has the segments of these uplinks probed for other interfaces of this host.
+    /// Probes the uplinks' segments for other interfaces of this host that answer ARP.
     pub(super) fn look_for_arp_flux(&self, uplinks: &[&String]) {
         update(&self.arp_question, Question::of(uplinks, &self.links.borrow()));
     }
 
-    /// Has these data planes probed.
+    /// Sets the peers to probe.
     pub(super) fn probe(&self, targets: Targets) {
         update(&self.targets, targets);
     }
 
-    /// Has the host's filter rules checked against a plan, and returns the warnings so far.
+    /// Requests a check of the host's filter rules against a plan, and returns the warnings so far.
     pub(super) fn check_firewall(&mut self, view: &View, desired: &plan::Desired) -> Vec<String> {
         let frontends = desired.dataplane.frontends.clone();
         update(&self.balanced, Balanced { frontends, by_nftables: view.forwards.is_some() });
         self.firewall.borrow_and_update().values().cloned().collect()
     }
 
-    pub(super) fn probes_anybody(&self) -> bool {
+    pub(super) fn has_probe_targets(&self) -> bool {
         !self.targets.borrow().peers.is_empty()
     }
 
-    /// Has the backends of a configuration checked.
+    /// Updates the backend health checks from the configuration.
     pub(super) fn check(&self, config: &Config) {
         self.checks.send_replace(plan::checks(config));
     }
@@ -136,7 +134,7 @@ impl Sources {
             peer.addresses.iter().any(|address| hops.get(address).is_some_and(is_known))
         };
         let all = self.hops.wait_for(|hops| peers.iter().all(|peer| is_resolved(hops, peer)));
-        let _ = timeout(RESOLUTION, all).await;
+        let _ = timeout(RESOLVE_TIMEOUT, all).await;
     }
 
     /// Waits for an observation since [`Self::mark_seen`]. Cancel safe.

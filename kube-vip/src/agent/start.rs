@@ -1,4 +1,4 @@
-//! The start: checks and locks first, then data plane, sources, election, drivers and tasks.
+//! Startup: preflight checks and locks, then data plane, sources, election, drivers and tasks.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::conflict_detection::Vacancy;
+use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::kubernetes::Cluster;
@@ -47,32 +47,28 @@ use crate::sublinks::Sublinks;
 use crate::view::View;
 use crate::wireguard::Tunnels;
 
-/// Events of the kernel programs that may wait for their readers.
-const EVENTS: usize = 64;
+/// Queue length for eBPF events.
+const EVENT_QUEUE_LEN: usize = 64;
 
-/// Questions of the HTTP pages that may wait.
-const QUESTIONS: usize = 16;
+/// Queue length for queries from the HTTP endpoints.
+const QUERY_QUEUE_LEN: usize = 16;
 
-/// With more ports of Services than this, the first tables take long enough to be made once only, and before any VIP is
-/// taken.
-const MANY: usize = 50;
+/// With more Service ports than this, building the tables is slow, so it is done once, before any VIP is acquired.
+const PREBUILD_THRESHOLD: usize = 50;
 
-/// What an agent is started with.
+/// Startup parameters of an agent.
 pub(crate) struct Setup {
     pub(crate) source: Source,
-    /// SIGTERM leaves the data plane, whatever the configuration says.
+    /// Keep the data plane on SIGTERM, regardless of the configuration.
     pub(crate) keep_on_exit: bool,
-    /// How this host stands for Leases, where they say who owns the VIPs.
+    /// Parameters for Lease or etcd election.
     pub(crate) candidacy: Option<Candidacy>,
-    /// How it finds the other agents, where Leases are all that they share.
+    /// Peer discovery, with Lease election.
     pub(crate) discovery: Option<Discovery>,
     pub(crate) cluster: Option<Cluster>,
 }
 
-/// Starts an agent, and runs it to its end.
-///
-/// # Errors
-/// The agent cannot start; nothing was changed on the host then.
+/// Runs an agent until shutdown. A startup error leaves the host unchanged.
 pub(super) async fn run(
     setup: Setup,
     preload: &mut Preload,
@@ -83,7 +79,7 @@ pub(super) async fn run(
     capabilities::check()?;
     preload.resize(&config.limits);
     descriptors::allow_all();
-    let links = links::snapshot().await.context("cannot read this host's interfaces")?;
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
     let dir = RunDir::of(run_dir());
     let mut locks = VipLocks::acquire(&dir, &config.instance, [])?;
     let read = config.clone();
@@ -109,13 +105,13 @@ pub(super) async fn run(
         None => Driver::open_for(hook, &config.instance, &config.limits, preloaded),
     };
     let mut dataplane = Rollback::of(dataplane, &config.vips, &links);
-    // Programs without a clock would tell other hosts that they have no agent.
+    // Until the clock is set, the eBPF programs report to peers that no agent is running.
     let mut clock_writer = dataplane.clock_writer();
     clock_writer.set()?;
-    // The VIPs of an earlier agent's data plane have been probed for. A Lease records which ones.
+    // A previous agent has already run conflict detection for inherited VIPs. A Lease records which ones.
     let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
     let has_lease = matches!(candidacy, Some(Candidacy { by: By::Lease { .. }, .. }));
-    let vacancy = (has_lease || !is_inherited).then(|| Vacancy::start(&config, &links));
+    let conflict_detector = (has_lease || !is_inherited).then(|| ConflictDetector::start(&config, &links));
     if config.election.fails_over() {
         dataplane.expire_rules();
     }
@@ -149,7 +145,7 @@ pub(super) async fn run(
     }
     let mut addresses = Addresses::new(&config.instance);
     addresses.set_progress(heartbeat.clone());
-    addresses.end_with(signals.told());
+    addresses.end_with(signals.received());
     let (sessions, announcers) = (
         dataplane.sessions().unwrap_or_default(),
         drivers::announcers(&config, &dataplane, heartbeat.subscribe())?,
@@ -166,20 +162,20 @@ pub(super) async fn run(
         peers,
     };
 
-    let has_many = ports.len() > MANY;
+    let has_many = ports.len() > PREBUILD_THRESHOLD;
     let view = View::beginning(Arc::clone(&config), ports, links);
     let state = State::new(&name, view, sources.probes.clone(), drivers, cluster);
-    let (ask, questions) = mpsc::channel(QUESTIONS);
+    let (ask, questions) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
         state: Arc::new(Mutex::new(state)),
         sources,
         election,
-        vacancy,
+        conflict_detector,
         convergence: Convergence::default(),
         stale_peers: StalePeers::default(),
         parameters,
         locks,
-        pages: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
+        http: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
         sessions,
         ipv6_upgrade: Ipv6Upgrade::default(),
         heartbeat,
@@ -254,11 +250,11 @@ async fn election(
             let links = sources.links.clone();
             Box::new(Candidates::new(config, candidacy, fence, unlinked, links, heartbeat)?)
         }
-        (config::Election::Lease { .. }, None) => bail!("the settings name no Lease to stand for"),
+        (config::Election::Lease { .. }, None) => bail!("no Lease is configured for leader election"),
     })
 }
 
-/// Starts to replicate connections, where another agent may take over this host's VIPs.
+/// Starts flow replication if another agent can take over this host's VIPs.
 fn peers(
     member: Option<&mut Member>,
     discovery: Option<Discovery>,
@@ -280,14 +276,14 @@ fn peers(
 }
 
 impl Agent {
-    /// Returns the tasks, and the foreign claims to VIPs that they hear of.
+    /// Spawns the background tasks. Also returns the channel on which they report foreign claims to VIPs.
     async fn spawn_tasks(
         &mut self,
         socket: AgentSocket,
         questions: mpsc::Receiver<Question>,
         dump: Signal,
     ) -> (Tasks, mpsc::Receiver<Claim>) {
-        let ((claims, heard), (moved, to_verify)) = (mpsc::channel(EVENTS), mpsc::channel(EVENTS));
+        let ((claims, heard), (moved, to_verify)) = (mpsc::channel(EVENT_QUEUE_LEN), mpsc::channel(EVENT_QUEUE_LEN));
         let mut tasks = Tasks { set: JoinSet::new(), claims, moved };
         let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
         tasks.listen_to(dataplane);
@@ -308,15 +304,15 @@ impl Agent {
                     orders.as_ref(),
                     request
                 )),
-                requests::tell(&state, questions),
+                requests::serve_queries(&state, questions),
                 requests::dump(&state, dump),
             );
         });
         (tasks, heard)
     }
 
-    /// Makes the tables before any VIP is taken: the kernel answers for an address as soon as it has it, and would refuse
-    /// the clients meanwhile. An earlier agent's data plane has its tables already.
+    /// Builds the tables before any VIP is acquired; otherwise the kernel would answer for the VIP and refuse
+    /// clients. An inherited data plane already has tables.
     async fn prepare(&mut self) {
         self.sources.resolved(&self.written.remote_peers).await;
         if self.state.lock().await.drivers.dataplane.begins_anew() {

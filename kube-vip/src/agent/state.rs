@@ -1,4 +1,4 @@
-//! What an agent consists of.
+//! The agent's state.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use kube_vip_quorum::node;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
 
-use super::conflict_detection::Vacancy;
+use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::drivers::Drivers;
 use super::kubernetes::Cluster;
@@ -23,89 +23,88 @@ use crate::publish::{Pages, VipLocks};
 use crate::report::PathEvents;
 use crate::view::{Probes, View};
 
-/// The part that only the main loop uses.
+/// State private to the main loop.
 pub(super) struct Agent {
     pub(super) state: Arc<Mutex<State>>,
     pub(super) sources: Sources,
     pub(super) election: Box<dyn Election>,
-    pub(super) vacancy: Option<Vacancy>,
+    pub(super) conflict_detector: Option<ConflictDetector>,
     pub(super) convergence: Convergence,
     pub(super) stale_peers: StalePeers,
     pub(super) parameters: Parameters,
     pub(super) locks: VipLocks,
-    pub(super) pages: Pages,
+    pub(super) http: Pages,
     /// Clients with session affinity.
     pub(super) sessions: Sessions,
-    /// The complete kernel programs, which replace the first ones.
+    /// Replaces IPv4-only eBPF programs with dual-stack ones.
     pub(super) ipv6_upgrade: Ipv6Upgrade,
-    /// When the main loop came round last.
+    /// Time of the main loop's last iteration.
     pub(super) heartbeat: watch::Sender<Instant>,
     pub(super) last_turn: Turn,
-    /// The source's configuration, without the hosts that only the quorum knows.
+    /// The pruned configuration, without the peers that only the quorum knows.
     pub(super) written: Arc<Config>,
-    /// `written` as the source gave it, with the Services' addresses that this host cannot serve.
+    /// The configuration before pruning, including Service addresses that this host cannot serve.
     pub(super) read: Config,
-    /// What this host can serve of that depends on its interfaces, or on other instances.
+    /// The pruning result depends on interfaces or other instances, so it needs rechecking.
     pub(super) is_pruned: bool,
-    /// The next turn compares everything with what the kernel has, not only what has changed.
+    /// The next reconciliation compares the full plan with the kernel's state.
     pub(super) is_audit_due: bool,
     /// A newer configuration that this host cannot run yet.
     pub(super) deferred: Option<Config>,
-    /// The ports of Services for the next plan, where they are not those of the last.
+    /// Service ports for the next plan, if they have changed.
     pub(super) next_ports: Option<ServicePorts>,
-    /// There has been a plan.
     pub(super) has_planned: bool,
     pub(super) phase: Phase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Tables are made before any VIP is taken.
+    /// Building tables before acquiring any VIP.
     Preparing,
     Serving,
-    /// The VIPs are handed over before the end.
+    /// Handing over VIPs before exit.
     Leaving,
 }
 
-/// The part that the status reads too.
+/// State shared between the main loop and status requests.
 pub(super) struct State {
     pub(super) config_path: PathBuf,
     pub(super) config: Arc<Config>,
-    /// Why the latest configuration is not in force.
+    /// Why the latest configuration was rejected.
     pub(super) refused: Option<String>,
     /// The input of the last plan.
     pub(super) view: View,
     /// The last plan.
     pub(super) desired: Desired,
-    /// What the other hosts' data planes have answered, up to this moment.
+    /// The latest peer probe results.
     pub(super) probes: watch::Receiver<Probes>,
     pub(super) drivers: Drivers,
     pub(super) cluster: Option<Cluster>,
-    /// What the last reconcile could not do.
+    /// Errors of the last reconciliation.
     pub(super) failures: Vec<String>,
-    /// VIPs on this host that somebody else put there.
+    /// Notices about VIPs that were on this host before the agent started.
     pub(super) foreign: Vec<String>,
-    /// What the hosts have agreed on, where they elect among themselves.
+    /// Raft state, with quorum election.
     pub(super) quorum: Option<node::Standing>,
     /// Foreign claims to VIPs.
     pub(super) conflicts: Conflicts,
     /// How often VIPs have changed hands.
     pub(super) owners: Owners,
-    /// Addresses at which metrics and health cannot be served.
+    /// Bind errors of the metrics and health endpoints.
     pub(super) unserved: Vec<String>,
     /// Host filter rules that name a balanced VIP.
     pub(super) firewall_warnings: Vec<String>,
     pub(super) path_events: PathEvents,
     pub(super) election_notice: Option<String>,
-    /// `kube-vip drain` has taken this host out of the routers' paths.
+    /// `kube-vip drain` has withdrawn this host's routes.
     pub(super) drain_ordered: bool,
-    /// Wakes the main loop for that.
+    /// Wakes the main loop when `drain_ordered` changes.
     pub(super) ordered: Arc<Notify>,
     pub(super) ready: bool,
 }
 
 impl Agent {
-    /// Says that the main loop has come round.
+    /// Records a main loop heartbeat.
     pub(super) fn beat(&self) {
         self.heartbeat.send_replace(Instant::now());
     }
@@ -149,12 +148,13 @@ impl State {
         self.desired.announcements.routing.as_ref().is_some_and(Routing::has_routes)
     }
 
-    /// Whether routes wait for the first check of this host's own server, which wakes nobody if it finds all well.
+    /// Whether routes await the first health check of the local API server. Success raises no event, so the caller
+    /// must poll.
     pub(super) fn awaits_server(&self) -> bool {
         self.view.config.routing.is_some() && plan::is_server_up(&self.view).is_none()
     }
 
-    /// Whether the kernel ends this host's ownership on time, also without the agent.
+    /// Whether the kernel enforces lease expiry even without the agent.
     pub(super) fn is_fenced(&self) -> bool {
         self.drivers.dataplane.strength(&self.config.interface).keeps_deadlines()
     }

@@ -1,4 +1,4 @@
-//! Takes out of a host what agents left there that ended without taking leave.
+//! Removes the kernel state and files left by agents that are no longer running.
 
 mod running;
 
@@ -22,51 +22,47 @@ use crate::wireguard::Tunnels;
 
 pub use self::running::Running;
 
-/// What was taken away of one instance.
+/// The cleanup result for one instance.
 #[derive(Debug, Default, Serialize)]
 pub struct Cleaned {
-    /// Name of the instance.
     pub instance: String,
-    /// What was there, one line each.
+    /// A description of each removed resource.
     pub removed: Vec<String>,
-    /// What is there still, and why.
+    /// Resources that could not be removed, each with its error.
     pub failed: Vec<String>,
 }
 
-/// The instances that have left anything, whatever version they were.
-///
-/// # Errors
-/// The directories cannot be read.
+/// Lists the instances that have state on this host, including those of older versions.
 pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
-    let mut names = dataplane::left_instances().context("cannot list what is pinned")?;
-    names.extend(publish::left_instances(run_dir).context("cannot list sockets and locks")?);
+    let mut names = dataplane::left_instances().context("failed to list pinned eBPF objects")?;
+    names.extend(publish::left_instances(run_dir).context("failed to list sockets and locks")?);
     Ok(names)
 }
 
-/// Takes away what an instance left: programs, maps and their pins, routes, addresses, sockets.
+/// Removes an instance's eBPF programs, maps, pins, routes, addresses and sockets.
 ///
 /// # Errors
-/// Its agent is running; nothing was touched then. What could not be removed is in the answer.
+/// The agent is running; nothing is removed then. Removal errors are returned in [`Cleaned::failed`].
 pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
         LockError::InstanceTaken { holder, .. } => {
-            // What an older one has written in its container is no number of this host's.
+            // Older agents wrote their container's PID into the lock file, not the host's.
             let living = dataplane::living(instance).and_then(|living| living.pid);
             Running::new(instance, living.or(holder.pid)).into()
         }
         other => anyhow::Error::from(other),
     })?;
-    // One that has no lock which could be seen from here, being older or confined.
+    // An older or sandboxed agent may hold no lock that is visible here.
     if let Some(living) = dataplane::living(instance) {
         return Err(Running::new(instance, living.pid).into());
     }
     let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
-    // First, so that nothing is sent here any more.
+    // Remove routes first, so that traffic stops arriving.
     match table::remove_left(run_dir, instance).await {
         Ok(removed) => cleaned.removed.extend(removed),
         Err(error) => cleaned.failed.push(error.to_string()),
     }
-    let links = links::snapshot().await.context("cannot read this host's interfaces")?;
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
     let left = dataplane::remove_left(instance, links.keys());
     cleaned.removed.extend(left.removed);
     cleaned.failed.extend(left.failed);
@@ -79,8 +75,8 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         }
     }
     let addresses = Addresses::new(instance).clear().await;
-    let told = |held: HeldAddress| format!("address {} of {}", held.address, held.interface);
-    cleaned.removed.extend(addresses.removed.into_iter().map(told));
+    let describe = |held: HeldAddress| format!("address {} of {}", held.address, held.interface);
+    cleaned.removed.extend(addresses.removed.into_iter().map(describe));
     cleaned
         .failed
         .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
@@ -102,14 +98,14 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         Ok(found) => cleaned.removed.extend(found.then(|| "WireGuard tunnels".to_owned())),
         Err(error) => cleaned.failed.push(format!("WireGuard tunnels: {error:#}")),
     }
-    // Not before the addresses that they silence.
+    // Remove the rules only after the addresses that they fence.
     match dataplane::remove_rules(instance) {
         Ok(false) => {}
-        Ok(true) => cleaned.removed.push("rules of nf_tables".to_owned()),
-        Err(error) => cleaned.failed.push(format!("rules of nf_tables: {error}")),
+        Ok(true) => cleaned.removed.push("nftables rules".to_owned()),
+        Err(error) => cleaned.failed.push(format!("nftables rules: {error}")),
     }
     cleaned.removed.extend(dataplane::Parameters::new(run_dir, instance).close());
-    let left = publish::remove_left(run_dir, instance).context("cannot list sockets and locks")?;
+    let left = publish::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
     for (path, result) in left {
         match result {
             Ok(()) => cleaned.removed.push(path.display().to_string()),

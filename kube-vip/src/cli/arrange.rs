@@ -1,10 +1,10 @@
-//! Flags before the command: `kube-vip --arp manager`. The old program took them there too.
+//! Accepts flags before the subcommand (`kube-vip --arp manager`), as Go kube-vip does.
 
 use std::ffi::OsString;
 
 use crate::settings::takes_next;
 
-/// Puts flags of the manager that stand before the command behind everything else.
+/// Moves manager flags that precede the subcommand to the end.
 pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut words = words.into_iter();
     let mut arranged: Vec<OsString> = words.next().into_iter().collect();

@@ -1,4 +1,4 @@
-//! `kube-vip check`
+//! `kube-vip check`: validates and prints the manager's settings.
 
 use std::io::IsTerminal;
 
@@ -10,22 +10,22 @@ use crate::publish::Style;
 use crate::publish::columns::{Cell, Table};
 use crate::settings::{self, Flags, Kind, Origin, Settings};
 
-/// Show what `kube-vip manager` would do with these flags, this environment and this file
+/// Validate the flags, environment and configuration file for `kube-vip manager`
 ///
-/// Prints each setting that is not at its default and who says it, then what has no effect, then
-/// everything that is wrong. Nothing is started. The exit code is 0 if the manager would start.
+/// Prints each non-default setting with its source, then ignored settings, then errors. Starts nothing. Exits with 0
+/// if the manager would start.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = settings::help("\
 Examples:
   kube-vip check --arp --controlplane --address 192.168.0.40
-  kube-vip check --config-file kube-vip.yaml --all          With the defaults
-  kube-vip check -o json | jq .settings.vip_leaseduration   For programs"))]
+  kube-vip check --config-file kube-vip.yaml --all          Include defaults
+  kube-vip check -o json | jq .settings.vip_leaseduration   For scripts"))]
 pub(super) struct Check {
-    /// How to show it; json and yaml have the defaults too
+    /// Output format; json and yaml include defaults
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 
-    /// Show settings that are at their default too
+    /// Include settings that have their default value
     #[arg(long)]
     all: bool,
 
@@ -41,14 +41,14 @@ enum Format {
     Yaml,
 }
 
-/// In place of what only the agent is to know.
+/// Placeholder for redacted values.
 const SECRET: &str = "(secret)";
 
 impl Check {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let mut settings = settings::load(&self.flags);
         let mut notices = Vec::new();
-        // Manifests from before there was a manager have `start`, which did nothing else.
+        // Legacy manifests use `start`, which implies the control plane.
         if settings.is_on("vip_leaderelection")
             && ["cp_enable", "svc_enable"].iter().all(|it| !settings.is_on(it))
         {

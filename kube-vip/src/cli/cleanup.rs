@@ -1,4 +1,4 @@
-//! `kube-vip cleanup`
+//! `kube-vip cleanup`: removes the state left by stopped agents.
 
 use std::fmt::Write as _;
 
@@ -8,26 +8,26 @@ use super::output::{self, Format};
 use crate::cleanup::{self, Cleaned};
 use crate::logging;
 
-/// Take out of this host what an agent left that was killed, or kept its data plane when it ended
+/// Remove the state left by an agent that was killed or kept its data plane on exit
 ///
-/// Programs, maps and their pins, virtual addresses, sockets, also those of older versions. An agent
-/// that is running is left alone, in a container too; ending it with SIGINT does the same.
+/// Removes eBPF programs, maps, pins, VIPs and sockets, including those of older versions. Running agents, even in
+/// containers, are not touched; stop them with SIGINT, which also cleans up.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   kube-vip cleanup
-  kube-vip cleanup --instance services     What another agent on this host left
-  kube-vip cleanup --all -o json           What all of them left")]
+  kube-vip cleanup --instance services     Clean up a named instance
+  kube-vip cleanup --all -o json           Clean up all stopped instances")]
 pub(super) struct Cleanup {
-    /// Name of the agent, `instance` in its configuration
+    /// Instance name (`instance` in the configuration)
     #[arg(long, value_name = "NAME", default_value = "default", conflicts_with = "all")]
     instance: String,
 
-    /// Of all agents that are not running
+    /// Clean up all instances that are not running
     #[arg(long)]
     all: bool,
 
-    /// How to say what was done
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -39,7 +39,7 @@ impl Cleanup {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .context("cannot start the runtime")?;
+            .context("failed to start the async runtime")?;
         let known = cleanup::instances(&dir)?;
         let names =
             if self.all { known.iter().cloned().collect() } else { vec![self.instance.clone()] };
@@ -47,7 +47,7 @@ impl Cleanup {
         for name in &names {
             match runtime.block_on(cleanup::run(&dir, name)) {
                 Ok(cleaned) => all.push(cleaned),
-                // One that runs is no obstacle to the others.
+                // A running instance must not prevent cleaning up the others.
                 Err(error) if self.all => {
                     let failed = vec![format!("{error:#}")];
                     all.push(Cleaned { instance: name.clone(), failed, ..Cleaned::default() });
@@ -60,7 +60,7 @@ impl Cleanup {
             Format::Json => serde_json::to_string_pretty(&all)? + "\n",
         })?;
         let failed: usize = all.iter().map(|cleaned| cleaned.failed.len()).sum();
-        ensure!(failed == 0, "{failed} of these could not be taken away");
+        ensure!(failed == 0, "failed to remove {failed} of these resources");
         Ok(())
     }
 }
@@ -76,11 +76,11 @@ fn text<'a>(all: &[Cleaned], others: impl Iterator<Item = &'a String>) -> String
     let others: Vec<_> = others.collect();
     if text.is_empty() {
         let of = all.first().filter(|_| !others.is_empty());
-        let of = of.map_or(String::new(), |cleaned| format!(" of instance {}", cleaned.instance));
-        let _ = writeln!(text, "nothing was left{of}");
+        let of = of.map_or(String::new(), |cleaned| format!(" for instance {}", cleaned.instance));
+        let _ = writeln!(text, "nothing to clean up{of}");
     }
     for name in others {
-        let _ = writeln!(text, "{name}: not asked for: kube-vip cleanup --instance {name}");
+        let _ = writeln!(text, "{name}: skipped; run: kube-vip cleanup --instance {name}");
     }
     text
 }
@@ -92,10 +92,10 @@ mod tests {
     #[test]
     fn others_are_named_where_one_is_cleared_away() {
         let nothing = [Cleaned { instance: "default".to_owned(), ..Cleaned::default() }];
-        assert_eq!(text(&nothing, [].iter()), "nothing was left\n");
+        assert_eq!(text(&nothing, [].iter()), "nothing to clean up\n");
         let others = ["control-plane".to_owned()];
-        let expected = "nothing was left of instance default\n\
-                        control-plane: not asked for: kube-vip cleanup --instance control-plane\n";
+        let expected = "nothing to clean up for instance default\n\
+                        control-plane: skipped; run: kube-vip cleanup --instance control-plane\n";
         assert_eq!(text(&nothing, others.iter()), expected);
     }
 }

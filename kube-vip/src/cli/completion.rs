@@ -1,4 +1,4 @@
-//! `kube-vip completion`
+//! `kube-vip completion`: prints shell completion scripts.
 
 use clap_complete::Shell;
 
@@ -13,7 +13,7 @@ Examples:
   kube-vip completion zsh > \"${fpath[1]}/_kube-vip\"
   kube-vip completion fish > ~/.config/fish/completions/kube-vip.fish")]
 pub(super) struct Completion {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 

@@ -1,4 +1,4 @@
-//! `kube-vip drain`
+//! `kube-vip drain`: moves all VIPs off a host.
 
 use std::path::Path;
 use std::time::Instant;
@@ -8,35 +8,35 @@ use kube_vip_quorum::node::Order;
 use serde::Serialize;
 
 use super::instance::Instance;
-use super::move_vip::{PATIENCE, eventually};
+use super::move_vip::{MOVE_TIMEOUT, eventually};
 use super::output::{self, Format};
 use crate::publish::{self, Status};
 
-/// Move all virtual addresses away from a host, and let it have none until it is undone
+/// Move all VIPs off a host and keep it from owning any
 ///
-/// The host goes on voting, and serving the connections of its backends. It outlasts restarts.
+/// The host keeps voting and serving its backends' connections. The drain persists across restarts.
 ///
-/// With BGP or a routing table it withdraws its routes, until it is undone or the agent restarts; the Node's annotation
-/// kube-vip.io/drain=true does the same for good.
+/// With BGP or a routing table, the host withdraws its routes until --undo or an agent restart. For a persistent
+/// drain, annotate the Node with kube-vip.io/drain=true.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  kube-vip drain                   This host, before it is taken down
-  kube-vip drain --undo            It may own virtual addresses again
-  kube-vip drain n2 -o json        Another host")]
+  kube-vip drain                   Drain this host before maintenance
+  kube-vip drain --undo            Allow it to own VIPs again
+  kube-vip drain n2 -o json        Drain another host")]
 pub(super) struct Drain {
-    /// Id of the host; this one if none is named
+    /// Host ID [default: this host]
     #[arg(value_name = "HOST")]
     host: Option<String>,
 
-    /// Let it own virtual addresses again
+    /// Allow the host to own VIPs again
     #[arg(long)]
     undo: bool,
 
     #[command(flatten)]
     instance: Instance,
 
-    /// How to say what was done
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -60,7 +60,7 @@ impl Drain {
         let began = Instant::now();
         publish::order(&dir, &instance, Order::Drain { host: host.clone(), drained: !undo })?;
         if !undo {
-            emptied(&dir, &instance, &host)?;
+            wait_until_drained(&dir, &instance, &host)?;
         }
         let milliseconds = began.elapsed().as_millis() as u64;
         let drained = Drained { host, drained: !undo, milliseconds };
@@ -68,16 +68,16 @@ impl Drain {
             Format::Json => serde_json::to_string_pretty(&drained)? + "\n",
             Format::Text => match drained {
                 Drained { host, drained: true, milliseconds } => {
-                    format!("{host} has no virtual address any more, after {milliseconds} ms\n")
+                    format!("drained {host} in {milliseconds} ms\n")
                 }
-                Drained { host, .. } => format!("{host} may own virtual addresses again\n"),
+                Drained { host, .. } => format!("{host} may own VIPs again\n"),
             },
         })
     }
 }
 
 /// Waits until a host has no VIP.
-pub(super) fn emptied(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
+pub(super) fn wait_until_drained(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
     let is_empty = |status: &Status| {
         let assigned = status.quorum.iter().flat_map(|quorum| &quorum.hosts);
         let empty = assigned.filter(|it| it.id == host).all(|it| it.assigned.is_empty());
@@ -89,8 +89,8 @@ pub(super) fn emptied(dir: &Path, instance: &str, host: &str) -> anyhow::Result<
     };
     ensure!(
         eventually(dir, instance, is_empty)?,
-        "no other host has taken over what {host} owns after {PATIENCE:?}; it is drained and gives \
-         them back as soon as one can (`kube-vip peers list`)"
+        "timed out after {MOVE_TIMEOUT:?} waiting for another host to take over; {host} stays \
+         drained and releases its VIPs as soon as one can (see `kube-vip peers list`)"
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `kube-vip explain`
+//! `kube-vip explain`: traces a simulated packet through the data plane.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,10 +10,10 @@ use crate::dataplane::{DryRun, DryRunError};
 use crate::explain::{Packet, Protocol, explain};
 use crate::publish::{self, DataPlaneKind, Status};
 
-/// Say what this host would do with a client's packet, and why
+/// Show how this host would handle a client's packet, and why
 ///
-/// Runs the kernel program over the live tables with a packet that nobody has sent. Nothing is changed,
-/// counted or remembered. A connection that is open is taken as it is: its next packet is tried.
+/// Runs the eBPF program on a simulated packet against the live tables, without changing state or counters. For an
+/// open connection, it simulates the next packet.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -22,23 +22,23 @@ Examples:
   kube-vip explain icmp 192.168.0.7 192.168.0.75             A ping
   kube-vip explain tcp 192.168.0.7:40000 192.168.0.75:80 -o json | jq .way
 
-Another source port is another connection, and may lead to another backend: take the one of the
+The source port affects backend selection, so use the real port of the
 connection in question (`ss -tn` on the client).")]
 pub(super) struct Explain {
-    /// What the client sends
+    /// Protocol of the packet
     protocol: Protocol,
 
-    /// The client's address and port, an IPv6 address in brackets; for icmp the address alone
+    /// Client address as IP:PORT, with IPv6 in brackets; only the IP for icmp
     client: String,
 
-    /// The virtual address and its port, written likewise
+    /// Destination VIP and port, in the same format as CLIENT
     #[arg(value_name = "VIP")]
     vip: String,
 
     #[command(flatten)]
     instance: Instance,
 
-    /// How to say it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -62,58 +62,58 @@ impl Explain {
 }
 
 fn packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet> {
-    let (client, destination) = (end(protocol, client)?, end(protocol, vip)?);
+    let (client, destination) = (endpoint(protocol, client)?, endpoint(protocol, vip)?);
     ensure!(
         client.is_ipv4() == destination.is_ipv4(),
-        "{client} and {destination} are of different IP versions: no packet goes from one to the other"
+        "{client} and {destination} have different IP versions"
     );
     let ip = client.ip();
     ensure!(
         !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback(),
-        "{ip} is no client's address: name the one that its packets come from"
+        "invalid client address {ip}: expected the source address of the client's packets"
     );
     Ok(Packet { protocol, client, destination, goes_on: false })
 }
 
-/// One end of the connection.
-fn end(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
+/// Parses `IP:PORT`, or a bare IP for ICMP.
+fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
     let address = text.parse::<IpAddr>();
     if protocol == Protocol::Icmp {
         let address =
-            address.with_context(|| format!("{text} is no address; icmp has no ports"))?;
+            address.with_context(|| format!("invalid IP address {text} (icmp has no ports)"))?;
         return Ok(SocketAddr::new(address, 0));
     }
     match (text.parse::<SocketAddr>(), address) {
-        (Ok(end), _) if end.port() == 0 => bail!("{text}: port 0 is nobody's"),
+        (Ok(end), _) if end.port() == 0 => bail!("invalid address {text}: port 0 is reserved"),
         (Ok(end), _) => Ok(end),
         (_, Ok(address)) => {
             let example = SocketAddr::new(address, 40000);
-            bail!("{text} has no port: write it behind the address, as in {example}")
+            bail!("missing port in {text}: expected IP:PORT, e.g. {example}")
         }
-        _ => bail!("{text} is no address with a port, as 192.168.0.7:40000 or [fd00::7]:40000"),
+        _ => bail!("invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000"),
     }
 }
 
 fn has_programs(status: &Status) -> anyhow::Result<()> {
     let Some(data_plane) = &status.data_plane else { return Ok(()) };
-    let reason = data_plane.reason.as_deref().unwrap_or("the agent does not say why");
+    let reason = data_plane.reason.as_deref().unwrap_or("reason unknown");
     match data_plane.kind {
         DataPlaneKind::Programs => Ok(()),
         DataPlaneKind::Nftables => bail!(
-            "no kernel programs on this host ({reason}): nf_tables balances, and \
-             `nft list ruleset` shows its rules"
+            "eBPF is unavailable on this host ({reason}); inspect the nftables data plane \
+             with `nft list ruleset`"
         ),
-        DataPlaneKind::None => bail!("nothing is balanced on this host: {reason}"),
+        DataPlaneKind::None => bail!("load balancing is unavailable on this host: {reason}"),
     }
 }
 
-/// The agent's own build always fits.
+/// On a build mismatch, replaces the error with advice to use the agent's own binary.
 fn of_another_build(error: DryRunError, status: &Status) -> anyhow::Error {
     let (theirs, ours, pid) = (&status.version, env!("CARGO_PKG_VERSION"), status.pid);
     if matches!(error, DryRunError::Other) || theirs != ours {
         return anyhow::anyhow!(
-            "the agent is another build (version {theirs}, this is {ours}): ask with its own program, \
-             /proc/{pid}/exe explain …"
+            "the agent runs a different build (version {theirs}, this is {ours}); use its \
+             binary: /proc/{pid}/exe explain …"
         );
     }
     error.into()
@@ -126,12 +126,12 @@ mod tests {
     #[test]
     fn what_is_no_packet_is_refused_with_the_way_out() {
         for (protocol, client, vip, expected) in [
-            (Protocol::Tcp, "10.0.0.7", "10.0.0.100:80", "as in 10.0.0.7:40000"),
-            (Protocol::Tcp, "fd00::7", "[fd00::100]:80", "as in [fd00::7]:40000"),
-            (Protocol::Udp, "10.0.0.7:1", "web", "web is no address with a port"),
+            (Protocol::Tcp, "10.0.0.7", "10.0.0.100:80", "e.g. 10.0.0.7:40000"),
+            (Protocol::Tcp, "fd00::7", "[fd00::100]:80", "e.g. [fd00::7]:40000"),
+            (Protocol::Udp, "10.0.0.7:1", "web", "invalid address web"),
             (Protocol::Udp, "10.0.0.7:1", "10.0.0.100:0", "port 0"),
             (Protocol::Tcp, "10.0.0.7:1", "[fd00::100]:80", "different IP versions"),
-            (Protocol::Tcp, "0.0.0.0:1", "10.0.0.100:80", "0.0.0.0 is no client's address"),
+            (Protocol::Tcp, "0.0.0.0:1", "10.0.0.100:80", "invalid client address 0.0.0.0"),
             (Protocol::Icmp, "10.0.0.7:1", "10.0.0.100", "icmp has no ports"),
         ] {
             let error = format!("{:#}", packet(protocol, client, vip).unwrap_err());

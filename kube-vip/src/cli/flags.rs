@@ -1,57 +1,57 @@
-//! The old program's flags for what is in the configuration file.
+//! Flags of `kube-vip start` that are compatible with Go kube-vip.
 //!
-//! Booleans are Go's: `--arp` or `--arp=true`, never with a space.
+//! Booleans use Go's syntax: `--arp` or `--arp=true`, never with a space.
 
 use kube_vip_config::file::{Given, Key};
 
 use crate::settings;
 use crate::text::words;
 
-/// The old program's flags for what is in the configuration file
+/// Flags that replace the configuration file
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(next_help_heading = "Instead of a file")]
+#[command(next_help_heading = "Configuration without a file")]
 pub(super) struct Flags {
-    /// Network interface the virtual IP lives on; several with commas between
+    /// Network interfaces for the VIPs (comma-separated)
     #[arg(long, value_name = "NAME")]
     interface: Option<String>,
 
-    /// The virtual IP; several with commas between
+    /// Virtual IP addresses (comma-separated)
     #[arg(long, value_name = "ADDRESS")]
     vip: Option<String>,
 
-    /// As --vip; names come later
+    /// Same as --vip; DNS names are not supported
     #[arg(long, value_name = "ADDRESS")]
     address: Option<String>,
 
-    /// There are no other hosts
+    /// Run without peers
     #[arg(long = "singleNode", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     single_node: Option<String>,
 
-    /// This host may begin the cluster of hosts
+    /// Allow this host to bootstrap the cluster
     #[arg(long = "startAsLeader", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     start_as_leader: Option<String>,
 
-    /// Tell the network where the virtual IP is; true unless said
+    /// Announce the VIP with gratuitous ARP and unsolicited NA [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     arp: Option<String>,
 
-    /// This host, like `server1:192.168.0.1:10000` or `server1:[fd00::1]:10000`
+    /// This host's ID and address, e.g. `server1:192.168.0.1:10000` or `server1:[fd00::1]:10000`
     #[arg(long = "localPeer", value_name = "ID:ADDRESS:PORT")]
     local_peer: Option<String>,
 
-    /// The other hosts, in the same form with commas between; one with two addresses is there twice
+    /// Other hosts (comma-separated); list a host once per address
     #[arg(long = "remotePeers", value_name = "ID:ADDRESS:PORT,…")]
     remote_peers: Vec<String>,
 
-    /// The load balancer is on the virtual IP, not on the hosts' own addresses
+    /// Bind the load balancer to the VIP instead of the hosts' own addresses
     #[arg(long = "lbBindToVip", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     lb_bind_to_vip: Option<String>,
 
-    /// tcp, udp, sctp or http
+    /// Load balancer protocol: tcp, udp, sctp or http
     #[arg(long = "lbType", value_name = "TYPE")]
     lb_type: Option<String>,
 
@@ -59,24 +59,24 @@ pub(super) struct Flags {
     #[arg(long = "lbName", value_name = "NAME")]
     lb_name: Option<String>,
 
-    /// Port clients connect to; 8080 unless said
+    /// Port that clients connect to [default: 8080]
     #[arg(long = "lbPort", value_name = "PORT")]
     lb_port: Option<String>,
 
-    /// Port of backends that are named without one
+    /// Default port for backends listed without one
     #[arg(long = "lbBackEndPort", value_name = "PORT")]
     lb_backend_port: Option<String>,
 
-    /// Who serves it, like `192.168.0.1:6444` or `[fd00::1]:6444`, with commas between
+    /// Backends (comma-separated), e.g. `192.168.0.1:6444` or `[fd00::1]:6444`
     #[arg(long = "lbBackends", value_name = "ADDRESS:PORT,…")]
     lb_backends: Vec<String>,
 }
 
-/// Where programs that watch may ask; also beside a file.
+/// Metrics and health endpoint flags. They also apply with a configuration file.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(next_help_heading = "For programs that watch")]
-pub(super) struct WatchFlags {
-    /// Where metrics are told over HTTP, like `:2112` or `127.0.0.1:2112`
+#[command(next_help_heading = "Monitoring")]
+pub(super) struct MonitoringFlags {
+    /// Listen address for Prometheus metrics, e.g. `:2112` or `127.0.0.1:2112`
     #[arg(long = "prometheusHTTPServer", value_name = "ADDRESS:PORT")]
     prometheus_server: Option<String>,
 
@@ -85,27 +85,27 @@ pub(super) struct WatchFlags {
     health_check_port: Option<String>,
 }
 
-/// Those about Kubernetes.
+/// Flags used by legacy Kubernetes manifests.
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(next_help_heading = "Of old manifests for Kubernetes")]
+#[command(next_help_heading = "Legacy Kubernetes manifests")]
 pub(super) struct ClusterFlags {
-    /// The kubeconfig, where --leaderElection is there too
+    /// Path to the kubeconfig; requires --leaderElection
     #[arg(long = "kubeConfig", value_name = "FILE")]
     kube_config: Option<String>,
 
-    /// No effect: a kubeconfig is used where there is one
+    /// Ignored; a kubeconfig is used if one exists
     #[arg(long = "inCluster", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     in_cluster: Option<String>,
 
-    /// Without -c: this is meant to be `kube-vip manager`
+    /// Run as `kube-vip manager`, unless -c is given
     #[arg(long = "leaderElection", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true")]
     leader_election: Option<String>,
 }
 
 impl Flags {
-    /// What is set, by the flags' names.
+    /// The name, configuration key and value of each flag that is set.
     fn set(&self) -> Vec<(&'static str, Key, String)> {
         let lists = (self.remote_peers.join(","), self.lb_backends.join(","));
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
@@ -128,27 +128,26 @@ impl Flags {
         all.into_iter().filter(|(_, _, text)| !text.is_empty()).collect()
     }
 
-    /// The same for the manager, which has the same names.
+    /// Converts to the manager's flags of the same names.
     pub(super) fn words(&self) -> settings::Words {
         let word =
             |(name, _, text): (&str, Key, String)| (name.trim_start_matches('-').to_owned(), text);
         self.set().into_iter().map(word).collect()
     }
 
-    /// Adds them; beside a file they have no effect, as in the old program.
+    /// Adds the flags to `given`. With a file they are ignored, as in Go kube-vip.
     pub(super) fn add_to(&self, given: &mut Given, file: bool) {
         for (name, key, text) in self.set() {
-            let key = if file { Key::Nothing("has no effect beside --config") } else { key };
+            let key = if file { Key::Nothing("has no effect with --config") } else { key };
             given.add(name, key, &text);
         }
     }
 
-    /// Whether none is set.
     pub(super) fn is_empty(&self) -> bool {
         self.set().is_empty()
     }
 
-    /// The same with what the old program's sample had where nothing is set.
+    /// Fills unset flags with the values of Go kube-vip's sample.
     pub(super) fn or_sample(mut self) -> Self {
         let or = |text: &mut Option<String>, sample: &str| {
             text.get_or_insert_with(|| sample.to_owned());
@@ -175,8 +174,8 @@ impl Flags {
     }
 }
 
-impl WatchFlags {
-    /// The same for the manager, which has the same names.
+impl MonitoringFlags {
+    /// Converts to the manager's flags of the same names.
     pub(super) fn words(&self) -> settings::Words {
         let flags = [
             ("prometheusHTTPServer", &self.prometheus_server),
@@ -197,7 +196,7 @@ impl WatchFlags {
 }
 
 impl ClusterFlags {
-    /// What the manager calls otherwise.
+    /// Converts `--kubeConfig` to the manager's `--k8sConfigPath`.
     pub(super) fn words(&self) -> settings::Words {
         let file = self.kube_config.iter().cloned();
         file.map(|file| ("k8sConfigPath".to_owned(), file)).collect()

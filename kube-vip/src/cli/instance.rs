@@ -1,43 +1,42 @@
-//! Which agent on this host is meant.
+//! The `--instance` flag, which selects an agent on this host.
 
 use std::path::Path;
 
 use crate::publish;
 
-/// What an agent is called that nobody has given a name.
-const UNNAMED: &str = "default";
+const DEFAULT_INSTANCE: &str = "default";
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Instance {
-    /// Name of the agent, `instance` in its configuration: `default`, or the only one here, unless said
+    /// Instance name (`instance` in the configuration) [default: the only running one, or `default`]
     #[arg(long = "instance", value_name = "NAME", global = true)]
     name: Option<String>,
 }
 
 impl Instance {
-    /// The one to ask.
+    /// The named instance, else the only running one, else the default.
     pub(super) fn name(&self, dir: &Path) -> String {
         self.name.clone().unwrap_or_else(|| only(publish::instances(dir)))
     }
 
-    /// All that are meant: those that run, where none is named.
+    /// The named instance, else all running ones.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
         let named = self.name.clone().map(|name| vec![name]);
         let all = named.unwrap_or_else(|| publish::instances(dir));
-        if all.is_empty() { vec![UNNAMED.to_owned()] } else { all }
+        if all.is_empty() { vec![DEFAULT_INSTANCE.to_owned()] } else { all }
     }
 
-    /// The one that is named, whoever runs.
+    /// The named or default instance, whether or not it is running.
     pub(super) fn named(&self) -> &str {
-        self.name.as_deref().unwrap_or(UNNAMED)
+        self.name.as_deref().unwrap_or(DEFAULT_INSTANCE)
     }
 }
 
-/// Of several none is meant: whoever asks for one that is not there is told of the others.
+/// Picks the only running instance, else the default. If that is not running, the later error lists the others.
 fn only(mut running: Vec<String>) -> String {
     match running.len() {
         1 => running.remove(0),
-        _ => UNNAMED.to_owned(),
+        _ => DEFAULT_INSTANCE.to_owned(),
     }
 }
 

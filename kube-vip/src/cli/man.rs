@@ -1,4 +1,4 @@
-//! `kube-vip man`
+//! `kube-vip man`: prints manual pages.
 
 use anyhow::Context;
 
@@ -12,7 +12,7 @@ Examples:
   kube-vip man manifest pod | man -l -
   kube-vip man start > /usr/local/share/man/man8/kube-vip-start.8")]
 pub(super) struct Man {
-    /// The page of this command; otherwise of the whole program
+    /// Subcommand to document; omit for the main page
     #[arg(value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -24,7 +24,7 @@ impl Man {
             let found = page.find_subcommand(name).cloned();
             let command = found.with_context(|| {
                 let known: Vec<_> = page.get_subcommands().map(clap::Command::get_name).collect();
-                format!("there is no command {name:?}; there are {}", known.join(", "))
+                format!("unknown command {name:?}: expected one of {}", known.join(", "))
             })?;
             let above = page.get_bin_name().unwrap_or("kube-vip").to_owned();
             let (shown, typed) =

@@ -1,4 +1,4 @@
-//! `kube-vip manager`, and `kube-vip service`, which it was once.
+//! `kube-vip manager` and its legacy alias `kube-vip service`: run the agent in Kubernetes.
 
 use anyhow::anyhow;
 
@@ -8,19 +8,20 @@ use crate::host::privileges;
 use crate::settings::{self, Flags, Settings};
 use crate::{agent, logging};
 
-/// Run the agent in Kubernetes: a virtual IP for the API servers
+/// Run the agent in Kubernetes, providing VIPs for the control plane and Services
 ///
-/// Nodes agree by a Lease who owns it, or among themselves. It takes the flags, variables and configuration file of the Go program, so that its manifests
-/// need no change but the image. All that is wrong is said at once, and nothing is started then.
+/// Nodes elect the VIP's owner with a Lease, Raft or etcd. Accepts the flags, environment variables and configuration
+/// file of Go kube-vip, so existing manifests need only a new image. Reports all invalid settings before starting
+/// anything.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = settings::help("\
 Examples:
   kube-vip manager --arp --controlplane --address 192.168.0.40 --interface eth0 --leaderElection
   vip_arp=true cp_enable=true address=192.168.0.40 kube-vip manager
   kube-vip manager --arp --controlplane --address 192.168.0.40 --leaderElectionType raft
-  kube-vip check --arp --controlplane --address 192.168.0.40    Starts nothing"))]
+  kube-vip check --arp --controlplane --address 192.168.0.40    Validate only"))]
 pub(super) struct Manager {
-    /// Lines for people or a JSON object per line
+    /// Log format
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     log_format: logging::Format,
 
@@ -28,13 +29,13 @@ pub(super) struct Manager {
     flags: Flags,
 }
 
-/// As `manager`, for manifests from before there was one
+/// Legacy alias for `manager`
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = settings::help("\
 Example:
   kube-vip service --services --arp --interface eth0"))]
 pub(super) struct Service {
-    /// Never had an effect
+    /// Ignored; accepted for compatibility
     #[arg(short, long = "configMap", value_name = "NAME", hide = true)]
     config_map: Option<String>,
 
@@ -54,7 +55,7 @@ impl Service {
     }
 }
 
-/// Checks everything, then runs.
+/// Initializes logging, validates the settings and runs the agent.
 pub(super) fn start(
     settings: &Settings,
     format: logging::Format,
@@ -70,7 +71,7 @@ pub(super) fn start(
     }
 }
 
-/// Everything the manager does begins here.
+/// Drops unneeded privileges and runs the agent.
 fn run(manager: settings::Manager) -> anyhow::Result<()> {
     privileges::give_up(!can_pin());
     runtime::run(agent::run_manager(manager))

@@ -1,4 +1,4 @@
-//! What the user types.
+//! The command-line interface.
 
 mod arrange;
 mod check;
@@ -27,8 +27,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 /// A virtual IP and load balancer for Kubernetes and for plain hosts.
 ///
-/// One of several hosts owns a virtual IP and answers for it; all of them balance what arrives
-/// there over backends on any of them, in the kernel, by eBPF programs.
+/// One host owns each virtual IP (VIP) and answers for it. eBPF programs balance its traffic across backends on all
+/// hosts.
 #[derive(Debug, Parser)]
 #[command(name = "kube-vip", version, propagate_version = false, max_term_width = 100)]
 #[command(after_help = EXAMPLES)]
@@ -39,11 +39,11 @@ struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  kube-vip sample config > config.yaml   A file to begin with: set addresses and interface in it
+  kube-vip sample config > config.yaml   Create a configuration; edit its addresses and interface
   kube-vip start -c config.yaml          Run in the foreground until Ctrl-C
-  kube-vip status                        Who owns the virtual IP, which backends get what
-  kube-vip explain tcp CLIENT:PORT VIP:PORT   Where a connection goes, and why
-  kube-vip check --arp --controlplane    What holds for `kube-vip manager`, and who says so";
+  kube-vip status                        Show VIP owners and backends
+  kube-vip explain tcp CLIENT:PORT VIP:PORT   Trace a connection's path
+  kube-vip check --arp --controlplane    Validate settings for `kube-vip manager`";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -67,7 +67,7 @@ enum Command {
     Man(man::Man),
 }
 
-/// Reads the arguments and does what they say.
+/// Parses the arguments and runs the subcommand.
 pub fn main() -> ExitCode {
     crate::host::memory::share();
     let result = match Cli::parse_from(arrange::arrange(std::env::args_os())).command {

@@ -1,4 +1,4 @@
-//! `kube-vip move`
+//! `kube-vip move`: moves a VIP to another host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,32 +12,30 @@ use super::instance::Instance;
 use super::output::{self, Format};
 use crate::publish::{self, Status, VipStatus};
 
-/// How long a VIP may take to get where it is to be.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two looks at the agent.
-pub(super) const LOOK: Duration = Duration::from_millis(5);
+pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Move a virtual address to another host, and wait until the hosts have agreed on it
+/// Move a VIP to another host and wait for the move to complete
 ///
-/// The host that has it gives it back first, so it is never in two places, and nobody answers for it
-/// for a few milliseconds only. It stays there until that host is lost, drained or has it moved.
+/// The current owner releases the VIP first, so it never has two owners and is unreachable for only a few
+/// milliseconds. It stays on the new host until that host fails or is drained, or it is moved again.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   kube-vip move 192.168.0.75 n2
   kube-vip move fd00::75 n2 -o json")]
 pub(super) struct Move {
-    /// The virtual address
+    /// VIP to move
     vip: IpAddr,
 
-    /// Id of the host that is to have it; `kube-vip peers list` shows them
+    /// ID of the target host (see `kube-vip peers list`)
     #[arg(value_name = "HOST")]
     host: String,
 
     #[command(flatten)]
     instance: Instance,
 
-    /// How to say what was done
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }
@@ -58,7 +56,7 @@ impl Move {
         let before = publish::fetch(&dir, &instance)?;
         let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();
         let found = of(&before, vip).with_context(|| {
-            format!("{vip} is none of the virtual addresses here: {}", vips.join(", "))
+            format!("unknown VIP {vip}: expected one of {}", vips.join(", "))
         })?;
         let from = found.owner.clone();
         let began = Instant::now();
@@ -67,7 +65,8 @@ impl Move {
             |status: &Status| of(status, vip).is_some_and(|it| it.owner.as_ref() == Some(&host));
         ensure!(
             eventually(&dir, &instance, arrived)?,
-            "{vip} is not at {host} after {PATIENCE:?}; `kube-vip status` there says more"
+            "timed out after {MOVE_TIMEOUT:?} moving {vip} to {host}; run `kube-vip status` on \
+             that host"
         );
         let milliseconds = began.elapsed().as_millis() as u64;
         let moved = Moved { vip, from, to: host, milliseconds };
@@ -75,8 +74,8 @@ impl Move {
             Format::Json => serde_json::to_string_pretty(&moved)? + "\n",
             Format::Text => {
                 let Moved { vip, from, to, milliseconds } = moved;
-                let from = from.map(|from| format!(" (was at {from})")).unwrap_or_default();
-                format!("{vip} is at {to} now{from}, after {milliseconds} ms\n")
+                let from = from.map(|from| format!(" from {from}")).unwrap_or_default();
+                format!("moved {vip} to {to}{from} in {milliseconds} ms\n")
             }
         })
     }
@@ -86,20 +85,20 @@ fn of(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
     status.vips.iter().find(|it| it.address == vip)
 }
 
-/// Looks until it is so; false if it does not come.
+/// Polls the status until `condition` holds. Returns `false` on timeout.
 pub(super) fn eventually(
     dir: &Path,
     instance: &str,
-    is_so: impl Fn(&Status) -> bool,
+    condition: impl Fn(&Status) -> bool,
 ) -> anyhow::Result<bool> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
-        if is_so(&publish::fetch(dir, instance)?) {
+        if condition(&publish::fetch(dir, instance)?) {
             return Ok(true);
         }
         if Instant::now() > deadline {
             return Ok(false);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,10 +1,10 @@
-//! Standard output and standard error, whose readers may go away at any time.
+//! Writes to standard output and standard error, tolerating closed pipes.
 
 use std::io::{self, BufWriter, Write};
 
 use anyhow::Context;
 
-/// For people, or for programs.
+/// Output format of a command.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(super) enum Format {
     #[default]
@@ -12,18 +12,18 @@ pub(super) enum Format {
     Json,
 }
 
-/// Prints to standard output. A reader that has seen enough (`| head -1`) is no error.
+/// Prints to standard output. A broken pipe (`| head -1`) is not an error.
 pub(super) fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(error).context("cannot write to standard output")
+            Err(error).context("failed to write to standard output")
         }
         _ => Ok(()),
     }
 }
 
-/// The same for what is too long to be held whole.
+/// Streams large output to standard output, ignoring a broken pipe.
 pub(super) fn stream(
     write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -31,12 +31,12 @@ pub(super) fn stream(
     let result = write(&mut out).and_then(|()| Ok(out.flush()?));
     match out.into_parts().0.0 {
         Some(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        Some(error) => Err(error).context("cannot write to standard output"),
+        Some(error) => Err(error).context("failed to write to standard output"),
         None => result,
     }
 }
 
-/// Standard output, which keeps its error: a serializer passes only the words on.
+/// Standard output that saves its I/O error, because serializers preserve only the message.
 struct Stdout(Option<io::Error>);
 
 impl Write for Stdout {
@@ -56,10 +56,9 @@ pub(super) fn all(errors: impl Iterator<Item = anyhow::Error>) -> anyhow::Error 
     let mut errors: Vec<_> = errors.collect();
     let last = errors.pop();
     errors.iter().for_each(error);
-    last.unwrap_or_else(|| anyhow::anyhow!("something is wrong"))
+    last.unwrap_or_else(|| anyhow::anyhow!("unknown error"))
 }
 
-/// Prints a line that does not end the program.
 pub(super) fn warning(text: &str) {
     let _ = writeln!(io::stderr(), "warning: {text}");
 }

@@ -1,4 +1,4 @@
-//! `kube-vip peers`
+//! `kube-vip peers`: manages quorum membership.
 
 use std::fmt::Write as _;
 
@@ -9,11 +9,10 @@ use super::instance::Instance;
 use super::output::{self, Format};
 use crate::publish::{self, QuorumHostStatus, QuorumRole, QuorumStatus};
 
-/// Show the hosts that agree on who owns the virtual addresses, let one join, or remove one
+/// List, add or remove quorum members
 ///
-/// A host also joins when it is added to `remotePeers` in the others' files, and is removed when it is
-/// taken out of one. Each change is agreed on by a majority of the old and of the new hosts; nothing
-/// loses its owner for it.
+/// A host also joins when it is added to `remotePeers` in the other hosts' files, and is removed when it is deleted
+/// from one. Each change needs a majority of both the old and the new members, and leaves no VIP without an owner.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -23,29 +22,29 @@ Examples:
   kube-vip peers list -o json")]
 pub(super) struct Peers {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 
     #[command(flatten)]
     instance: Instance,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
-    /// Show who takes part
+enum Action {
+    /// List the quorum members
     List {
-        /// How to show it
+        /// Output format
         #[arg(short, long, value_enum, default_value_t)]
         output: Format,
     },
-    /// Let a host join, though no file names it
+    /// Allow a host to join without listing it in `remotePeers`
     Add {
-        /// Its id, `localPeer.id` in its file
+        /// Host ID (`localPeer.id` in its configuration)
         #[arg(value_name = "ID")]
         host: String,
     },
-    /// Remove a host, for good: it stays outside until it is added again
+    /// Remove a host; it cannot rejoin until it is added again
     Remove {
-        /// Its id
+        /// Host ID
         #[arg(value_name = "ID")]
         host: String,
     },
@@ -55,36 +54,36 @@ impl Peers {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let dir = crate::host::run_dir();
         let instance = &self.instance.name(&dir);
-        match self.what {
-            What::List { output } => {
+        match self.action {
+            Action::List { output } => {
                 let status = publish::fetch(&dir, instance)?;
                 let quorum = status.quorum.context(
-                    "the hosts do not elect among themselves here (`election: file`); \
-                     `kube-vip status` shows the peers of the file",
+                    "this command requires a quorum; with `election: file`, `kube-vip status` \
+                     shows the configured peers",
                 )?;
                 output::print(match output {
                     Format::Text => text(&quorum),
                     Format::Json => serde_json::to_string_pretty(&quorum)? + "\n",
                 })
             }
-            What::Add { host } => {
+            Action::Add { host } => {
                 publish::order(&dir, instance, Order::Admit { host: host.clone() })?;
                 output::print(format!(
                     "{host} may join: start its agent with these hosts under remotePeers\n"
                 ))
             }
-            What::Remove { host } => {
+            Action::Remove { host } => {
                 let status = publish::fetch(&dir, instance)?;
-                // What it owns moves first, so that nothing has to run out.
+                // Drain first, so that the host's VIPs move without waiting for lease expiry.
                 let itself =
                     status.quorum.is_some_and(|it| it.hosts.iter().any(|it| it.id == host));
                 if itself {
                     let drain = Order::Drain { host: host.clone(), drained: true };
                     publish::order(&dir, instance, drain)?;
-                    super::drain::emptied(&dir, instance, &host)?;
+                    super::drain::wait_until_drained(&dir, instance, &host)?;
                 }
                 publish::order(&dir, instance, Order::Remove { host: host.clone() })?;
-                output::print(format!("{host} takes no part any more\n"))
+                output::print(format!("removed {host} from the quorum\n"))
             }
         }
     }
@@ -96,9 +95,9 @@ fn text(quorum: &QuorumStatus) -> String {
     for host in &quorum.hosts {
         let QuorumHostStatus { id, addresses, role, weight, drained, assigned } = host;
         let role = match role {
-            QuorumRole::Leader => "leads  ",
-            QuorumRole::Voter => "votes  ",
-            QuorumRole::Learner => "follows",
+            QuorumRole::Leader => "leader ",
+            QuorumRole::Voter => "voter  ",
+            QuorumRole::Learner => "learner",
             QuorumRole::Outside => "outside",
         };
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
@@ -116,7 +115,7 @@ fn text(quorum: &QuorumStatus) -> String {
         text.push('\n');
     }
     for stranger in &quorum.strangers {
-        let _ = writeln!(text, "{stranger:width$}  in this host's file or taking part, not both");
+        let _ = writeln!(text, "{stranger:width$}  membership differs from this host's configuration");
     }
     if let Some(trouble) = &quorum.trouble {
         let _ = writeln!(text, "{trouble}");
@@ -152,9 +151,9 @@ mod tests {
             trouble: None,
         };
         let expected = "\
-n1     leads    10.77.0.11:10000  has 10.77.0.100
-host2  votes    10.77.0.11:10000  weight 2  drained
-n4     in this host's file or taking part, not both
+n1     leader   10.77.0.11:10000  has 10.77.0.100
+host2  voter    10.77.0.11:10000  weight 2  drained
+n4     membership differs from this host's configuration
 ";
         assert_eq!(text(&quorum), expected);
     }

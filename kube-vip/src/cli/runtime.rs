@@ -1,21 +1,20 @@
-//! The threads that an agent works on.
+//! The agent's Tokio runtime.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
 
-/// A file that is being written may be so long after the end. A lookup that no DNS server answers would take
-/// much longer.
-const PARTING: Duration = Duration::from_secs(1);
+/// Long enough to finish a file write, without waiting for a hung DNS lookup.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs it to its end. The work is a few messages a second; packets never come here.
+/// Runs `work` to completion. Two threads suffice, because packets are forwarded in the kernel.
 pub(super) fn run(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
-        .context("cannot start the runtime")?;
+        .context("failed to start the async runtime")?;
     let result = runtime.block_on(work);
-    runtime.shutdown_timeout(PARTING);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }

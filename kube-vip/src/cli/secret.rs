@@ -1,4 +1,4 @@
-//! `kube-vip secret`
+//! `kube-vip secret`: generates and rotates the shared secret.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -11,28 +11,27 @@ use super::output;
 use crate::host::secret_file;
 use crate::text::read_file;
 
-/// Make a new secret for the hosts to share
+/// Generate a shared secret for the hosts
 ///
-/// It protects what agents say to each other: whoever does not know it learns nothing and changes
-/// nothing. Without FILE it is printed. Write it under `secret` in the configuration of each host, or
-/// have `secretFile` name the file.
+/// The secret encrypts and authenticates traffic between agents. Without FILE, it is printed. Set it as `secret` in
+/// each host's configuration, or point `secretFile` at the file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  kube-vip secret /etc/kube-vip/secret           For root alone; the same file on all hosts
-  kube-vip secret --renew /etc/kube-vip/secret   The old one counts too, until its line is removed")]
+  kube-vip secret /etc/kube-vip/secret           Create the file, then copy it to all hosts
+  kube-vip secret --renew /etc/kube-vip/secret   Rotate; the old line stays valid until removed")]
 pub(super) struct SecretCommand {
-    /// Write it there, for root alone to read
+    /// File to write the secret to, readable only by root
     file: Option<PathBuf>,
 
-    /// Put it before the one that is there: agents take either, so hosts change one after the other
+    /// Prepend a new secret to FILE; agents accept both, so hosts can be updated one at a time
     #[arg(long, requires = "file")]
     renew: bool,
 }
 
 impl SecretCommand {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let secret = Secret::random().context("the kernel gives no random numbers")?;
+        let secret = Secret::random().context("failed to get random bytes from the kernel")?;
         match &self.file {
             None => output::print(secret.text() + "\n"),
             Some(path) => write(path, secret, self.renew),
@@ -43,7 +42,7 @@ impl SecretCommand {
 fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
     let shown = path.display();
     let text = if renew {
-        let old = read_file(path).with_context(|| format!("cannot read {shown}"))?;
+        let old = read_file(path).with_context(|| format!("failed to read {shown}"))?;
         let old: Secrets =
             String::from_utf8_lossy(&old).parse().with_context(|| shown.to_string())?;
         ensure!(
@@ -54,14 +53,14 @@ fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
     } else {
         ensure!(
             !path.exists(),
-            "{shown} is there already: --renew puts a new secret before the one in it"
+            "{shown} already exists; use --renew to add a new secret before the current one"
         );
         let above = path.parent().unwrap_or(path);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(above);
-        made.with_context(|| format!("cannot make {}", above.display()))?;
+        made.with_context(|| format!("failed to create {}", above.display()))?;
         Secrets::from(secret).text()
     };
-    secret_file::write(path, &text).with_context(|| format!("cannot write {shown}"))
+    secret_file::write(path, &text).with_context(|| format!("failed to write {shown}"))
 }
 
 #[cfg(test)]
@@ -82,7 +81,7 @@ mod tests {
         let lines = || -> Vec<String> {
             fs::read_to_string(&path).unwrap().lines().map(ToOwned::to_owned).collect()
         };
-        assert!(run(true).unwrap_err().contains("cannot read"));
+        assert!(run(true).unwrap_err().contains("failed to read"));
         run(false).unwrap();
         let first = lines();
         assert!(run(false).unwrap_err().contains("--renew"));

@@ -1,10 +1,10 @@
-//! `kube-vip start`
+//! `kube-vip start`: runs the agent on a plain host.
 
 use std::path::PathBuf;
 
 use kube_vip_config::file::{Given, Key};
 
-use super::flags::{ClusterFlags, Flags, WatchFlags};
+use super::flags::{ClusterFlags, Flags, MonitoringFlags};
 use super::runtime;
 use crate::dataplane::can_pin;
 use crate::host::privileges;
@@ -14,16 +14,15 @@ use crate::{agent, logging, settings};
 
 /// Run the agent on this host, in the foreground
 ///
-/// It takes up changes of the file by itself; a file with a mistake is refused as a whole, with the
-/// reason in the log and in `kube-vip status`, while the old one stays in force. SIGTERM or Ctrl-C
-/// ends it and leaves the host as it was found; with --keep-on-exit SIGTERM leaves the data plane to
-/// the next agent.
+/// The configuration file is reloaded automatically. An invalid file is rejected and the previous configuration stays
+/// active; the log and `kube-vip status` show the reason. SIGTERM or Ctrl-C stops the agent and restores the host.
+/// With --keep-on-exit, SIGTERM keeps the data plane for the next agent.
 ///
-/// Instead of a file, flags and variables can say what to do, as in the old program. Beside a file
-/// these flags have no effect, and variables override it (`vip_interface`, `vip_address`, …).
+/// Flags and environment variables can replace the file, as in Go kube-vip. With a file, those flags are ignored, and
+/// variables (`vip_interface`, `vip_address`, …) override it.
 ///
-/// Old manifests for Kubernetes say `start` and mean `kube-vip manager`. They are known by
-/// `vip_leaderelection`, `cp_enable` or `svc_enable`, without a file.
+/// For legacy Kubernetes manifests, `start` runs `kube-vip manager` if there is no file and `vip_leaderelection`,
+/// `cp_enable` or `svc_enable` is set.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -32,25 +31,24 @@ Examples:
   kube-vip start --singleNode --interface eth0 --vip 192.168.0.100 --lbBindToVip --lbPort 6443 \\
     --lbBackends 192.168.0.1:6444,192.168.0.2:6444")]
 pub(super) struct Start {
-    /// The configuration; `kube-vip sample config` prints one to begin with
+    /// Configuration file; `kube-vip sample config` prints an example
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Leave virtual IPs to somebody else and only balance ports of this host's own addresses; only
-    /// with --singleNode
+    /// Manage no VIPs and only balance ports on this host's own addresses; requires --singleNode
     #[arg(short = 'd', long = "disableVIP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     disable_vip: Option<String>,
 
-    /// SIGTERM leaves programs and connections to the next agent, as `keepOnExit: true` in the file
+    /// Keep eBPF programs and connections for the next agent on SIGTERM, like `keepOnExit: true`
     #[arg(long)]
     keep_on_exit: bool,
 
-    /// Lines for people or a JSON object per line
+    /// Log format
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     log_format: logging::Format,
 
-    /// error, warn, info, debug or trace, also by module; otherwise as `RUST_LOG` says, or info
+    /// Log level, optionally per module: error, warn, info, debug or trace [default: `RUST_LOG`, or info]
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
 
@@ -58,7 +56,7 @@ pub(super) struct Start {
     flags: Flags,
 
     #[command(flatten)]
-    watch: WatchFlags,
+    watch: MonitoringFlags,
 
     #[command(flatten)]
     cluster: ClusterFlags,
@@ -74,17 +72,16 @@ impl Start {
         let origin = self.origin(|name| std::env::var(name).ok());
         anyhow::ensure!(
             origin.file.is_some() || !origin.given.is_empty(),
-            "there is nothing to do: name a configuration with -c (`kube-vip sample config` prints \
-             one to begin with), or say with flags what stands in one (`kube-vip start --help`)"
+            "no configuration: pass a file with -c (`kube-vip sample config` prints an \
+             example) or use flags (see `kube-vip start --help`)"
         );
         let config = origin.load()?;
         privileges::give_up(!can_pin());
         runtime::run(agent::run_file(origin, config, self.keep_on_exit))
     }
 
-    /// The flags for the manager, if that is meant. Up to 0.7 the old program's manifests had `start`
-    /// where later ones have `manager`. They ask for what hosts without Kubernetes never do: an owner
-    /// elected by a Lease, or one of the features by their later names. With a file it is not meant.
+    /// Returns the manager's flags if this is a legacy Kubernetes invocation. Go kube-vip's manifests used `start` up
+    /// to 0.7. They have no file, and set Lease election, `cp_enable` or `svc_enable`.
     fn manager(&self, variable: impl Fn(&str) -> Option<String>) -> Option<settings::Flags> {
         let is_set = |name| variable(name).is_some_and(|text| !text.is_empty());
         let is_on = |name| variable(name).and_then(|it| words::boolean(&it)).unwrap_or(false);
@@ -96,18 +93,18 @@ impl Start {
         let mut flags = self.flags.words();
         flags.extend(self.watch.words());
         flags.extend(self.cluster.words());
-        let mut say = |name: &str| flags.push((name.to_owned(), "true".to_owned()));
+        let mut enable = |name: &str| flags.push((name.to_owned(), "true".to_owned()));
         if elects {
-            say("leaderElection");
+            enable("leaderElection");
         }
-        // This is all that `start` did.
+        // Go kube-vip's `start` only served the control plane.
         if !features {
-            say("controlplane");
+            enable("controlplane");
         }
         Some(settings::Flags(flags))
     }
 
-    /// Where the configuration comes from; `variable` looks one up.
+    /// Collects the configuration sources. `variable` reads an environment variable.
     fn origin(&self, variable: impl Fn(&str) -> Option<String>) -> Origin {
         let mut given = Given::default();
         self.flags.add_to(&mut given, self.config.is_some());
@@ -136,7 +133,7 @@ mod tests {
 
     #[test]
     fn start_is_the_manager_only_where_kubernetes_is_meant() {
-        // (arguments, variables, whether they are of a manifest for the manager)
+        // (arguments, variables, whether the manager should run)
         for (line, variables, manager) in [
             ("kube-vip start", &[("vip_arp", "true"), ("vip_leaderelection", "true")][..], true),
             ("kube-vip start", &[("cp_enable", "true")], true),
@@ -167,7 +164,7 @@ mod tests {
 
     #[test]
     fn an_old_static_pod_holds_the_virtual_ip_of_the_control_plane() {
-        // As `kubeadm init` of 0.1.9 wrote it.
+        // The variables generated by `kubeadm init` in Go kube-vip 0.1.9.
         let variables = [
             ("vip_arp", "true"),
             ("vip_interface", "ens192"),

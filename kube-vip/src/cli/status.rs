@@ -1,4 +1,4 @@
-//! `kube-vip status`
+//! `kube-vip status`: queries the local agent.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -10,32 +10,32 @@ use super::output;
 use crate::election::PATIENCE;
 use crate::publish::{self, AskError, Status, Style};
 
-/// Show what the agent on this host does
+/// Show the status of the agent on this host
 ///
-/// Virtual IPs and their owner, how packets are handled on each interface, backends with their
-/// host, state, share and packets. Counters are this host's own.
+/// Shows VIPs and their owners, the hooks on each interface, and each backend's host, state, share and packet count.
+/// Counters cover only this host.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   kube-vip status
-  kube-vip status -o wide                  With bytes, replies and what became of every packet
-  kube-vip status -o json | jq .vips       For programs
+  kube-vip status -o wide                  Include bytes, replies and packet counters
+  kube-vip status -o json | jq .vips       For scripts
   kube-vip status --service shop/web       One Service, with its addresses and backends
-  kube-vip status --instance services      Of one of several agents on this host
-  kube-vip status --alive                  Whether it hangs, by the exit code")]
+  kube-vip status --instance services      One of several agents on this host
+  kube-vip status --alive                  Exit with an error if the agent hangs")]
 pub(super) struct StatusCommand {
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 
-    /// Only this Service: NAMESPACE/NAME, or NAME in any namespace
+    /// Show only this Service: NAMESPACE/NAME, or NAME in any namespace
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
 
     #[command(flatten)]
     instance: Instance,
 
-    /// Only fail if the agent hangs: a container's liveness probe. One that has yet to begin is well
+    /// Liveness probe: fail only if the agent hangs; an agent that is still starting passes
     #[arg(long, conflicts_with_all = ["output", "service"])]
     alive: bool,
 }
@@ -52,7 +52,7 @@ enum Format {
 impl StatusCommand {
     pub(super) fn run(self) -> anyhow::Result<()> {
         if self.alive {
-            return self.look();
+            return self.check_liveness();
         }
         let dir = crate::host::run_dir();
         let service = self.service.as_deref();
@@ -76,7 +76,7 @@ impl StatusCommand {
         })
     }
 
-    /// Of several instances only one may have the Service.
+    /// Fetches each instance's status, skipping those without the requested Service if another has it.
     fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, AskError> {
         let fetch = |name: String| publish::fetch_service(dir, &name, self.service.as_deref());
         let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
@@ -86,11 +86,11 @@ impl StatusCommand {
         all.into_iter().collect()
     }
 
-    fn look(&self) -> anyhow::Result<()> {
+    fn check_liveness(&self) -> anyhow::Result<()> {
         let silence =
             publish::silence(&crate::host::run_dir(), self.instance.named())?.unwrap_or_default();
         let seconds = silence.as_secs();
-        ensure!(silence < PATIENCE, "the agent's main loop has not come round for {seconds} s");
+        ensure!(silence < PATIENCE, "the agent's main loop has stalled for {seconds} s");
         Ok(())
     }
 }

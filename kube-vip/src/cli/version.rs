@@ -1,4 +1,4 @@
-//! `kube-vip version`
+//! `kube-vip version`: prints the version.
 
 use super::output::{self, Format};
 
@@ -9,7 +9,7 @@ Examples:
   kube-vip version
   kube-vip version -o json")]
 pub(super) struct Version {
-    /// How to show it
+    /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
 }

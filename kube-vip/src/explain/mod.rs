@@ -1,5 +1,5 @@
-//! What this host would do with a client's packet, and why: the [dry run](crate::dataplane::DryRun) of the
-//! kernel program, with the names that the agent has for everything.
+//! Explains how this host would handle a packet: a [dry run](crate::dataplane::DryRun) of the eBPF program, annotated
+//! with names from the agent's status.
 
 mod packet;
 mod simulation;
@@ -14,31 +14,27 @@ pub use self::packet::{Packet, Protocol};
 pub use self::simulation::explain;
 use crate::publish::BackendWay;
 
-/// What becomes of a packet, stage by stage.
-/// As JSON it is what `kube-vip explain -o json` prints, as text what people see.
+/// A packet's path, stage by stage, as `kube-vip explain` prints it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Explanation {
-    /// Id of the host that was asked.
+    /// ID of the host that ran the simulation.
     pub host: String,
     /// The interface at which the packet arrives.
     pub interface: String,
-    /// What it is.
     pub protocol: Protocol,
-    /// The same, for people.
+    /// The packet type, such as "a SYN".
     pub packet: &'static str,
-    /// Who sends it.
     pub client: SocketAddr,
-    /// Where to.
     pub destination: SocketAddr,
-    /// Who answers for the destination; none where it is no virtual address.
+    /// `None` if the destination is not a VIP.
     pub owner: Option<Owner>,
-    /// The balanced port; none where it is not balanced.
+    /// `None` if the port is not balanced.
     pub frontend: Option<Frontend>,
-    /// What is on record of the connection.
+    /// The connection's flow table entry, if any.
     pub record: Option<Record>,
-    /// What becomes of the packet.
+    /// The forwarding decision.
     pub way: Decision,
-    /// What would have been counted.
+    /// The counters that the packet would increment.
     #[serde(serialize_with = "names")]
     pub counters: Vec<Reason>,
 }
@@ -46,95 +42,91 @@ pub struct Explanation {
 /// The owner of a virtual address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Owner {
-    /// Its id, where it is known.
+    /// The owner's ID, if known.
     pub host: Option<String>,
-    /// It is the host that was asked.
+    /// This host is the owner.
     pub here: bool,
-    /// All hosts answer for it, and routers choose among them.
+    /// All hosts answer for the VIP, and routers choose among them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub everyone: bool,
-    /// Time until its lease ends; none where it does not.
+    /// Time until the lease expires; `None` if it never does.
     pub remaining_ms: Option<u64>,
 }
 
-/// A balanced port, and where its table leads the connection.
+/// A balanced port and the result of its Maglev lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Frontend {
-    /// Its name in the configuration.
     pub name: String,
-    /// How many serve it.
+    /// Number of backends that receive new connections.
     pub backends: usize,
-    /// Slots of its table.
+    /// Size of the Maglev table.
     pub slots: u32,
-    /// The connection's.
+    /// The slot that the connection hashes to.
     pub slot: u32,
-    /// Who is in that slot.
+    /// The selected backend.
     pub backend: Option<Backend>,
-    /// The client stays with that one by its session affinity; the table has another one there.
+    /// Session affinity overrides the slot's backend.
     pub stays: bool,
 }
 
-/// A server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Backend {
-    /// Where it listens.
     pub address: SocketAddr,
-    /// Id of the host it runs on, where that takes part.
+    /// ID of the backend's host, if that runs an agent.
     pub host: Option<String>,
-    /// How packets get there from here.
+    /// Forwarding mode from this host.
     pub way: Option<BackendWay>,
 }
 
-/// Where a connection is that has begun already.
+/// The flow table entry of an existing connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Record {
-    /// Here, at that backend.
+    /// Established with this local backend.
     Delivered(SocketAddr),
-    /// The same; its client has yet to answer the backend.
+    /// Handshake in progress with this local backend.
     HalfOpen(SocketAddr),
-    /// Here, which translates it to that address.
+    /// NAT flow to this backend.
     Translated(SocketAddr),
-    /// At that host, which has said so.
+    /// The named peer has reported that it holds the connection.
     Elsewhere(String),
 }
 
-/// What becomes of a packet.
+/// The forwarding decision for a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Decision {
-    /// To a backend on this host.
+    /// Delivered to a backend on this host.
     Delivered {
-        /// The destination that the packet gets.
+        /// The rewritten destination.
         backend: SocketAddr,
-        /// The source that it gets, where the client's port is taken there.
+        /// The rewritten source, if the client's port collides with another flow.
         client: Option<SocketAddr>,
     },
-    /// To another host that takes part.
+    /// Forwarded to a peer.
     Forwarded {
-        /// Its id, or else its address.
+        /// The peer's ID, or its address if the ID is unknown.
         host: Option<String>,
         /// The Ethernet address of the next hop.
         mac: String,
-        /// The interface it leaves through.
+        /// The outgoing interface.
         interface: String,
-        /// It travels inside another packet.
+        /// The packet is encapsulated.
         tunnel: bool,
     },
-    /// Both addresses are rewritten, and it goes out again.
+    /// Forwarded with source and destination NAT.
     Translated {
-        /// The source that it gets.
+        /// The rewritten source.
         source: SocketAddr,
-        /// The destination that it gets.
+        /// The rewritten destination.
         destination: SocketAddr,
-        /// The interface it leaves through.
+        /// The outgoing interface.
         interface: String,
     },
-    /// This host answers it itself.
+    /// Answered by the eBPF program.
     Answered,
-    /// Up to the kernel, as it is.
+    /// Passed to the kernel unchanged.
     Passed,
-    /// It ends here.
     Dropped,
 }
 

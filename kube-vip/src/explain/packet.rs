@@ -1,4 +1,4 @@
-//! The packet that is tried, as it arrives at an uplink, and what a packet has become.
+//! Builds the simulated frame and parses the eBPF program's output.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,22 +7,21 @@ use serde::Serialize;
 use crate::dataplane::Flow;
 use crate::view::Mac;
 
-/// What a client sends.
+/// Protocol of the simulated packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
-    /// A segment (RFC 9293).
+    /// TCP segment (RFC 9293)
     Tcp,
-    /// A datagram (RFC 768).
+    /// UDP datagram (RFC 768)
     Udp,
-    /// A packet of an association (RFC 9260).
+    /// SCTP packet (RFC 9260)
     Sctp,
-    /// An echo request (RFC 792, RFC 4443).
+    /// ICMP echo request (RFC 792, RFC 4443)
     Icmp,
 }
 
 impl Protocol {
-    /// The name as people write it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -33,16 +32,14 @@ impl Protocol {
     }
 }
 
-/// A client's packet. Echo requests have no ports: 0.
+/// A simulated client packet. Ports are 0 for ICMP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// What it is.
     pub protocol: Protocol,
-    /// Who sends it.
     pub client: SocketAddr,
-    /// Where to, of the same IP version.
+    /// Must have the same IP version as `client`.
     pub destination: SocketAddr,
-    /// It belongs to a connection that is open already.
+    /// The packet belongs to an established connection.
     pub goes_on: bool,
 }
 
@@ -50,11 +47,10 @@ const ETHERNET: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 
-/// The client's own Ethernet address, or its router's: one that nobody has.
+/// Placeholder source MAC address that no real host uses.
 pub(super) const SENDER: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
 
 impl Packet {
-    /// The connection that it belongs to.
     pub fn flow(&self) -> Flow {
         let protocol = match (self.protocol, self.client.is_ipv4()) {
             (Protocol::Tcp, _) => 6,
@@ -66,7 +62,7 @@ impl Packet {
         Flow { client: self.client, vip: self.destination, protocol }
     }
 
-    /// What people call it.
+    /// The packet type, for display.
     pub fn name(&self) -> &'static str {
         match (self.protocol, self.goes_on) {
             (Protocol::Tcp, false) => "a SYN",
@@ -78,11 +74,11 @@ impl Packet {
         }
     }
 
-    /// As it arrives at the interface with that Ethernet address. Checksums are zero: the programs only
-    /// have them follow what they change.
+    /// Builds an Ethernet frame addressed to `own`. Checksums are zero, because the eBPF programs only update them
+    /// incrementally.
     pub fn frame(&self, own: Mac) -> Vec<u8> {
-        let carried = self.carried();
-        let length = carried.len() as u16;
+        let transport = self.transport();
+        let length = transport.len() as u16;
         let protocol = self.flow().protocol;
         let mut frame = [own.0, SENDER.0].concat();
         match (self.client.ip(), self.destination.ip()) {
@@ -103,11 +99,11 @@ impl Packet {
                 frame.extend(v6(destination));
             }
         }
-        frame.extend(carried);
+        frame.extend(transport);
         frame
     }
 
-    fn carried(&self) -> Vec<u8> {
+    fn transport(&self) -> Vec<u8> {
         const SYN: u8 = 2;
         const ACK: u8 = 16;
         const INIT: u8 = 1;
@@ -133,22 +129,19 @@ fn v6(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-/// What can be read on a frame.
+/// The addresses in a frame's headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
-    /// The Ethernet address it goes to.
+pub(super) struct Headers {
     pub(super) to: Mac,
-    /// The one it comes from.
     pub(super) from: Mac,
-    /// Its packet's source; in a tunnel there are no ports.
+    /// The port is meaningless for a tunnelled packet.
     pub(super) source: SocketAddr,
-    /// Its packet's destination.
     pub(super) destination: SocketAddr,
 }
 
-impl Seen {
-    /// Nothing where it is no whole frame with an IP packet.
-    pub(super) fn on(frame: &[u8]) -> Option<Self> {
+impl Headers {
+    /// Returns `None` if the Ethernet or IP header is truncated.
+    pub(super) fn parse(frame: &[u8]) -> Option<Self> {
         let packet = frame.get(ETHERNET..)?;
         let v4 = |at: usize| packet.get(at..)?.first_chunk::<4>().map(|ip| IpAddr::from(*ip));
         let v6 = |at: usize| packet.get(at..)?.first_chunk::<16>().map(|ip| IpAddr::from(*ip));
@@ -183,8 +176,8 @@ mod tests {
                 for goes_on in [false, true] {
                     let packet = Packet { protocol, client, destination, goes_on };
                     let own = Mac([2, 0, 0, 0, 0, 9]);
-                    let seen = Seen { to: own, from: SENDER, source: client, destination };
-                    assert_eq!(Seen::on(&packet.frame(own)), Some(seen), "{packet:?}");
+                    let seen = Headers { to: own, from: SENDER, source: client, destination };
+                    assert_eq!(Headers::parse(&packet.frame(own)), Some(seen), "{packet:?}");
                 }
             }
         }
@@ -193,7 +186,7 @@ mod tests {
     #[test]
     fn what_is_no_whole_packet_is_none() {
         for length in 0..34 {
-            assert_eq!(Seen::on(&vec![8; length]), None, "{length}");
+            assert_eq!(Headers::parse(&vec![8; length]), None, "{length}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Sends the packet through the dry run, and finds the names for what comes of it.
+//! Runs the simulated packet through the eBPF program and interprets the result.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,16 +6,16 @@ use anyhow::{Context as _, ensure};
 use kube_vip_common::stats::Reason;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 
-use super::packet::{SENDER, Seen};
+use super::packet::{SENDER, Headers};
 use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
 use crate::dataplane::{Action, Chosen, DryRun, FlowRecord, Live, Outcome};
 use crate::publish::{FrontendStatus, Status, VipStatus};
 
-/// What the programs of an agent would do with a packet; `status` is what that agent says.
+/// Simulates `packet` in the data plane of the agent that reported `status`.
 ///
 /// # Errors
 ///
-/// The packet is none that could arrive, or the kernel does not run the program.
+/// The packet could not arrive at this host, or the kernel fails to run the program.
 pub fn explain(
     packet: Packet,
     status: &Status,
@@ -25,17 +25,17 @@ pub fn explain(
     let client = packet.client.ip();
     ensure!(
         !live.is_here(client)?,
-        "{client} is this host itself, and its own packets do not arrive: its processes are led to a \
-         backend when they connect (`kube-vip status` says how); name a client of the network"
+        "{client} is this host itself: local clients are redirected to a backend when they \
+         connect (see `kube-vip status`); specify a remote client"
     );
     let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
     let first = status.uplinks.first().map(|uplink| &uplink.name);
     let interface = vip.map(|vip| &vip.interface).or(first).context("the agent has no uplink")?;
     let index = if_nametoindex(interface.as_str()).with_context(|| {
-        format!("{interface} is not here: this command has to run in the agent's network namespace")
+        format!("interface {interface} not found: run this command in the agent's network namespace")
     })?;
     let own = live.own_mac(index)?;
-    let own = own.with_context(|| format!("no kernel program is at {interface} yet"))?;
+    let own = own.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
 
     let (known, chosen) = (live.known(&flow)?, live.chosen(&flow)?);
     let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
@@ -64,7 +64,7 @@ fn owner(vip: &VipStatus) -> Owner {
     Owner { host: vip.owner.clone(), here: vip.owned, everyone, remaining_ms }
 }
 
-/// What the agent calls everything.
+/// Resolves addresses to the names in the agent's status.
 struct Names<'a> {
     packet: Packet,
     status: &'a Status,
@@ -78,7 +78,7 @@ impl Names<'_> {
             let address = SocketAddr::new(it.address, it.port);
             address == destination && it.protocol == self.packet.protocol.name()
         };
-        // One that has come since the agent was asked has no name yet.
+        // A frontend added since the status was fetched has no name.
         let known = self.status.frontends.iter().find(is_it);
         let backends = known.map(|known| known.backends.as_slice()).unwrap_or_default();
         let of = |address: SocketAddr| {
@@ -111,10 +111,10 @@ impl Names<'_> {
         peer.map_or_else(|| address.to_string(), |peer| peer.id.clone())
     }
 
-    /// What has become of the packet, by what it looks like now.
+    /// Derives the decision from the program's action and output frame.
     fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
-        let Some(seen) = Seen::on(&outcome.frame).filter(|_| outcome.action != Action::Drop) else {
+        let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop) else {
             return Ok(Decision::Dropped);
         };
         if outcome.action == Action::Pass {
@@ -137,7 +137,7 @@ impl Names<'_> {
             let (source, destination) = (seen.source, seen.destination);
             return Ok(Decision::Translated { source, destination, interface });
         }
-        // Next is a router there.
+        // With a tunnel, the next hop may be a router, so use the outer destination.
         let host = if tunnel { Some(seen.destination.ip()) } else { hop.and_then(|hop| hop.host) };
         let host = host.map(|address| self.host(address));
         Ok(Decision::Forwarded { host, mac: seen.to.to_string(), interface, tunnel })

@@ -1,4 +1,4 @@
-//! An explanation for people: a line for each stage.
+//! Formats an explanation as text, one line per stage.
 
 use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
@@ -25,8 +25,8 @@ impl Display for Explanation {
                 self.frontend.as_ref().map(|it| slot(it, self.destination, self.owner.is_some())),
             ),
             ("record", self.record.as_ref().map(record)),
-            ("way", Some(self.way())),
-            ("there", self.there()),
+            ("action", Some(self.way())),
+            ("next hop", self.there()),
             ("replies", self.replies()),
         ] {
             if let Some(text) = text {
@@ -38,7 +38,7 @@ impl Display for Explanation {
 }
 
 impl Explanation {
-    /// An end of the connection; echo requests have no ports.
+    /// Formats an endpoint, omitting the port for ICMP.
     fn end(&self, end: SocketAddr) -> String {
         if self.protocol == Protocol::Icmp { end.ip().to_string() } else { end.to_string() }
     }
@@ -53,11 +53,11 @@ impl Explanation {
                 format!("{}, this host{}", self.host, left.unwrap_or_default())
             }
             Some(Owner { host: Some(host), .. }) => {
-                format!("{host}; what reaches this host all the same goes on as follows")
+                format!("{host}; a packet that still reaches this host is handled as follows")
             }
-            Some(_) => format!("not known here: this host does not answer for {vip}"),
+            Some(_) => format!("unknown: this host does not answer for {vip}"),
             None if self.frontend.is_some() => format!("{}: {vip} is its own address", self.host),
-            None => format!("nobody: {vip} is no virtual address of this agent"),
+            None => format!("none: {vip} is not a VIP of this agent"),
         }
     }
 
@@ -86,30 +86,29 @@ impl Explanation {
             }
             Decision::Forwarded { host, mac, interface, tunnel: false } => {
                 let host = host.as_deref().unwrap_or("another host");
-                format!("to {host} ({mac}) through {interface}; addresses and ports stay")
+                format!("forwarded to {host} ({mac}) through {interface}; addresses and ports unchanged")
             }
             Decision::Forwarded { host, interface, .. } => {
                 let host = host.as_deref().unwrap_or("another host");
-                format!("to {host} through {interface}, in a tunnel; addresses and ports stay")
+                format!("forwarded to {host} through {interface}, in a tunnel; addresses and ports unchanged")
             }
             Decision::Translated { source, destination, interface } => {
-                format!("translated: from {source} to {destination}, through {interface}")
+                format!("NAT: from {source} to {destination}, through {interface}")
             }
             Decision::Answered => format!("answered here{}", self.why()),
             Decision::Passed if self.counters.is_empty() => {
-                "up to the kernel, untouched, as if kube-vip were not there".to_owned()
+                "passed to the kernel unchanged".to_owned()
             }
             Decision::Passed if self.counters == [Reason::PassedUp] => format!(
-                "up to the kernel, which has the address: to whatever listens there, or to kube-proxy \
-                 ({})",
+                "passed to the kernel, for a local listener or kube-proxy ({})",
                 Reason::PassedUp.name()
             ),
-            Decision::Passed => format!("up to the kernel{}", self.why()),
+            Decision::Passed => format!("passed to the kernel{}", self.why()),
             Decision::Dropped => format!("dropped{}", self.why()),
         }
     }
 
-    /// What the counters say of it.
+    /// Describes the counters that the packet would increment.
     fn why(&self) -> String {
         let why = |reason: &Reason| {
             let meaning = reason.meaning().trim().trim_end_matches('.');
@@ -118,25 +117,25 @@ impl Explanation {
         self.counters.iter().map(why).collect()
     }
 
-    /// What happens at the next host.
+    /// Describes how the next host handles a forwarded packet.
     fn there(&self) -> Option<String> {
         let Decision::Forwarded { host, .. } = &self.way else { return None };
         let host = host.as_deref().unwrap_or("that host");
         if self.counters.contains(&Reason::StrayLed) {
-            return Some(format!("{host} has said that it has this connection, and delivers it"));
+            return Some(format!("{host} has reported this connection and delivers the packet"));
         }
         if self.counters.contains(&Reason::SecondChance) {
-            return Some(format!("{host} may know this connection, which this host does not"));
+            return Some(format!("connection unknown on this host; trying {host} (second chance)"));
         }
         let backend = self.frontend.as_ref()?.backend.as_ref()?;
         Some(match backend {
             Backend { host: Some(its), address, .. } if its == host => {
                 format!(
-                    "{host} delivers it to {address}, or to where it has this connection already"
+                    "{host} delivers it to {address}, or to the connection's existing backend"
                 )
             }
             Backend { address, .. } => {
-                format!("{host} owns the address, and translates for {address}")
+                format!("{host} owns the VIP and applies NAT to {address}")
             }
         })
     }
@@ -144,14 +143,14 @@ impl Explanation {
     fn replies(&self) -> Option<String> {
         let vip = self.destination;
         match &self.way {
-            Decision::Delivered { .. } => Some(format!("go straight to the client, as from {vip}")),
+            Decision::Delivered { .. } => Some(format!("sent directly to the client (DSR) from {vip}")),
             Decision::Translated { source, .. } => {
-                Some(format!("come back to {}, and go on to the client from here", source.ip()))
+                Some(format!("return to {}, and this host forwards them to the client", source.ip()))
             }
             Decision::Forwarded { host, .. } => {
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
                 let straight = backend.host == *host && backend.way != Some(BackendWay::Nat);
-                straight.then(|| format!("go straight to the client, as from {vip}"))
+                straight.then(|| format!("sent directly to the client (DSR) from {vip}"))
             }
             _ => None,
         }
@@ -159,25 +158,25 @@ impl Explanation {
 }
 
 fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
-    let stays = if frontend.stays { ", which this client stays with" } else { "" };
+    let stays = if frontend.stays { " (session affinity)" } else { "" };
     let slot = frontend.slot;
     let led = match &frontend.backend {
         Some(Backend { address, .. }) if is_virtual && *address == destination => {
             format!("{slot}: this node's service proxy; `kube-vip status` shows why")
         }
         Some(Backend { address, host: Some(host), .. }) => format!("{slot}: {address} on {host}"),
-        Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without agent"),
-        None => format!("{slot}: nobody, no backend is ready"),
+        Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without an agent"),
+        None => format!("{slot}: no backend is ready"),
     };
     led + stays
 }
 
 fn record(record: &Record) -> String {
     match record {
-        Record::Delivered(backend) => format!("this connection is open, here, to {backend}"),
-        Record::HalfOpen(backend) => format!("this connection has just begun, here, to {backend}"),
-        Record::Translated(backend) => format!("this connection is open, translated to {backend}"),
-        Record::Elsewhere(host) => format!("this connection is open, on {host}"),
+        Record::Delivered(backend) => format!("connection is open to local backend {backend}"),
+        Record::HalfOpen(backend) => format!("connection is half-open to local backend {backend}"),
+        Record::Translated(backend) => format!("connection is open through NAT to {backend}"),
+        Record::Elsewhere(host) => format!("connection is open on {host}"),
     }
 }
 
@@ -231,9 +230,9 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
   owner     n1, this host (2.6 s left)
   frontend  web: 1 backend, 4093 slots
   slot      1405: 10.77.0.12:8080 on n2
-  way       to n2 (02:77:00:00:00:0c) through eth0; addresses and ports stay
-  there     n2 delivers it to 10.77.0.12:8080, or to where it has this connection already
-  replies   go straight to the client, as from 10.77.0.100:80
+  action    forwarded to n2 (02:77:00:00:00:0c) through eth0; addresses and ports unchanged
+  next hop  n2 delivers it to 10.77.0.12:8080, or to the connection's existing backend
+  replies   sent directly to the client (DSR) from 10.77.0.100:80
 ";
         assert_eq!(forwarded().to_string(), expected);
     }
@@ -252,7 +251,7 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
             (backend.host, backend.way) = (None, Some(BackendWay::Nat));
         }
         let text = explanation.to_string();
-        assert!(text.contains("n2 owns the address, and translates for 10.77.0.12:8080"), "{text}");
+        assert!(text.contains("n2 owns the VIP and applies NAT to 10.77.0.12:8080"), "{text}");
         assert!(!text.contains("replies"), "{text}");
     }
 
@@ -260,6 +259,6 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
     fn what_is_dropped_has_its_reason() {
         let (way, counters) = (Decision::Dropped, vec![Reason::RateLimited]);
         let text = Explanation { way, counters, ..forwarded() }.to_string();
-        assert!(text.contains("dropped (rate_limited: New connection of a client"), "{text}");
+        assert!(text.contains("dropped (rate_limited: New connection"), "{text}");
     }
 }

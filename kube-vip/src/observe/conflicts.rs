@@ -1,4 +1,4 @@
-//! Who else claims a VIP of this host's, and whether to stand up for it. No I/O, no clock of its own.
+//! Tracks address conflicts and decides when to defend a VIP. Performs no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,35 +11,32 @@ use crate::view::Mac;
 /// `DEFEND_INTERVAL` of RFC 5227 §1.1: an address is defended at most this often.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A claim is told of for this long after it was last heard.
-const REMEMBERED: Duration = Duration::from_secs(600);
+/// How long a claim is reported after it was last seen.
+const RETENTION: Duration = Duration::from_secs(600);
 
-/// Most claims that are told of: whoever forges addresses must not fill memory.
-const MOST: usize = 64;
+/// Bounds the memory that spoofed claims can use.
+const MAX_CLAIMS: usize = 64;
 
-/// Somebody says that a VIP is at their place.
+/// Another host's ARP or NDP claim to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
-    /// The VIP.
     pub address: IpAddr,
-    /// Where it is said to be.
+    /// The claimant's MAC address.
     pub mac: Mac,
-    /// Where that was heard.
+    /// The interface that received the claim.
     pub interface: String,
-    /// How it was said: `ARP` or `neighbour discovery`.
+    /// The protocol: `ARP` or `neighbour discovery`.
     pub by: &'static str,
 }
 
-/// When a claim was heard.
+/// When a claim was first and last seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// For the first time.
     pub first: Instant,
-    /// For the last time.
     pub last: Instant,
 }
 
-/// Claims of others, and what was done about them.
+/// Recent claims, and when each VIP was last defended.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     claims: BTreeMap<Claim, Heard>,
@@ -47,16 +44,15 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Notes a claim. Whether it is to be answered with an announcement: RFC 5227 §2.4 (c), for an
-    /// address that is never given up. `of_ours` is whether another agent makes it, which learns from
-    /// the election who owns what, and not from a quarrel.
+    /// Records a claim and returns whether to defend the VIP with an announcement (RFC 5227 §2.4 (c)). A peer's claim
+    /// (`of_ours`) is never answered, because the election settles it.
     pub fn note(&mut self, claim: Claim, of_ours: bool, now: Instant) -> bool {
         self.forget(now);
         let address = claim.address;
         let known = self.claims.len();
         match self.claims.get_mut(&claim) {
             Some(heard) => heard.last = now,
-            None if known < MOST => {
+            None if known < MAX_CLAIMS => {
                 self.claims.insert(claim, Heard { first: now, last: now });
             }
             None => {}
@@ -69,14 +65,14 @@ impl Conflicts {
         true
     }
 
-    /// Claims to a VIP that were heard not long ago.
+    /// Recent claims to `address`.
     pub fn of(&self, address: IpAddr, now: Instant) -> impl Iterator<Item = (&Claim, &Heard)> {
         let claims = self.claims.iter().filter(move |(claim, _)| claim.address == address);
-        claims.filter(move |(_, heard)| now.duration_since(heard.last) < REMEMBERED)
+        claims.filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
     }
 
     fn forget(&mut self, now: Instant) {
-        self.claims.retain(|_, heard| now.duration_since(heard.last) < REMEMBERED);
+        self.claims.retain(|_, heard| now.duration_since(heard.last) < RETENTION);
         self.defended.retain(|_, at| now.duration_since(*at) < DEFEND_INTERVAL);
     }
 }
@@ -122,8 +118,8 @@ mod tests {
         conflicts.note(claim(0), false, later);
         let count = |at: Instant| conflicts.of(claim(0).address, at).count();
         assert_eq!(
-            [count(later), count(start + REMEMBERED), count(later + REMEMBERED)],
-            [MOST, 1, 0]
+            [count(later), count(start + RETENTION), count(later + RETENTION)],
+            [MAX_CLAIMS, 1, 0]
         );
         let (_, heard) = conflicts.of(claim(0).address, later).next().expect("a claim");
         assert_eq!((heard.first, heard.last), (start, later));

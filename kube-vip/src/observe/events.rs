@@ -1,4 +1,4 @@
-//! What the kernel programs tell of their own accord: events, and log lines where they are wanted.
+//! Reads events from the eBPF ring buffer.
 
 use std::net::IpAddr;
 
@@ -14,20 +14,20 @@ use super::conflicts::Claim;
 use crate::dataplane::{event, poll};
 use crate::view::Mac;
 
-/// Passes on what the programs tell, for ever: to the log, and to whom it concerns who else claims a VIP, and which
-/// clients of translated connections come from `elsewhere` on the link.
+/// Dispatches eBPF events: address conflicts to `claims`, NAT clients with a new MAC address to `moved`, and the rest
+/// to the log.
 pub async fn listen(
     events: RingBuf<MapData>,
     claims: mpsc::Sender<Claim>,
-    elsewhere: mpsc::Sender<IpAddr>,
+    moved: mpsc::Sender<IpAddr>,
 ) {
     let Ok(mut events) = poll(events) else { return };
     while let Ok(mut ready) = events.readable_mut().await {
         while let Some(record) = ready.get_inner_mut().next() {
-            // Who is behind with older ones has enough to do.
-            match tell(&record) {
-                Some(Said::Claim(claim)) => drop(claims.try_send(claim)),
-                Some(Said::Elsewhere(client)) => drop(elsewhere.try_send(client)),
+            // Drop the event if its receiver's queue is full.
+            match decode(&record) {
+                Some(Notification::Claim(claim)) => drop(claims.try_send(claim)),
+                Some(Notification::ClientMoved(client)) => drop(moved.try_send(client)),
                 None => {}
             }
         }
@@ -35,12 +35,12 @@ pub async fn listen(
     }
 }
 
-enum Said {
+enum Notification {
     Claim(Claim),
-    Elsewhere(IpAddr),
+    ClientMoved(IpAddr),
 }
 
-fn tell(record: &[u8]) -> Option<Said> {
+fn decode(record: &[u8]) -> Option<Notification> {
     let event = event(record)?;
     let by = match event.kind {
         ARP_CONFLICT => "ARP",
@@ -49,7 +49,7 @@ fn tell(record: &[u8]) -> Option<Said> {
             exhausted(&event);
             return None;
         }
-        CLIENT_ELSEWHERE => return Some(Said::Elsewhere(event.address.to_ip())),
+        CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
         kind if kind & LOG_LINE != 0 => {
             let (reason, mac) = (kind ^ LOG_LINE, Mac(event.mac.octets));
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);
@@ -59,17 +59,17 @@ fn tell(record: &[u8]) -> Option<Said> {
     };
     let (address, mac) = (event.address.to_ip(), Mac(event.mac.octets));
     let interface = if_indextoname(event.ifindex).map_or_else(
-        |_| format!("number {}", event.ifindex),
+        |_| format!("ifindex {}", event.ifindex),
         |name| name.to_string_lossy().into_owned(),
     );
-    Some(Said::Claim(Claim { address, mac, interface, by }))
+    Some(Notification::Claim(Claim { address, mac, interface, by }))
 }
 
 fn exhausted(event: &Event) {
     let backend = event.address.to_ip();
     warn!(
         %backend,
-        "no free port for another translated connection to this backend: new connections to it are \
-         dropped until one ends; more backends, or an agent on its host, help"
+        "NAT ports exhausted: new connections to this backend are dropped until one closes; \
+         add backends or run an agent on its host"
     );
 }

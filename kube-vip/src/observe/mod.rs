@@ -1,4 +1,4 @@
-//! What the agent notices of its host, for people: nothing here changes anything.
+//! Read-only observations for the status, metrics and log.
 
 pub mod conflicts;
 pub mod events;

@@ -1,4 +1,4 @@
-//! How often VIPs have changed hands, as far as this host knows. No I/O.
+//! Counts the VIP ownership changes that this host observes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,12 +8,12 @@ use kube_vip_base::{Change, CowMap, Symbol};
 use crate::host::memory::pack;
 use crate::plan::Vip;
 
-/// What has become of a VIP since the agent started.
+/// A VIP's ownership changes since the agent started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// It got another owner than the last one that was known.
+    /// Number of times the owner changed.
     pub transitions: u64,
-    /// This host became its owner.
+    /// Number of times this host became the owner.
     pub takeovers: u64,
 }
 
@@ -21,7 +21,7 @@ pub struct Changes {
 #[derive(Debug, Default)]
 pub struct Owners {
     records: BTreeMap<IpAddr, OwnerRecord>,
-    /// What was noted last.
+    /// The VIPs at the last update.
     vips: CowMap<IpAddr, Vip>,
 }
 
@@ -33,7 +33,7 @@ struct OwnerRecord {
 }
 
 impl Owners {
-    /// These are the VIPs now, and their owners.
+    /// Updates the counts from the current VIPs and owners.
     pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
         for Change { key: address, new, .. } in self.vips.changes(vips) {
             let Some(vip) = new.filter(|vip| !vip.host_address) else {
@@ -41,7 +41,7 @@ impl Owners {
                 continue;
             };
             let known = self.records.entry(*address).or_default();
-            // Between two owners there may be none.
+            // A period without an owner is not a transition.
             if vip.owner.is_some() && vip.owner != known.owner {
                 known.changes.transitions += u64::from(known.owner.is_some());
                 known.owner = vip.owner;
@@ -56,7 +56,6 @@ impl Owners {
         self.vips = vips.clone();
     }
 
-    /// What has become of a VIP.
     pub fn changes(&self, address: &IpAddr) -> Changes {
         self.records.get(address).map_or_else(Changes::default, |known| known.changes)
     }

@@ -1,12 +1,11 @@
-//! What this process uses, as `proc(5)` has it.
+//! Reads this process's resource usage from `proc(5)`.
 
 use std::fs;
 
-/// Clock ticks of a second in `/proc`, on every architecture that is built for
-/// (include/uapi/asm-generic/param.h).
+/// Clock ticks per second in `/proc` on all supported architectures (include/uapi/asm-generic/param.h).
 const USER_HZ: f64 = 100.0;
 
-/// What a process uses.
+/// Resource usage of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// Seconds of CPU time, in user space and in the kernel.
@@ -17,18 +16,18 @@ pub struct Usage {
     pub virtual_memory: u64,
     /// Open file descriptors.
     pub open_files: u64,
-    /// How many there may be.
+    /// Limit on open file descriptors.
     pub most_files: u64,
-    /// When it was started, in seconds since 1970.
+    /// Start time in seconds since the Unix epoch.
     pub started: f64,
 }
 
-/// What this process uses; zero where the kernel does not tell.
+/// Reads the current resource usage. Unavailable values are zero.
 pub fn usage() -> Usage {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let files = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     Usage {
-        // The directory is open while it is read.
+        // Exclude the descriptor used to read the directory.
         open_files: files.saturating_sub(1) as u64,
         ..parse(
             &read("/proc/self/stat"),

@@ -1,11 +1,11 @@
-//! Whether the kernel drops what arrives on one uplink from a client that is behind another.
+//! Detects strict reverse path filtering, which drops asymmetric traffic on hosts with several uplinks.
 
 use std::path::Path;
 
-/// `rp_filter`: only what comes from where the answer would go (RFC 3704 §2.2).
+/// The `rp_filter` value for strict mode (RFC 3704 §2.2).
 const STRICT: u8 = 1;
 
-/// One line for each interface where that is so.
+/// Returns a notice for each uplink in strict mode, if there are several uplinks.
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {
     let interfaces: Vec<_> = interfaces.collect();
     if interfaces.len() < 2 {
@@ -15,15 +15,15 @@ pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<S
     let strict = |name: &&&String| all.max(read(name)) == STRICT;
     let notice = |name: &String| {
         format!(
-            "net.ipv4.conf.{name}.rp_filter is 1 (strict): what arrives there for a backend here is \
-             dropped if the way back to its client leads through another uplink; 2 (loose) is enough"
+            "net.ipv4.conf.{name}.rp_filter is 1 (strict): packets for local backends are \
+             dropped if the route to the client uses another uplink; set it to 2 (loose)"
         )
     };
     interfaces.iter().filter(strict).map(|name| notice(name)).collect()
 }
 
-/// The larger of the interface's own and that of `all` counts
-/// (Documentation/networking/ip-sysctl.rst); 0 where it cannot be read.
+/// Reads an interface's `rp_filter`, or 0 on error. The kernel uses the maximum of this and the value for `all`
+/// (Documentation/networking/ip-sysctl.rst).
 fn read(interface: &str) -> u8 {
     let path = Path::new("/proc/sys/net/ipv4/conf").join(interface).join("rp_filter");
     let text = std::fs::read_to_string(path).unwrap_or_default();

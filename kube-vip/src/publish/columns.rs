@@ -1,19 +1,19 @@
-//! Text in columns, with colours where there is somebody to see them.
+//! Renders aligned text tables with optional colour.
 
 use std::fmt::Write as _;
 
 use crate::text::words::printable;
 
-/// How much is shown, and with colours or without.
+/// Table rendering options.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Style {
     /// More columns, counters and notices.
     pub wide: bool,
-    /// For a terminal.
+    /// Use ANSI colours.
     pub colour: bool,
 }
 
-/// Text with a colour that does not count for its width.
+/// A table cell. Colour codes do not count towards its width.
 pub(crate) struct Cell {
     text: String,
     colour: Option<u8>,
@@ -60,7 +60,7 @@ impl Table {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Nothing if it has no rows; an empty line after it otherwise.
+    /// Appends the table and a blank line, unless it has no rows.
     pub(crate) fn print(mut self, out: &mut String, style: Style) {
         if self.rows.is_empty() {
             return;

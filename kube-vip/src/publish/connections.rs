@@ -1,4 +1,4 @@
-//! Connections to a page: so many at once, and who says nothing keeps nobody out.
+//! Limits concurrent HTTP connections, evicting idle ones so that they cannot block new clients.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,31 +6,31 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-/// All connections at one address.
+/// The connections of one listener.
 pub(super) struct Connections {
-    most: usize,
+    capacity: usize,
     tasks: JoinSet<()>,
-    open: Vec<(Rest, AbortHandle)>,
+    open: Vec<(IdleSince, AbortHandle)>,
 }
 
-/// Since when a connection rests; nothing while it is answered.
+/// When a connection became idle; `None` while it handles a request.
 #[derive(Clone)]
-pub(super) struct Rest(Arc<Mutex<Option<Instant>>>);
+pub(super) struct IdleSince(Arc<Mutex<Option<Instant>>>);
 
 impl Connections {
-    pub(super) fn new(most: usize) -> Self {
-        Self { most, tasks: JoinSet::new(), open: Vec::new() }
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { capacity, tasks: JoinSet::new(), open: Vec::new() }
     }
 
-    /// Serves one more. Where all places are taken the one that has rested longest makes room.
-    pub(super) fn add<F>(&mut self, serve: impl FnOnce(Rest) -> F)
+    /// Serves a new connection. At capacity, closes the longest-idle one first.
+    pub(super) fn add<F>(&mut self, serve: impl FnOnce(IdleSince) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         while self.tasks.try_join_next().is_some() {}
         self.open.retain(|(_, task)| !task.is_finished());
-        if self.open.len() >= self.most {
-            // One that is answered has no time, and comes last.
+        if self.open.len() >= self.capacity {
+            // Busy connections are evicted last.
             let longest = (0..self.open.len()).min_by_key(|place| {
                 let since = self.open[*place].0.since();
                 (since.is_none(), since)
@@ -39,13 +39,13 @@ impl Connections {
                 self.open.remove(place).1.abort();
             }
         }
-        let rest = Rest(Arc::new(Mutex::new(Some(Instant::now()))));
-        let task = self.tasks.spawn(serve(rest.clone()));
-        self.open.push((rest, task));
+        let idle = IdleSince(Arc::new(Mutex::new(Some(Instant::now()))));
+        let task = self.tasks.spawn(serve(idle.clone()));
+        self.open.push((idle, task));
     }
 }
 
-impl Rest {
+impl IdleSince {
     fn since(&self) -> Option<Instant> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -54,7 +54,7 @@ impl Rest {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
-    /// The connection does not rest while this is under way.
+    /// Marks the connection as busy until `answer` completes.
     pub(super) async fn interrupted_by<T>(&self, answer: impl Future<Output = T>) -> T {
         self.set(None);
         let answer = answer.await;
@@ -80,11 +80,11 @@ mod tests {
         for number in 0..4 {
             let (alive, end) = mpsc::channel::<()>(1);
             ends.push(end);
-            connections.add(|rest| async move {
+            connections.add(|idle| async move {
                 let _alive = alive;
                 match number {
                     // The oldest one is being answered.
-                    0 => rest.interrupted_by(pending()).await,
+                    0 => idle.interrupted_by(pending()).await,
                     _ => pending().await,
                 }
             });

@@ -1,4 +1,4 @@
-//! What SIGUSR1 has printed: the Go program's frame and headings, filled with what is true here.
+//! The SIGUSR1 state dump, with Go kube-vip's layout and headings.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::settings::{Agreement, ControlPlane, Manager, Mode};
 const LINE: &str =
     "================================================================================\n";
 
-/// Everything, for people. `manager` is what the agent was told, where that came from settings.
+/// Renders the dump. `manager` is `None` outside Kubernetes.
 pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
     let mut now = String::new();
-    // It fails only where a string does.
+    // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut now));
     let mut dump = Dump(format!("\n{LINE}{:>46}\n{LINE}", "KUBE-VIP CONFIGURATION DUMP"));
     dump.line("Timestamp", now);
@@ -73,7 +73,7 @@ impl Dump {
         self.line("Configuration", &status.config.path);
     }
 
-    /// How the network learns of VIPs, and what for: without settings it is by ARP, for no cluster.
+    /// Writes the announcement mode and Services sections. Without `manager`, the mode is ARP.
     fn modes(&mut self, status: &Status, manager: Option<&Manager>) {
         let mode = manager.map_or(Mode::Arp, |manager| manager.mode);
         self.section("BGP CONFIGURATION");
@@ -96,9 +96,9 @@ impl Dump {
 
     fn bgp(&mut self, status: &Status) {
         for router in status.routing.iter().flat_map(|routing| &routing.routers) {
-            let trouble = router.trouble().map(|it| format!(" ({it})")).unwrap_or_default();
-            let said = format!("{}, {} routes{trouble}", router.state.name(), router.announced);
-            self.line(&format!("BGP Peer {}", router.name), said);
+            let problem = router.problem().map(|it| format!(" ({it})")).unwrap_or_default();
+            let summary = format!("{}, {} routes{problem}", router.state.name(), router.announced);
+            self.line(&format!("BGP Peer {}", router.name), summary);
         }
         self.section("ACTIVE BGP RIB STATE");
         for (vip, route) in status.vips.iter().filter_map(|vip| Some((vip, vip.route.as_ref()?))) {

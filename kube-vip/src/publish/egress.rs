@@ -1,4 +1,4 @@
-//! Egress in the status.
+//! Egress status and its table.
 
 use std::net::IpAddr;
 
@@ -13,11 +13,11 @@ pub struct EgressStatus {
     pub service: String,
     /// The VIP.
     pub address: IpAddr,
-    /// The local Pods that connect from it.
+    /// The local Pods that use the VIP as their source address.
     pub pods: Vec<IpAddr>,
-    /// The number of source ports that they share for each destination.
+    /// The number of source ports that the Pods share for each destination.
     pub ports: usize,
-    /// What prevents egress on this node.
+    /// The error that prevents egress on this node.
     pub error: Option<String>,
 }
 

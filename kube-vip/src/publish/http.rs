@@ -1,7 +1,7 @@
-//! Pages for programs that watch: metrics, and whether this agent works and is ready.
+//! HTTP endpoints: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! Nothing is prepared for them. Who asks has the agent look at its state, as `kube-vip status` does;
-//! only whether the main loop hangs is known without it.
+//! Responses are not cached. Each request queries the agent's state; only a stalled main loop is detected without a
+//! query.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,111 +22,110 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connections::{Connections, Rest};
+use super::connections::{Connections, IdleSince};
 use super::{Status, metrics};
 use crate::config::Config;
 use crate::host::tcp;
 
-/// Connections at once, at each address: a few programs ask, a few times a minute.
-const PLACES: usize = 16;
-/// Who connects and has not asked by then is no program that watches.
-const FIRST: Duration = Duration::from_secs(5);
-/// A connection on which nobody asks again for so long is closed; Prometheus asks every 15 s to a minute.
-const IDLE: Duration = Duration::from_secs(120);
-/// Prometheus waits 10 s unless told otherwise.
-const STATUS_PATIENCE: Duration = Duration::from_secs(10);
-/// The kubelet waits 1 s unless told otherwise.
-const VERDICT_PATIENCE: Duration = Duration::from_millis(800);
+/// Connection limit per listener. Monitoring needs only a few.
+const MAX_CONNECTIONS: usize = 16;
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than Prometheus' usual scrape interval of 15 to 60 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Prometheus' default scrape timeout.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Below the kubelet's default probe timeout of 1 s.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// What the agent is asked for a page.
+/// A query from an HTTP handler to the agent.
 pub enum Question {
-    /// How it is.
+    /// The full status, for metrics.
     Status(oneshot::Sender<Status>),
-    /// What is wrong.
+    /// Liveness and readiness.
     Verdict(oneshot::Sender<Verdict>),
 }
 
-/// What is wrong, in a line each; nothing where nothing is.
+/// The result of the liveness and readiness checks. `None` means passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The data plane is not as it should be.
+    /// Why the data plane is unhealthy.
     pub broken: Option<String>,
-    /// This host is not ready.
+    /// Why this host is not ready.
     pub unready: Option<String>,
 }
 
-/// Which pages are at an address.
+/// The endpoints that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Offer {
-    /// All of them.
+enum Endpoints {
     All,
-    /// All of them, with metrics for everybody only.
-    Outline,
+    /// All endpoints, but remote clients get only the public metrics.
+    Public,
     /// `/healthz` and `/readyz`.
     Health,
 }
 
-/// What the pages are made of.
+/// The handlers' access to the agent.
 #[derive(Clone)]
 struct Source {
     questions: mpsc::Sender<Question>,
     beat: watch::Receiver<Instant>,
-    patience: Duration,
+    stall_timeout: Duration,
 }
 
-/// The addresses where pages are served; dropped, there are none.
+/// The HTTP listeners. Dropping this closes them.
 pub struct Pages {
     source: Source,
-    listeners: BTreeMap<SocketAddr, (Offer, AbortHandle)>,
-    /// Where it did not work, and why.
+    listeners: BTreeMap<SocketAddr, (Endpoints, AbortHandle)>,
+    /// Bind errors by address.
     failed: BTreeMap<SocketAddr, String>,
 }
 
 impl Pages {
-    /// No pages yet. `beat` is when the main loop came round last; after `patience` it hangs.
+    /// Creates a server without listeners. The main loop counts as stalled once its heartbeat, `beat`, is older than
+    /// `stall_timeout`.
     pub fn new(
         questions: mpsc::Sender<Question>,
         beat: watch::Receiver<Instant>,
-        patience: Duration,
+        stall_timeout: Duration,
     ) -> Self {
-        let source = Source { questions, beat, patience };
+        let source = Source { questions, beat, stall_timeout };
         Self { source, listeners: BTreeMap::new(), failed: BTreeMap::new() }
     }
 
-    /// Serves them where the configuration says and nowhere else; a line for each address where that
-    /// does not work, which is tried again with the next call.
+    /// Opens and closes listeners to match the configuration. Returns the bind errors; the next call retries those
+    /// addresses.
     pub fn apply(&mut self, config: &Config) -> Vec<String> {
-        let offer = if config.prometheus_details { Offer::All } else { Offer::Outline };
+        let endpoints = if config.prometheus_details { Endpoints::All } else { Endpoints::Public };
         let health = config.health_check_port;
         let health = health.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
         let wanted: BTreeMap<_, _> = health
-            .map(|address| (address, (Offer::Health, "healthCheckPort")))
+            .map(|address| (address, (Endpoints::Health, "healthCheckPort")))
             .into_iter()
-            .chain(config.prometheus_server.map(|it| (it, (offer, "prometheusServer"))))
+            .chain(config.prometheus_server.map(|it| (it, (endpoints, "prometheusServer"))))
             .collect();
-        let stays = |address: &SocketAddr, offer: Offer| {
-            wanted.get(address).is_some_and(|(wanted, _)| *wanted == offer)
+        let stays = |address: &SocketAddr, endpoints: Endpoints| {
+            wanted.get(address).is_some_and(|(wanted, _)| *wanted == endpoints)
         };
         for (_, (_, task)) in
-            self.listeners.extract_if(.., |address, (offer, _)| !stays(address, *offer))
+            self.listeners.extract_if(.., |address, (endpoints, _)| !stays(address, *endpoints))
         {
             task.abort();
         }
         self.failed.retain(|address, _| wanted.contains_key(address));
-        for (address, (offer, key)) in wanted {
+        for (address, (endpoints, key)) in wanted {
             if self.listeners.contains_key(&address) {
                 continue;
             }
             match tcp::bind(address) {
                 Ok(socket) => {
-                    tracing::info!("{key}: pages at {address}");
-                    let task = tokio::spawn(serve(socket, offer, self.source.clone()));
-                    self.listeners.insert(address, (offer, task.abort_handle()));
+                    tracing::info!(%address, "{key}: listening");
+                    let task = tokio::spawn(serve(socket, endpoints, self.source.clone()));
+                    self.listeners.insert(address, (endpoints, task.abort_handle()));
                     self.failed.remove(&address);
                 }
                 Err(error) => {
                     let line = format!(
-                        "{key}: cannot listen at {address}: {error}; all else goes on without it"
+                        "{key}: failed to listen on {address}: {error}; continuing without it"
                     );
                     if self.failed.get(&address) != Some(&line) {
                         tracing::warn!("{line}");
@@ -145,51 +144,51 @@ impl Drop for Pages {
     }
 }
 
-async fn serve(socket: TcpListener, offer: Offer, source: Source) {
-    let mut connections = Connections::new(PLACES);
+async fn serve(socket: TcpListener, endpoints: Endpoints, source: Source) {
+    let mut connections = Connections::new(MAX_CONNECTIONS);
     loop {
         match socket.accept().await {
             Ok((stream, _)) => {
                 let source = source.clone();
-                connections.add(|rest| connection(stream, offer, source, rest));
+                connections.add(|idle| connection(stream, endpoints, source, idle));
             }
             Err(error) => {
-                tracing::debug!("a connection was not taken: {error}");
+                tracing::debug!(%error, "failed to accept an HTTP connection");
                 sleep(Duration::from_millis(50)).await;
             }
         }
     }
 }
 
-async fn connection(stream: TcpStream, offer: Offer, source: Source, rest: Rest) {
-    let offer = match offer {
-        Offer::Outline if ends(&stream).is_some_and(is_one_host) => Offer::All,
-        offer => offer,
+async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
+    let endpoints = match endpoints {
+        Endpoints::Public if ends(&stream).is_some_and(is_one_host) => Endpoints::All,
+        endpoints => endpoints,
     };
     let asked = Arc::new(Notify::new());
     let first = Arc::clone(&asked);
     let handle = service_fn(move |request: Request<Incoming>| {
         first.notify_one();
-        let (source, rest) = (source.clone(), rest.clone());
+        let (source, idle) = (source.clone(), idle.clone());
         async move {
-            let answer = source.answer(offer, &request);
-            Ok::<_, Infallible>(rest.interrupted_by(answer).await)
+            let answer = source.answer(endpoints, &request);
+            Ok::<_, Infallible>(idle.interrupted_by(answer).await)
         }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
+        .header_read_timeout(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), handle);
     let silence = async {
-        if timeout(FIRST, asked.notified()).await.is_ok() {
+        if timeout(FIRST_REQUEST_TIMEOUT, asked.notified()).await.is_ok() {
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
         served = served => if let Err(error) = served {
-            tracing::debug!("connection: {error}");
+            tracing::debug!(%error, "HTTP connection failed");
         },
-        () = silence => tracing::debug!("a connection on which nobody asks"),
+        () = silence => tracing::debug!("timed out waiting for an HTTP request"),
     }
 }
 
@@ -197,7 +196,7 @@ fn ends(stream: &TcpStream) -> Option<[IpAddr; 2]> {
     Some([stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip()])
 }
 
-/// Whether this host speaks with itself: it has the same address at both ends, whichever it has asked.
+/// Whether the client is local: it uses loopback or the server's own address.
 fn is_one_host(ends: [IpAddr; 2]) -> bool {
     let [own, other] = ends.map(|end| end.to_canonical());
     own == other || other.is_loopback()
@@ -207,48 +206,48 @@ type Page = Response<Full<Bytes>>;
 
 const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>\
     <li><a href=\"/metrics\">/metrics</a> for Prometheus\
-    <li><a href=\"/healthz\">/healthz</a> whether the agent works\
-    <li><a href=\"/readyz\">/readyz</a> whether this host is ready</ul>\n";
+    <li><a href=\"/healthz\">/healthz</a> liveness\
+    <li><a href=\"/readyz\">/readyz</a> readiness</ul>\n";
 
 impl Source {
-    async fn answer<B>(&self, offer: Offer, request: &Request<B>) -> Page {
+    async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> Page {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD\n");
+            let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
-        match (request.uri().path(), offer) {
+        match (request.uri().path(), endpoints) {
             ("/healthz", _) => self.verdict(|verdict| verdict.broken, None).await,
             ("/readyz", _) => {
                 let busy = "the agent is busy with a change";
                 self.verdict(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await
             }
-            ("/metrics", Offer::All) => self.metrics(true).await,
-            ("/metrics", Offer::Outline) => self.metrics(false).await,
-            ("/", Offer::All | Offer::Outline) => {
+            ("/metrics", Endpoints::All) => self.metrics(true).await,
+            ("/metrics", Endpoints::Public) => self.metrics(false).await,
+            ("/", Endpoints::All | Endpoints::Public) => {
                 page(StatusCode::OK, "text/html; charset=utf-8", INDEX)
             }
-            _ => text(StatusCode::NOT_FOUND, "there is no such page\n"),
+            _ => text(StatusCode::NOT_FOUND, "not found\n"),
         }
     }
 
     async fn metrics(&self, details: bool) -> Page {
-        let status = self.ask(Question::Status, STATUS_PATIENCE).await;
+        let status = self.ask(Question::Status, STATUS_TIMEOUT).await;
         match status.map(|it| metrics::page(&it, details)) {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, "the agent does not answer\n"),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, "timed out waiting for the agent\n"),
         }
     }
 
-    /// `wrong` says what counts. An agent that is in the middle of a change has no time to look, and
-    /// `busy` is what that means.
+    /// Serves a health endpoint. `wrong` selects the relevant failure. `busy` is the failure to report, if any, when
+    /// the query times out.
     async fn verdict(&self, wrong: fn(Verdict) -> Option<String>, busy: Option<&str>) -> Page {
         let silent = self.beat.borrow().elapsed();
-        let wrong = if silent > self.patience {
-            Some(format!("the agent's main loop has not come round for {} s", silent.as_secs()))
+        let wrong = if silent > self.stall_timeout {
+            Some(format!("the agent's main loop has stalled for {} s", silent.as_secs()))
         } else {
-            match self.ask(Question::Verdict, VERDICT_PATIENCE).await {
+            match self.ask(Question::Verdict, VERDICT_TIMEOUT).await {
                 Some(verdict) => wrong(verdict),
                 None => busy.map(str::to_owned),
             }
@@ -261,18 +260,18 @@ impl Source {
         }
     }
 
-    /// Nothing where no answer comes in time.
+    /// Queries the agent. Returns `None` on timeout.
     async fn ask<T>(
         &self,
         question: fn(oneshot::Sender<T>) -> Question,
-        patience: Duration,
+        limit: Duration,
     ) -> Option<T> {
         let (sender, answer) = oneshot::channel();
         let asked = async {
             self.questions.send(question(sender)).await.ok()?;
             answer.await.ok()
         };
-        timeout(patience, asked).await.ok().flatten()
+        timeout(limit, asked).await.ok().flatten()
     }
 }
 
@@ -295,16 +294,16 @@ mod tests {
     use super::*;
     use crate::publish::status::tests::example;
 
-    /// Answers of an agent with that verdict, whose main loop came round so long ago.
+    /// Requests `path` from a mock agent whose last heartbeat was `silent` ago.
     async fn ask(
         verdict: Option<Verdict>,
         silent: Duration,
-        offer: Offer,
+        endpoints: Endpoints,
         path: &str,
     ) -> (u16, String) {
         let (questions, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now() - silent);
-        let source = Source { questions, beat, patience: Duration::from_secs(10) };
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
         let agent = tokio::spawn(async move {
             while let Some(question) = asked.recv().await {
                 match (question, &verdict) {
@@ -312,13 +311,13 @@ mod tests {
                     (Question::Verdict(answer), Some(verdict)) => {
                         drop(answer.send(verdict.clone()));
                     }
-                    // Holds it, and never answers.
+                    // Keep the channel open without replying.
                     (question, None) => std::mem::forget(question),
                 }
             }
         });
         let request = Request::get(path).body(()).unwrap();
-        let response = source.answer(offer, &request).await;
+        let response = source.answer(endpoints, &request).await;
         agent.abort();
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -340,27 +339,27 @@ mod tests {
         ] {
             let silent = Duration::from_secs(silent);
             for (path, (status, said)) in [("/healthz", healthz), ("/readyz", readyz)] {
-                for offer in [Offer::All, Offer::Health] {
-                    let found = ask(verdict.clone(), silent, offer, path).await;
+                for endpoints in [Endpoints::All, Endpoints::Health] {
+                    let found = ask(verdict.clone(), silent, endpoints, path).await;
                     assert_eq!(found, (status, said.to_owned()), "{path} {verdict:?}");
                 }
             }
         }
         let hangs =
-            ask(Some(Verdict::default()), Duration::from_secs(12), Offer::Health, "/healthz");
-        let said = "the agent's main loop has not come round for 12 s\n";
+            ask(Some(Verdict::default()), Duration::from_secs(12), Endpoints::Health, "/healthz");
+        let said = "the agent's main loop has stalled for 12 s\n";
         assert_eq!(hangs.await, (503, said.to_owned()));
     }
 
     #[tokio::test]
     async fn metrics_are_not_at_the_port_for_health() {
-        let asked = |offer, path| ask(Some(Verdict::default()), Duration::ZERO, offer, path);
-        let (status, page) = asked(Offer::All, "/metrics").await;
+        let asked = |endpoints, path| ask(Some(Verdict::default()), Duration::ZERO, endpoints, path);
+        let (status, page) = asked(Endpoints::All, "/metrics").await;
         assert!(status == 200 && page.contains("kube_vip_build_info{"), "{status} {page}");
-        let (status, page) = asked(Offer::All, "/").await;
+        let (status, page) = asked(Endpoints::All, "/").await;
         assert!(status == 200 && page.contains("href=\"/metrics\""), "{status} {page}");
         for path in ["/metrics", "/"] {
-            assert_eq!(asked(Offer::Health, path).await.0, 404);
+            assert_eq!(asked(Endpoints::Health, path).await.0, 404);
         }
     }
 
@@ -373,10 +372,10 @@ mod tests {
                 let _ = answer.send(example());
             }
         });
-        let source = Source { questions, beat, patience: Duration::from_secs(10) };
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
         let listener = TcpListener::bind(("::", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let served = tokio::spawn(serve(listener, Offer::Outline, source));
+        let served = tokio::spawn(serve(listener, Endpoints::Public, source));
         for address in ["127.0.0.1", "::1"] {
             let mut stream = TcpStream::connect((address, port)).await.unwrap();
             let question = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
@@ -399,10 +398,10 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let (questions, _asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
-        let source = Source { questions, beat, patience: Duration::from_secs(10) };
-        let serving = tokio::spawn(serve(socket, Offer::Health, source));
+        let source = Source { questions, beat, stall_timeout: Duration::from_secs(10) };
+        let serving = tokio::spawn(serve(socket, Endpoints::Health, source));
         let mut silent = Vec::new();
-        for _ in 0..2 * PLACES {
+        for _ in 0..2 * MAX_CONNECTIONS {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(b"GET /hea").await.unwrap();
             silent.push(stream);
@@ -414,10 +413,10 @@ mod tests {
             stream.read_to_string(&mut answer).await.unwrap();
             answer
         };
-        let answer = timeout(FIRST / 2, ask).await.expect("an answer");
-        assert!(answer.contains("there is no such page"), "{answer}");
+        let answer = timeout(FIRST_REQUEST_TIMEOUT / 2, ask).await.expect("an answer");
+        assert!(answer.contains("not found"), "{answer}");
         let last = silent.last_mut().unwrap();
-        let end = timeout(2 * FIRST, last.read(&mut [0])).await.expect("an end");
+        let end = timeout(2 * FIRST_REQUEST_TIMEOUT, last.read(&mut [0])).await.expect("an end");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
         serving.abort();
     }

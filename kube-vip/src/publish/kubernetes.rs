@@ -1,15 +1,14 @@
-//! The Kubernetes API in the status.
+//! Status of the Kubernetes API connection.
 
 use serde::{Deserialize, Serialize};
 
-/// The way to the Kubernetes API, as the status tells it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesStatus {
-    /// Where the API server is, once anything says so.
+    /// The API server's URL, once known.
     pub server: Option<String>,
-    /// The Lease that says who owns the VIPs, with its namespace, where one does.
+    /// `NAMESPACE/NAME` of the main Lease, with Lease election.
     pub lease: Option<String>,
-    /// What was asked since the start.
+    /// Request counts since startup.
     pub requests: Vec<RequestStatus>,
     /// The watched resources.
     #[serde(default)]
@@ -23,19 +22,17 @@ pub struct WatchStatus {
     pub resource: String,
     /// Time since the watch failed; 0 while the view is current.
     pub stale_seconds: u64,
-    /// Why it is stale.
+    /// The error that made the watch fail.
     pub error: Option<String>,
 }
 
-/// Requests of one kind.
+/// The request count for one verb, resource and status code.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestStatus {
     /// `get`, `list`, `watch`, `create`, `update`, `patch` or `delete`.
     pub verb: String,
-    /// What it was about.
     pub resource: String,
-    /// The HTTP status of the answer; none where there was no answer.
+    /// The HTTP status; `None` if there was no response.
     pub code: Option<u16>,
-    /// How many.
     pub count: u64,
 }

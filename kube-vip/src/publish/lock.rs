@@ -1,7 +1,7 @@
 //! Locks against other instances on the same host.
 //!
-//! `flock` on small files: the kernel releases it however the process ends. A container has files of its own, so the
-//! name of an instance is also that of a socket without a file: whoever shares the host's network sees it.
+//! Locks use `flock`, which the kernel releases however the process exits. Containers may not share files, so an
+//! instance also binds an abstract Unix socket, which is visible throughout the network namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -20,47 +20,38 @@ use crate::host::memory::pack;
 use crate::host::run_dir;
 use crate::host::run_dir::{SHARED_MEMORY, USUAL};
 
-/// A lock was not to be had.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process has the name of the instance.
+    /// Another process uses the instance name.
     #[error(
-        "instance {instance:?} is running on this host already ({holder}): stop it, \
-         or give this one another name (`instance: NAME` in the configuration)"
+        "instance {instance:?} is already running on this host ({holder}): stop it, or give \
+         this one another name (`instance: NAME` in the configuration)"
     )]
     InstanceTaken {
-        /// The name.
         instance: String,
-        /// Who has it.
         holder: Holder,
     },
     /// Another instance has the VIP.
     #[error(
         "VIP {vip} belongs to another instance on this host ({holder}): \
-         take it out of one of the two configurations, or stop that instance"
+         remove it from one of the two configurations, or stop that instance"
     )]
     VipTaken {
-        /// The VIP.
         vip: IpAddr,
-        /// Who has it.
         holder: Holder,
     },
-    /// The file system does not let us.
-    #[error("cannot lock {}: {cause}", path.display())]
+    #[error("failed to lock {}: {cause}", path.display())]
     Io {
-        /// The lock's file.
         path: PathBuf,
-        /// What the kernel says.
         cause: io::Error,
     },
 }
 
-/// Who has a lock, by what is written in its file.
+/// The lock holder, as recorded in the lock file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holder {
-    /// Name of the instance; empty in the moment before it is written.
+    /// The instance name; empty if not yet written.
     pub instance: String,
-    /// Its process.
     pub pid: Option<u32>,
 }
 
@@ -74,100 +65,97 @@ impl std::fmt::Display for Holder {
     }
 }
 
-/// The name of the instance, held until dropped.
+/// A lock on the instance name, held until dropped.
 #[derive(Debug)]
 pub struct InstanceLock {
-    // Taken down first: whoever gets the file looks for it.
-    _sign: Option<Socket>,
+    // Dropped first, because the next holder of the file lock checks this socket.
+    _marker: Option<Socket>,
     _lock: Lock,
 }
 
 impl InstanceLock {
-    /// Takes the name.
-    ///
-    /// # Errors
-    /// Another process has it, or the file system does not let us.
+    /// Locks the instance name without blocking.
     pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
         let taken = |holder| LockError::InstanceTaken { instance: instance.to_owned(), holder };
         let path = dir.join(format!("{instance}.lock"));
         let lock = Lock::acquire(path.clone(), instance)?.map_err(|holder| {
-            // A container may have written its own number for the process.
-            match sign(&path).map(|sign| shown(&sign)) {
-                Some(Shown::By(pid)) => taken(Holder { pid, ..holder }),
+            // The PID in the file may belong to a container's PID namespace.
+            match marker_address(&path).map(|marker| marker_owner(&marker)) {
+                Some(MarkerOwner::Root(pid)) => taken(Holder { pid, ..holder }),
                 _ => taken(holder),
             }
         })?;
         let named = |pid| taken(Holder { instance: instance.to_owned(), pid });
-        let sign = put_up(&path).map_err(named)?;
-        Ok(Self { _sign: sign, _lock: lock })
+        let marker = bind_marker(&path).map_err(named)?;
+        Ok(Self { _marker: marker, _lock: lock })
     }
 }
 
-/// Connections to a sign that wait: nobody takes them, so a few are enough for all who ask.
-const ASKERS: i32 = 16;
+/// Connections to the marker socket are never accepted, so a small backlog suffices.
+const BACKLOG: i32 = 16;
 
-/// A sign may be taken down between two looks at it, so often.
-const LOOKS: usize = 3;
+/// The marker socket may close between a failed bind and the check of its owner.
+const BIND_ATTEMPTS: usize = 3;
 
-/// Shows everybody on the host's network that this name is taken. Nothing where that is not possible: files must do
-/// then. The error is the process that shows it already, where it can be seen from here.
-fn put_up(path: &Path) -> Result<Option<Socket>, Option<u32>> {
-    let Some(address) = sign(path) else { return Ok(None) };
-    for _ in 0..LOOKS {
-        let Ok(sign) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return Ok(None) };
-        match sign.bind(&address) {
-            Ok(()) => return Ok(sign.listen(ASKERS).is_ok().then_some(sign)),
+/// Binds the abstract socket that marks the name as taken. Returns `None` if that is impossible, leaving only the
+/// file lock. The error holds the current owner's PID, if visible.
+fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
+    let Some(address) = marker_address(path) else { return Ok(None) };
+    for _ in 0..BIND_ATTEMPTS {
+        let Ok(marker) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return Ok(None) };
+        match marker.bind(&address) {
+            Ok(()) => return Ok(marker.listen(BACKLOG).is_ok().then_some(marker)),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(_) => return Ok(None),
         }
-        match shown(&address) {
-            Shown::By(pid) => return Err(pid),
-            // Anybody can take such a name, but nobody else's word keeps an agent from starting.
-            Shown::ByOthers => return Ok(None),
-            Shown::ByNobody => {}
+        match marker_owner(&address) {
+            MarkerOwner::Root(pid) => return Err(pid),
+            // Any user can bind an abstract socket, so only root's may block startup.
+            MarkerOwner::Unprivileged => return Ok(None),
+            MarkerOwner::Closed => {}
         }
     }
     Ok(None)
 }
 
-/// The name of a lock as that of a socket without a file: it begins with a zero (unix(7), "Abstract sockets").
-fn sign(path: &Path) -> Option<SockAddr> {
-    // Whoever has a place of his own is to be seen where all others are.
+/// The abstract socket address for a lock file: its path after a NUL byte (unix(7), "Abstract sockets").
+fn marker_address(path: &Path) -> Option<SockAddr> {
+    // Agents that use the fallback run directory must bind the same address as all others.
     let usual = path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(USUAL).join(name));
     let path = usual.as_deref().unwrap_or(path);
     let name = [&[0], path.as_os_str().as_bytes()].concat();
     SockAddr::unix(OsStr::from_bytes(&name)).ok()
 }
 
-/// Who shows that a name is taken.
-enum Shown {
-    /// Root's process, where it can be seen from here.
-    By(Option<u32>),
-    /// Somebody who cannot run an agent.
-    ByOthers,
-    /// Nobody, any more.
-    ByNobody,
+/// The owner of a marker socket.
+enum MarkerOwner {
+    /// A root process, with its PID if visible.
+    Root(Option<u32>),
+    /// An unprivileged process, which cannot be an agent.
+    Unprivileged,
+    /// The socket has been closed.
+    Closed,
 }
 
-fn shown(address: &SockAddr) -> Shown {
-    let asker = Socket::new(Domain::UNIX, Type::STREAM, None);
-    // Who has been asked too often is not to be waited for.
-    let asked = asker.and_then(|asker| {
-        asker.set_nonblocking(true)?;
-        asker.connect(address)?;
-        Ok(asker)
+fn marker_owner(address: &SockAddr) -> MarkerOwner {
+    let client = Socket::new(Domain::UNIX, Type::STREAM, None);
+    // Do not block on a full backlog.
+    let asked = client.and_then(|client| {
+        client.set_nonblocking(true)?;
+        client.connect(address)?;
+        Ok(client)
     });
-    match asked.map(|asker| getsockopt(&asker, PeerCredentials)) {
-        Ok(Ok(peer)) if peer.uid() != 0 => Shown::ByOthers,
+    match asked.map(|client| getsockopt(&client, PeerCredentials)) {
+        Ok(Ok(peer)) if peer.uid() != 0 => MarkerOwner::Unprivileged,
         // 0 is a process of another PID namespace.
-        Ok(Ok(peer)) => Shown::By(Some(peer.pid().unsigned_abs()).filter(|pid| *pid != 0)),
-        Ok(Err(_)) => Shown::By(None),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Shown::By(None),
-        Err(_) => Shown::ByNobody,
+        Ok(Ok(peer)) => MarkerOwner::Root(Some(peer.pid().unsigned_abs()).filter(|pid| *pid != 0)),
+        Ok(Err(_)) => MarkerOwner::Root(None),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => MarkerOwner::Root(None),
+        Err(_) => MarkerOwner::Closed,
     }
 }
 
-/// The VIPs of the instance, held until dropped.
+/// Locks on the instance's VIPs, held until dropped.
 #[derive(Debug)]
 pub struct VipLocks {
     dir: PathBuf,
@@ -176,10 +164,7 @@ pub struct VipLocks {
 }
 
 impl VipLocks {
-    /// Takes the VIPs, all or none.
-    ///
-    /// # Errors
-    /// Another instance has one of them, or the file system does not let us.
+    /// Locks all of the VIPs, or none on error.
     pub fn acquire(
         dir: &Path,
         instance: &str,
@@ -191,10 +176,7 @@ impl VipLocks {
         Ok(locks)
     }
 
-    /// Exchanges the VIPs: takes the new ones, then lets go of those no longer named.
-    ///
-    /// # Errors
-    /// As [`VipLocks::acquire`]; everything is as it was then.
+    /// Locks the new VIPs, then unlocks those no longer listed. Changes nothing on error.
     pub fn change(&mut self, vips: impl IntoIterator<Item = IpAddr>) -> Result<(), LockError> {
         let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
         let mut new = BTreeMap::new();
@@ -207,10 +189,7 @@ impl VipLocks {
         Ok(())
     }
 
-    /// Takes one more VIP; the next [change](Self::change) lets go of it unless it is named there.
-    ///
-    /// # Errors
-    /// As [`VipLocks::acquire`].
+    /// Locks one more VIP. The next [change](Self::change) unlocks it unless it is listed there.
     pub fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
         if !self.held.contains_key(&vip) {
             self.held.insert(vip, self.lock(vip)?);
@@ -218,7 +197,6 @@ impl VipLocks {
         Ok(())
     }
 
-    /// Lets go of one.
     pub fn release(&mut self, vip: &IpAddr) {
         self.held.remove(vip);
     }
@@ -234,12 +212,12 @@ impl VipLocks {
     }
 }
 
-/// There may be one for each of thousands of Services, so it does not remember its path: the kernel does.
+/// A locked file. The path is read from `/proc` on drop, to save memory with thousands of Services.
 #[derive(Debug)]
 struct Lock(File);
 
 impl Lock {
-    /// The inner error is the process that has it.
+    /// The inner error identifies the current holder.
     fn acquire(path: PathBuf, instance: &str) -> Result<Result<Self, Holder>, LockError> {
         match Self::try_acquire(&path, instance) {
             Ok(Ok(file)) => Ok(Ok(Self(file))),
@@ -259,7 +237,7 @@ impl Lock {
             };
             match file.try_lock() {
                 Ok(()) => {}
-                // Somebody has opened it while all could: nobody's word but root's keeps an agent from starting.
+                // An unprivileged process locked the file while it was world-readable. Only root may block startup.
                 Err(TryLockError::WouldBlock)
                     if run_dir::is_held_by_others(&file) && is_at(&file, path) =>
                 {
@@ -272,7 +250,7 @@ impl Lock {
             // Its last holder may have removed it between open and lock.
             if is_at(&file, path) {
                 file.set_len(0)?;
-                // One call: there may be a lock for each of thousands of VIPs.
+                // Use a single write, since there may be thousands of locks.
                 file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
                 return Ok(Ok(file));
             }
@@ -300,12 +278,12 @@ fn is_at(file: &File, path: &Path) -> bool {
 
 fn holder(file: &mut File) -> Holder {
     let mut bytes = Vec::new();
-    // The file may be anything by now; only its first words are asked for.
+    // Limit the read, because the file could contain anything.
     let _ = file.take(256).read_to_end(&mut bytes);
     holder_of(&bytes)
 }
 
-/// Who a lock's file says has it.
+/// Parses a lock file.
 pub(crate) fn holder_of(bytes: &[u8]) -> Holder {
     let text = String::from_utf8_lossy(bytes);
     let mut words = text.split_whitespace();
@@ -344,9 +322,9 @@ mod tests {
     fn a_name_is_taken_too_where_its_file_is_another_one() {
         let dir = TempDir::new();
         let _first = InstanceLock::acquire(dir.path(), "a").unwrap();
-        // As in a container: the same path, and not the same file.
+        // Simulate a container, where the same path is a different file.
         fs::remove_file(dir.path().join("a.lock")).unwrap();
-        for _ in 0..2 * ASKERS {
+        for _ in 0..2 * BACKLOG {
             let error = InstanceLock::acquire(dir.path(), "a").unwrap_err();
             assert!(matches!(error, LockError::InstanceTaken { .. }), "{error}");
         }
@@ -420,7 +398,7 @@ mod tests {
         stranger.kill().unwrap();
         stranger.wait().unwrap();
         let lock = lock.unwrap();
-        // Nor does it keep anybody out of another agent's.
+        // The replacement lock still excludes other agents.
         assert!(InstanceLock::acquire(dir.path(), "a").is_err());
         drop(lock);
     }
@@ -428,6 +406,6 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_made_is_named() {
         let error = InstanceLock::acquire(Path::new("/dev/null/x"), "a").unwrap_err().to_string();
-        assert!(error.starts_with("cannot lock /dev/null/x/a.lock: "), "{error}");
+        assert!(error.starts_with("failed to lock /dev/null/x/a.lock: "), "{error}");
     }
 }

@@ -1,6 +1,6 @@
-//! What the agent tells Prometheus: the status as numbers, made when somebody asks.
+//! Prometheus metrics, derived from the status on each scrape.
 //!
-//! Names and labels of the Go program are kept where it has the same thing.
+//! Metrics that Go kube-vip also has keep its names and labels.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,38 +16,35 @@ use super::{
 /// Declares [`Metric`] with kind, name and labels of each.
 macro_rules! metrics {
     ($($(#[doc = $doc:literal])+ $variant:ident = $kind:ident $name:literal [$($label:literal),*],)+) => {
-        /// A number that is told, or several with labels.
+        /// A metric family.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Metric {
             $($(#[doc = $doc])+ $variant,)+
         }
 
         impl Metric {
-            /// All of them, in the order of the documentation.
+            /// All metrics, in documentation order.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
-            /// Its name.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)+
                 }
             }
 
-            /// Whether it only rises.
             pub const fn kind(self) -> Kind {
                 match self {
                     $(Self::$variant => Kind::$kind,)+
                 }
             }
 
-            /// Names of its labels.
             pub const fn labels(self) -> &'static [&'static str] {
                 match self {
                     $(Self::$variant => &[$($label),*],)+
                 }
             }
 
-            /// One sentence for people.
+            /// The metric's help text.
             pub const fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$variant => concat!($($doc),+),)+
@@ -57,41 +54,40 @@ macro_rules! metrics {
     };
 }
 
-/// How a number may change.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It only rises, and begins at 0 with the agent or with the maps.
+    /// Resets when the agent restarts or the eBPF maps are recreated.
     Counter,
-    /// It goes up and down.
     Gauge,
 }
 
 metrics! {
     /// Always 1; the version is in the labels.
     BuildInfo = Gauge "kube_vip_build_info" ["version", "build", "node"],
-    /// Whether all that should be true on this host was true once.
+    /// Whether the agent is ready.
     Ready = Gauge "kube_vip_ready" [],
     /// Whether this host owns a VIP.
     IsLeader = Gauge "kube_vip_is_leader" ["node", "lease_name"],
-    /// How often the owner of a VIP has changed, as far as this host knows.
+    /// VIP ownership changes observed by this host.
     Transitions = Counter "kube_vip_leader_election_transitions_total" ["lease_name"],
     /// How often this host has become the owner of a VIP.
     Takeovers = Counter "kube_vip_takeovers_total" ["vip"],
     /// VIPs that this host owns.
     OwnedVips = Gauge "kube_vip_owned_vips" [],
-    /// Time until the kernel programs fall silent if nothing extends it; absent where that never happens.
+    /// Time until the VIP's lease expires in the kernel; absent if it never expires.
     LeaseRemaining = Gauge "kube_vip_lease_remaining_seconds" ["vip"],
     /// 1 for each Ethernet address that has claimed a VIP in the last ten minutes; at most 64.
     AddressConflict = Gauge "kube_vip_address_conflict" ["vip", "mac", "interface"],
     /// 1 for the state of the session with each BGP router, 0 for the others.
     BgpSession = Gauge "kube_vip_manager_bgp_session_info" ["state", "peer"],
-    /// Routes that a BGP router has from this host.
+    /// Routes announced to a BGP peer.
     BgpRoutes = Gauge "kube_vip_bgp_announced_routes" ["peer"],
     /// Whether the BFD session with a router is up.
     BfdUp = Gauge "kube_vip_bfd_up" ["peer"],
     /// Services whose addresses this host owns or announces, by namespace.
     ActiveServices = Gauge "kube_vip_active_services" ["namespace"],
-    /// 1 for what keeps a Service from being served as it asks; the words are in `kube-vip status`.
+    /// 1 for each problem that affects a Service; `kube-vip status` has the details.
     ServiceTrouble = Gauge "kube_vip_service_trouble" ["namespace", "name", "reason"],
     /// Packets that arrived for a frontend on this host.
     FrontendPackets = Counter "kube_vip_frontend_packets_total"
@@ -107,33 +103,33 @@ metrics! {
     BackendPackets = Counter "kube_vip_backend_packets_total" ["backend", "protocol", "node"],
     /// Bytes that this host delivered or forwarded to a backend.
     BackendBytes = Counter "kube_vip_backend_bytes_total" ["backend", "protocol", "node"],
-    /// Packets that a backend on this host answered.
+    /// Reply packets from a backend on this host.
     ReplyPackets = Counter "kube_vip_backend_reply_packets_total" ["backend", "protocol", "node"],
-    /// Bytes that a backend on this host answered.
+    /// Reply bytes from a backend on this host.
     ReplyBytes = Counter "kube_vip_backend_reply_bytes_total" ["backend", "protocol", "node"],
-    /// Packets that the kernel programs answered or dropped, by the name of the counter.
+    /// Packets that the eBPF programs answered or dropped, by reason.
     Packets = Counter "kube_vip_packets_total" ["reason"],
-    /// 1 for each uplink; how its packets are handled is in the labels, in the words of the status.
+    /// 1 for each uplink; the labels give its ingress and egress hooks.
     Uplink = Gauge "kube_vip_uplink_info" ["interface", "xdp", "egress"],
-    /// 1 for what spreads connections over backends on this host, 0 for the others.
+    /// 1 for the active data plane, 0 for the others.
     DataPlane = Gauge "kube_vip_data_plane" ["kind"],
-    /// 1 for the part that this host takes among those that elect, 0 for the others.
+    /// 1 for this host's role in the quorum, 0 for the others.
     QuorumRole = Gauge "kube_vip_quorum_role" ["role"],
-    /// Number of the election that made the leader whom this host follows.
+    /// Current Raft term.
     QuorumTerm = Gauge "kube_vip_quorum_term" [],
     /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
     PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
-    /// How late another host knows of connections that are translated here.
+    /// Delay in replicating NAT flows to a peer.
     ReplicationLag = Gauge "kube_vip_replication_lag_seconds" ["host"],
-    /// Whether another host has answered the last message about connections.
+    /// Whether a peer acknowledged the last replication message.
     ReplicationReached = Gauge "kube_vip_replication_reached" ["host"],
-    /// Clients' connections to a port of `type: http` that are open.
+    /// Open client connections to an HTTP proxy.
     ProxyConnections = Gauge "kube_vip_proxy_connections" ["proxy", "address"],
-    /// Requests to a port of `type: http` since this host listens there.
+    /// Requests to an HTTP proxy since it started listening.
     ProxyRequests = Counter "kube_vip_proxy_requests_total" ["proxy", "address"],
-    /// Requests to a port of `type: http` that no backend has answered.
+    /// Requests to an HTTP proxy that no backend answered.
     ProxyFailed = Counter "kube_vip_proxy_failed_total" ["proxy", "address"],
-    /// Requests to the Kubernetes API server, by what they were about; code `none` is no answer.
+    /// Requests to the Kubernetes API server; code `none` means no response.
     ApiRequests = Counter "kube_vip_api_requests_total" ["verb", "resource", "code"],
     /// Time since a watch failed; 0 while the agent's view is current.
     ApiWatchStale = Gauge "kube_vip_api_watch_stale_seconds" ["resource"],
@@ -141,20 +137,20 @@ metrics! {
     CpuSeconds = Counter "process_cpu_seconds_total" [],
     /// Resident memory of the agent.
     ResidentBytes = Gauge "process_resident_memory_bytes" [],
-    /// Address space of the agent.
+    /// Virtual memory size of the agent.
     VirtualBytes = Gauge "process_virtual_memory_bytes" [],
     /// File descriptors that the agent has open.
     OpenFiles = Gauge "process_open_fds" [],
-    /// File descriptors that the agent may have open.
+    /// Maximum number of open file descriptors.
     MostFiles = Gauge "process_max_fds" [],
-    /// When the agent was started, in seconds since 1970.
+    /// Start time of the agent in seconds since the Unix epoch.
     Started = Gauge "process_start_time_seconds" [],
 }
 
 impl Metric {
-    /// Whether the Go program has it too, and with it everybody who reaches the port. The others tell of addresses,
-    /// names and connections.
-    const fn is_for_everybody(self) -> bool {
+    /// Whether remote clients always get this metric, as with Go kube-vip. The others reveal addresses, names and
+    /// connections.
+    const fn is_public(self) -> bool {
         matches!(
             self,
             Self::BuildInfo
@@ -172,14 +168,14 @@ impl Metric {
     }
 }
 
-/// The type of what [`page`] makes.
+/// The content type of [`page`]'s output.
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
-/// All of them, or only those that are for everybody, as text that Prometheus reads.
+/// Renders the metrics in Prometheus text format; only the public ones unless `details` is set.
 ///
 /// # Errors
 ///
-/// Never, unless the names in this file do not go together.
+/// The metric definitions in this file are inconsistent.
 pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
     let node = status.host.as_str();
@@ -224,10 +220,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     TextEncoder::new().encode_to_string(&page.registry.gather())
 }
 
-/// Metrics of one moment.
+/// The metrics of one scrape.
 struct Page {
     registry: Registry,
-    /// With those that are not for everybody.
+    /// Include non-public metrics.
     details: bool,
 }
 
@@ -238,7 +234,7 @@ impl Page {
         metric: Metric,
         series: impl IntoIterator<Item = ([L; N], f64)>,
     ) -> prometheus::Result<()> {
-        if !self.details && !metric.is_for_everybody() {
+        if !self.details && !metric.is_public() {
             return Ok(());
         }
         let options = Opts::new(metric.name(), metric.meaning().trim());
@@ -330,7 +326,7 @@ fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
         )
     });
     let states = routers.clone().flat_map(|(peer, it)| {
-        // As the Go program's library spells them.
+        // Spelled as in Go kube-vip's BGP library.
         let label = |state: SessionState| format!("SESSION_STATE_{}", state.name().to_uppercase());
         SessionState::ALL.map(|state| ([label(state), peer.clone()], truth(state == it.state)))
     });
@@ -359,7 +355,7 @@ fn frontends(page: &Page, frontends: &[FrontendStatus], counted: bool) -> promet
 }
 
 fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()> {
-    // One that is behind several frontends is counted once.
+    // A backend shared by several frontends is counted once.
     let mut backends = BTreeMap::new();
     for frontend in frontends {
         for backend in &frontend.backends {
@@ -424,7 +420,7 @@ fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
     )
 }
 
-/// In the names of Prometheus' own collectors, which the Go program has.
+/// Adds the standard Prometheus process metrics, which Go kube-vip also exports.
 fn process(page: &Page, status: &Status) -> prometheus::Result<()> {
     let Some(process) = &status.process else { return Ok(()) };
     for (metric, value) in [
@@ -495,7 +491,7 @@ mod tests {
         assert!(build.contains("version=\"0.1.0\"") && build.ends_with(" 1"), "{build}");
     }
 
-    fn told(page: &str) -> BTreeSet<&str> {
+    fn names(page: &str) -> BTreeSet<&str> {
         let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         types.filter_map(|line| line.split(' ').next()).collect()
     }
@@ -517,13 +513,13 @@ mod tests {
         let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
         let page = page(&Status { routing, ..example() }, true).unwrap();
         assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
-        assert_eq!(told(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
+        assert_eq!(names(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
     }
 
     #[test]
     fn without_details_there_is_what_the_go_program_has() {
         let page = page(&example(), false).unwrap();
-        let own = told(&page).into_iter().filter(|name| name.starts_with("kube_vip_"));
+        let own = names(&page).into_iter().filter(|name| name.starts_with("kube_vip_"));
         assert_eq!(
             own.collect::<Vec<_>>(),
             [
@@ -533,7 +529,7 @@ mod tests {
                 "kube_vip_leader_election_transitions_total",
             ]
         );
-        assert!(told(&page).contains("process_cpu_seconds_total"));
+        assert!(names(&page).contains("process_cpu_seconds_total"));
         assert!(!page.contains("02:00:00:00:00:09") && !page.contains("10.77.0.11"), "{page}");
     }
 

@@ -1,4 +1,4 @@
-//! Driver: tells people and programs on this host what is.
+//! Control socket, status output, Prometheus metrics and health endpoints.
 //!
 //! An instance publishes its [`Status`] on a socket, and locks its name and its VIPs against other
 //! instances on the same host.

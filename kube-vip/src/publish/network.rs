@@ -9,15 +9,15 @@ use super::columns::{Cell, Style, Table, not_ready, ready};
 /// A DHCP client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpStatus {
-    /// Its Services as `NAMESPACE/NAME`; none for the control plane.
+    /// The client's Services as `NAMESPACE/NAME`; empty for the control plane.
     pub services: Vec<String>,
     /// 4 or 6.
     pub ip_version: u8,
     /// The MAC address that the server knows.
     pub mac: String,
-    /// The host name that it sends.
+    /// The host name sent to the server.
     pub hostname: Option<String>,
-    /// Its macvlan, or else its uplink.
+    /// The client's macvlan, or else its uplink.
     pub interface: String,
     /// `selecting`, `requesting`, `probing`, `bound`, `renewing`, `rebinding` or `failed`; `standby` on other nodes.
     pub state: String,
@@ -46,11 +46,10 @@ pub struct UpnpStatus {
     pub state: String,
     /// The gateway's address on the link.
     pub gateway: Option<IpAddr>,
-    /// Its external IPv4 address.
+    /// The gateway's external IPv4 address.
     pub external_address: Option<IpAddr>,
     /// The remaining lease time.
     pub expires_seconds: Option<u64>,
-    /// Why it has failed.
     pub error: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What an agent says of its HTTP proxies.
+//! Status of the HTTP proxies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,39 +9,33 @@ use super::status::{BackendState, HealthStatus};
 /// An HTTP port that is proxied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProxyStatus {
-    /// Its name in the configuration.
     pub name: String,
-    /// Address clients connect to; the unspecified one for all of this host's.
+    /// Listen address; unspecified means all local addresses.
     pub address: IpAddr,
     /// Port clients connect to.
     pub port: u16,
-    /// This host listens there; on a VIP only its owner does.
+    /// Whether this host is listening. On a VIP, only the owner does.
     pub listening: bool,
-    /// Clients' connections that are open.
+    /// Open client connections.
     pub connections: u64,
-    /// Requests since this host listens there.
+    /// Requests since the proxy started listening.
     pub requests: u64,
-    /// Those among them that no backend has answered.
+    /// Requests that no backend answered.
     pub failed: u64,
-    /// Who serves it.
     pub backends: Vec<ProxyBackendStatus>,
 }
 
 /// A server behind a proxy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProxyBackendStatus {
-    /// Its URL in the configuration.
     pub url: String,
-    /// Where it listens.
     pub address: SocketAddr,
-    /// Whether it gets requests.
     pub state: BackendState,
-    /// Why it does not.
+    /// Why the backend is not ready.
     pub reason: Option<String>,
-    /// What this host's own checks say; none where there are none.
+    /// The local health check result; `None` without checks.
     pub health: Option<HealthStatus>,
-    /// Its share relative to the others', as configured.
     pub weight: u16,
-    /// Its share of the requests, 0 to 1.
+    /// Fraction of requests, 0 to 1.
     pub share: f64,
 }

@@ -1,4 +1,4 @@
-//! What an agent can be asked on its socket, and what it answers.
+//! Request and response types of the control socket.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -9,40 +9,35 @@ use serde::{Deserialize, Serialize};
 use super::status::Status;
 use super::stream::LongStatus;
 
-/// What an agent is asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// How it is.
     Status,
-    /// How one Service is: `NAMESPACE/NAME`, or `NAME` in any namespace.
+    /// The status of one Service: `NAMESPACE/NAME`, or `NAME` in any namespace.
     Service(String),
-    /// Whether it hangs.
+    /// The age of the main loop's heartbeat, for liveness probes.
     Silence,
-    /// To have the leader of the hosts do something.
+    /// An admin command for the quorum leader.
     Order(Order),
 }
 
-/// What it answers.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Answer {
-    /// How it is.
     Status(Box<Status>),
-    /// How long ago its main loop came round.
+    /// Time since the main loop's last heartbeat.
     Silence(Duration),
-    /// What became of the order.
+    /// The result of an admin command.
     Ordered(Result<(), OrderError>),
-    /// It does not do that.
+    /// The request was rejected for this reason.
     Refused(String),
 }
 
-/// An answer now, or one that takes its time.
+/// An immediate, deferred or streamed response.
 pub enum Reply {
-    /// The answer.
     Now(Answer),
-    /// What comes to the answer.
     Later(Pin<Box<dyn Future<Output = Answer> + Send>>),
-    /// [`Answer::Status`], part by part.
+    /// [`Answer::Status`], streamed in chunks.
     Long(Box<LongStatus>),
 }

@@ -1,4 +1,4 @@
-//! BGP and the routing table in the status, and as people read it.
+//! BGP and routing table status, and its text rendering.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -10,36 +10,35 @@ use super::columns::{Cell, Style, Table, not_ready, ready};
 /// How routers learn of VIPs from this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutingStatus {
-    /// The kernel's table that routes are written into; nothing with BGP.
+    /// The kernel routing table in use; `None` with BGP.
     pub table: Option<u32>,
-    /// This host announces nothing, on request.
+    /// This host is drained and announces no routes.
     pub drained: bool,
-    /// Its BGP peers.
+    /// The BGP peers.
     pub routers: Vec<RouterStatus>,
 }
 
 /// The session with a BGP peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouterStatus {
-    /// As the settings name it.
+    /// The peer's name in the settings.
     pub name: String,
-    /// Its address; that of an unnumbered one once it has been found.
+    /// `None` until an unnumbered peer is discovered.
     pub address: Option<IpAddr>,
     /// The port that is dialled or listened at.
     pub port: u16,
-    /// Its autonomous system, where that is known.
+    /// The peer's AS number, if known.
     pub asn: Option<u32>,
-    /// How far the session is.
     pub state: SessionState,
-    /// For how long it has been established, or has not.
+    /// Time since the session entered or left the Established state.
     pub since_seconds: u64,
     /// Why the last attempt or session has failed.
     pub last_error: Option<String>,
-    /// `up`, `init`, `down` or `admin-down`, where BFD is on.
+    /// `up`, `init`, `down` or `admin-down`; `None` without BFD.
     pub bfd: Option<String>,
-    /// The number of routes that it has from this host.
+    /// Number of routes announced to the peer.
     pub announced: usize,
-    /// Why it has fewer than this host announces, or BFD does not run.
+    /// Problems that prevent announcing some routes or running BFD.
     pub obstacles: Vec<String>,
 }
 
@@ -47,22 +46,21 @@ pub struct RouterStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SessionState {
-    /// Between two attempts.
+    /// Waiting to retry.
     Idle,
-    /// Dialling.
+    /// Connecting to the peer.
     Connect,
-    /// Waiting for the router to dial.
+    /// Waiting for the peer to connect.
     Active,
-    /// Waiting for its OPEN.
+    /// Waiting for the peer's OPEN.
     OpenSent,
-    /// Waiting for its first KEEPALIVE.
+    /// Waiting for the peer's first KEEPALIVE.
     OpenConfirm,
     /// Routes are exchanged.
     Established,
 }
 
 impl SessionState {
-    /// All of them.
     pub const ALL: [Self; 6] = [
         Self::Idle,
         Self::Connect,
@@ -72,22 +70,21 @@ impl SessionState {
         Self::Established,
     ];
 
-    /// As in the status.
+    /// The lowercase name used in the status.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
-/// The route to a VIP by way of this host.
+/// The route to a VIP through this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteStatus {
     /// All hosts answer for the VIP at once, so it has no owner.
     pub everyone: bool,
-    /// This host announces it.
     pub announced: bool,
-    /// Why it does not.
+    /// Why the route is not announced.
     pub reason: Option<String>,
-    /// Its own BGP communities; a router's entry may add more.
+    /// The route's BGP communities; peer settings may add more.
     pub communities: Vec<String>,
 }
 
@@ -101,8 +98,8 @@ impl RouteStatus {
 }
 
 impl RouterStatus {
-    /// What is wrong with it now.
-    pub(super) fn trouble(&self) -> Option<String> {
+    /// The session's current problem, if any.
+    pub(super) fn problem(&self) -> Option<String> {
         match self.state {
             SessionState::Established => {
                 (!self.obstacles.is_empty()).then(|| self.obstacles.join("; "))
@@ -129,7 +126,7 @@ pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
             Cell::plain(router.bfd.as_deref().unwrap_or("-")),
             Cell::right(&router.announced),
             router
-                .trouble()
+                .problem()
                 .map(|it| not_ready(&it))
                 .or_else(earlier)
                 .unwrap_or_else(|| Cell::plain("")),

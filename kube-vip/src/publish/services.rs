@@ -1,4 +1,4 @@
-//! Kubernetes Services, as the status has them.
+//! Status of Kubernetes Services.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,34 +8,32 @@ use serde::{Deserialize, Serialize};
 /// A Kubernetes Service of type LoadBalancer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
-    /// Its namespace.
     pub namespace: String,
-    /// Its name in there.
     pub name: String,
-    /// Where clients find it; nowhere while it is not served.
+    /// The Service's VIPs; empty while it is not served.
     pub addresses: Vec<IpAddr>,
-    /// Id of the host that owns them, where that is known.
+    /// ID of the host that owns the VIPs, if known.
     pub owner: Option<String>,
-    /// Whether this host announces any of them, where routers learn of them.
+    /// Whether this host announces a route to any of the VIPs; `None` unless they are routed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub announced: Option<bool>,
-    /// What is open there, like `80/tcp`.
+    /// Ports such as `80/tcp`.
     pub ports: Vec<String>,
-    /// Its `externalTrafficPolicy`.
+    /// The Service's `externalTrafficPolicy`.
     pub policy: String,
-    /// How many Pods serve it, by node.
+    /// Number of backend Pods per node.
     pub pods: BTreeMap<String, usize>,
-    /// Packets that arrived for it on this host.
+    /// Packets received on this host.
     pub packets: u64,
-    /// What keeps it from being served as it asks.
+    /// Problems that affect the Service.
     pub troubles: Vec<TroubleStatus>,
 }
 
-/// What keeps a Service from being served as it asks.
+/// A problem that keeps a Service from being served as specified.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TroubleStatus {
-    /// One word for programs, like `PortTaken`.
+    /// Machine-readable reason, such as `PortTaken`.
     pub reason: String,
-    /// What is wrong and what to do.
+    /// Description and remedy.
     pub text: String,
 }

@@ -1,5 +1,5 @@
-//! The socket an agent answers on: whoever connects sends a request, one line of JSON, and is sent an
-//! answer, one JSON document.
+//! Server and client of the agent's Unix control socket. Each connection carries a one-line JSON request and a JSON
+//! response.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -17,43 +17,36 @@ use super::request::{Answer, Reply, Request};
 use super::status::Status;
 use crate::host::run_dir;
 
-/// How long one side waits for the other.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// An order waits for an election, and for a host that joins or goes.
-const ORDER_PATIENCE: Duration = Duration::from_secs(40);
-/// No status is larger, not of a hundred thousand backends.
-const LARGEST: u64 = 256 << 20;
-/// No request is larger.
-const LARGEST_REQUEST: u64 = 64 << 10;
-/// Requests that have been read and wait.
-const WAITING: usize = 16;
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// An admin command may have to wait for an election and a membership change.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
+/// Enough for a status with 100,000 backends.
+const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+const MAX_REQUEST_BYTES: u64 = 64 << 10;
+const REQUEST_QUEUE_LEN: usize = 16;
 
 /// The socket could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// A live process listens there.
+    /// Another process is listening on the socket.
     #[error(
         "another agent (pid {pid}) answers at {}: stop it, \
          or give this one another name (`instance: NAME` in the configuration)",
         path.display()
     )]
     Taken {
-        /// The socket.
         path: PathBuf,
-        /// The process, where the kernel says.
+        /// 0 if unknown.
         pid: i32,
     },
-    /// The file system does not let us.
-    #[error("cannot listen at {}: {cause}", path.display())]
+    #[error("failed to listen on {}: {cause}", path.display())]
     Io {
-        /// The socket.
         path: PathBuf,
-        /// What the kernel says.
         cause: io::Error,
     },
 }
 
-/// The agent's end of the socket; dropped, it is gone.
+/// The listening control socket. Its file is removed on drop.
 #[derive(Debug)]
 pub struct AgentSocket {
     listener: UnixListener,
@@ -63,9 +56,6 @@ pub struct AgentSocket {
 
 impl AgentSocket {
     /// Listens, for root only. A socket left by a dead agent is replaced.
-    ///
-    /// # Errors
-    /// A live agent listens there, or the file system does not let us.
     pub async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
         let path = path(dir, instance);
         if let Ok(live) = UnixStream::connect(&path).await {
@@ -80,7 +70,7 @@ impl AgentSocket {
 
     fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
         run_dir::make(dir)?;
-        // Nobody can connect before the mode is set: the name comes last, and in one step.
+        // Bind under a temporary name and rename, so that clients cannot connect before the mode is set.
         let unnamed = dir.join(format!(".{}.sock", std::process::id()));
         remove_if_there(&unnamed)?;
         let listener = UnixListener::bind(&unnamed)?;
@@ -90,53 +80,52 @@ impl AgentSocket {
         Ok((listener, identity))
     }
 
-    /// Answers for as long as it is polled. `reply` is asked once for each request, one at a time;
-    /// what it puts off does not hold up others.
+    /// Serves requests forever. Calls to `reply` are sequential; deferred replies run concurrently.
     pub async fn serve<F>(&self, mut reply: impl FnMut(Request) -> F)
     where
         F: Future<Output = Reply>,
     {
-        let (asked, mut requests) = mpsc::channel(WAITING);
-        let mut conversations = JoinSet::new();
+        let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, _)) => {
                         let asked = asked.clone();
-                        conversations.spawn(async move { listen_to(stream, asked).await });
+                        connections.spawn(async move { read_request(stream, asked).await });
                     }
                     Err(error) => {
-                        tracing::warn!("agent socket: {error}");
+                        tracing::warn!(%error, "failed to accept on the control socket");
                         tokio::time::sleep(Duration::from_secs(1)).await;
                     }
                 },
                 Some((request, stream)) = requests.recv() => {
                     let reply = reply(request).await;
-                    conversations.spawn(send_reply(stream, reply));
+                    connections.spawn(send_reply(stream, reply));
                 }
             }
-            while conversations.try_join_next().is_some() {}
+            while connections.try_join_next().is_some() {}
         }
     }
 }
 
-/// Reads the request of whoever has connected.
-async fn listen_to(stream: UnixStream, asked: mpsc::Sender<(Request, UnixStream)>) {
-    let mut reader = BufReader::new(stream.take(LARGEST_REQUEST));
+/// Reads and queues a client's request.
+async fn read_request(stream: UnixStream, asked: mpsc::Sender<(Request, UnixStream)>) {
+    let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
     let mut line = String::new();
-    let read = tokio::time::timeout(PATIENCE, reader.read_line(&mut line)).await;
+    let read = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await;
     let stream = reader.into_inner().into_inner();
     match read {
         Ok(Ok(_)) => match serde_json::from_str(&line) {
             Ok(request) => drop(asked.send((request, stream)).await),
             Err(error) => {
                 let version = env!("CARGO_PKG_VERSION");
-                let why = format!("the agent, version {version}, does not understand: {error}");
+                let why = format!("invalid request for agent version {version}: {error}");
                 send(stream, Answer::Refused(why)).await;
             }
         },
-        Ok(Err(error)) => tracing::debug!("agent socket: {error}"),
-        Err(_) => tracing::debug!("agent socket: no request for {PATIENCE:?}"),
+        Ok(Err(error)) => tracing::debug!(%error, "failed to read a control request"),
+        Err(_) => tracing::debug!("timed out after {IO_TIMEOUT:?} waiting for a control request"),
     }
 }
 
@@ -146,20 +135,20 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
         Reply::Later(answer) => send(stream, answer.await).await,
         Reply::Long(status) => {
             if let Err(error) = status.write(&mut stream).await {
-                tracing::debug!("agent socket: the client went away: {error}");
+                tracing::debug!(%error, "failed to send a control response");
             }
         }
     }
 }
 
-/// A client that does not read is nobody's concern but its own.
+/// Sends a response, giving up if the client does not read it in time.
 async fn send(mut stream: UnixStream, answer: Answer) {
     let sent = async {
         stream.write_all(&serde_json::to_vec(&answer)?).await?;
         stream.shutdown().await
     };
-    if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, sent).await {
-        tracing::debug!("agent socket: the client went away: {error}");
+    if let Ok(Err(error)) = tokio::time::timeout(IO_TIMEOUT, sent).await {
+        tracing::debug!(%error, "failed to send a control response");
     }
 }
 
@@ -186,35 +175,31 @@ fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// An agent did not do what it was asked.
+/// A failed control socket request.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
-    /// Nobody listens.
     #[error(
         "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
         path.display(), hint(others)
     )]
     NoAgent {
-        /// The socket.
         path: PathBuf,
-        /// Other instances that have one.
+        /// Other instances that have a socket.
         others: Vec<String>,
     },
-    /// The socket is root's.
-    #[error("{} is for root only: try again with sudo", .0.display())]
+    /// The caller is not root.
+    #[error("permission denied for {}: try again with sudo", .0.display())]
     Forbidden(PathBuf),
-    /// It listens, and says nothing in time or nothing that makes sense.
-    #[error("the agent at {} does not answer as it should: {why}", path.display())]
+    /// The response timed out or was invalid.
+    #[error("request to the agent at {} failed: {why}", path.display())]
     Broken {
-        /// The socket.
         path: PathBuf,
-        /// What happened.
         why: String,
     },
-    /// It does not do that.
+    /// The agent rejected the request.
     #[error("{0}")]
     Refused(String),
-    /// It tried, or had the leader try.
+    /// The admin command failed.
     #[error(transparent)]
     Order(#[from] OrderError),
 }
@@ -226,33 +211,24 @@ fn hint(others: &[String]) -> String {
     }
 }
 
-/// Asks an instance on this host for its status.
-///
-/// # Errors
-/// It cannot be reached or does not answer.
+/// Fetches the status of a local instance.
 pub fn fetch(dir: &Path, instance: &str) -> Result<Status, AskError> {
     fetch_service(dir, instance, None)
 }
 
-/// The same with only one Service, if one is named.
-///
-/// # Errors
-/// As [`fetch`], or the agent knows no such Service.
+/// Fetches the status, limited to `service` if given. An unknown Service is an error.
 pub fn fetch_service(
     dir: &Path,
     instance: &str,
     service: Option<&str>,
 ) -> Result<Status, AskError> {
-    match ask(dir, instance, &status_request(service), PATIENCE)? {
+    match ask(dir, instance, &status_request(service), IO_TIMEOUT)? {
         Answer::Status(status) => Ok(*status),
-        answer => Err(out_of_turn(dir, instance, answer)),
+        answer => Err(unexpected_response(dir, instance, answer)),
     }
 }
 
-/// The same, written to `out` as JSON while it arrives.
-///
-/// # Errors
-/// As [`fetch_service`], or `out` takes no more.
+/// Like [`fetch_service`], but streams the JSON to `out`.
 pub fn copy_json(
     dir: &Path,
     instance: &str,
@@ -260,43 +236,36 @@ pub fn copy_json(
     out: impl Write,
 ) -> Result<(), AskError> {
     let read = |answer| super::stream::copy(answer, out);
-    converse(dir, instance, &status_request(service), PATIENCE, read)?.map_err(AskError::Refused)
+    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?.map_err(AskError::Refused)
 }
 
 fn status_request(service: Option<&str>) -> Request {
     service.map_or(Request::Status, |name| Request::Service(name.to_owned()))
 }
 
-/// For how long the main loop of an instance on this host has not come round; nothing where no agent
-/// answers yet.
-///
-/// # Errors
-/// It does not answer.
+/// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
 pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, AskError> {
-    match ask(dir, instance, &Request::Silence, PATIENCE) {
+    match ask(dir, instance, &Request::Silence, IO_TIMEOUT) {
         Ok(Answer::Silence(time)) => Ok(Some(time)),
         Err(AskError::NoAgent { .. }) => Ok(None),
-        Ok(answer) => Err(out_of_turn(dir, instance, answer)),
+        Ok(answer) => Err(unexpected_response(dir, instance, answer)),
         Err(error) => Err(error),
     }
 }
 
-/// Has the leader of the hosts do something, by way of an instance on this host.
-///
-/// # Errors
-/// The instance cannot be reached, takes no part in an election, or the leader has not done it.
+/// Sends an admin command to the quorum leader through a local instance.
 pub fn order(dir: &Path, instance: &str, order: Order) -> Result<(), AskError> {
-    match ask(dir, instance, &Request::Order(order), ORDER_PATIENCE)? {
+    match ask(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
         Answer::Ordered(result) => Ok(result?),
-        answer => Err(out_of_turn(dir, instance, answer)),
+        answer => Err(unexpected_response(dir, instance, answer)),
     }
 }
 
-fn out_of_turn(dir: &Path, instance: &str, answer: Answer) -> AskError {
+fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> AskError {
     match answer {
         Answer::Refused(why) => AskError::Refused(why),
         Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) => {
-            let why = "it answers something else".to_owned();
+            let why = "unexpected response type".to_owned();
             AskError::Broken { path: path(dir, instance), why }
         }
     }
@@ -306,9 +275,9 @@ fn ask(
     dir: &Path,
     instance: &str,
     request: &Request,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Answer, AskError> {
-    converse(dir, instance, request, patience, |mut answer| {
+    round_trip(dir, instance, request, timeout, |mut answer| {
         let mut json = Vec::new();
         answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
         serde_json::from_slice(&json)
@@ -317,12 +286,12 @@ fn ask(
 
 type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
 
-/// Sends a request, and has the answer `read`.
-fn converse<T>(
+/// Sends a request and parses the response with `read`.
+fn round_trip<T>(
     dir: &Path,
     instance: &str,
     request: &Request,
-    patience: Duration,
+    timeout: Duration,
     read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
 ) -> Result<T, AskError> {
     let path = path(dir, instance);
@@ -334,17 +303,17 @@ fn converse<T>(
         Err(_) => return Err(AskError::NoAgent { path, others: others(dir, instance) }),
     };
     let mut send = || {
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(IO_TIMEOUT))?;
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         stream.write_all(&line)
     };
     let sent = send().map_err(serde_json::Error::io);
-    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(LARGEST)))) {
+    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES)))) {
         Ok(answer) => return Ok(answer),
         Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
-            format!("nothing came for {} seconds", patience.as_secs())
+            format!("timed out after {} seconds", timeout.as_secs())
         }
         Err(error) => error.to_string(),
     };
@@ -441,7 +410,7 @@ mod tests {
             stream.write_all(b"{\"status\":").await.unwrap();
         });
         let error = fetch_async(dir.path(), "a").await.unwrap_err().to_string();
-        assert!(error.contains("does not answer as it should: EOF"), "{error}");
+        assert!(error.contains("failed: EOF"), "{error}");
     }
 
     #[tokio::test]
@@ -459,7 +428,7 @@ mod tests {
             assert!(!ordered.is_finished());
             carry_out.send_replace(true);
             let error = ordered.await.unwrap().unwrap_err().to_string();
-            assert_eq!(error, "no leader can be reached: there is none");
+            assert_eq!(error, OrderError::NoLeader("there is none".to_owned()).to_string());
         };
         let reply = async |request| match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
@@ -487,7 +456,7 @@ mod tests {
             stream.write_all(b"{\"dance\": true}\n").await.unwrap();
             let mut answer = String::new();
             stream.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.contains("does not understand: unknown variant `dance`"), "{answer}");
+            assert!(answer.contains(": unknown variant `dance`"), "{answer}");
         };
         tokio::select! {
             () = socket.serve(async |_| unreachable!("it was no request")) => {}

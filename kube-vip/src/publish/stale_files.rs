@@ -1,4 +1,4 @@
-//! Sockets and locks of agents that ended without taking leave.
+//! Finds and removes sockets and lock files left by agents that exited uncleanly.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,17 +9,14 @@ use std::path::{Path, PathBuf};
 use super::lock::{VipLocks, holder_of};
 use super::socket;
 
-/// A VIP's lock is named like this.
+/// File name prefix of VIP locks.
 const VIP: &str = "vip-";
 const LOCK: &str = ".lock";
 const SOCKET: &str = ".sock";
-/// The record of changed kernel parameters: an agent without kernel programs leaves no other file.
+/// Suffix of the record of changed sysctls. An agent without eBPF leaves no other file.
 const PARAMETERS: &str = ".forwarding";
 
-/// The instances that have a socket, a lock or a record of kernel parameters, running ones among them.
-///
-/// # Errors
-/// The directory cannot be read.
+/// Lists the instances, running or not, that have a socket, a lock or a sysctl record.
 pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for path in files(dir)? {
@@ -30,7 +27,7 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
             Some(name) => name.to_owned(),
             None => continue,
         };
-        // What begins with a dot is a socket on its way to its name.
+        // Dot files are temporary sockets that have not been renamed yet.
         if !name.is_empty() && !name.starts_with('.') {
             names.insert(name);
         }
@@ -38,10 +35,7 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(names)
 }
 
-/// Removes what an instance that is not running left, and says what that was and what stays.
-///
-/// # Errors
-/// The directory cannot be read.
+/// Removes a stopped instance's socket and VIP locks. Returns the result for each file.
 pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Result<(), String>)>> {
     let mut done = Vec::new();
     for path in files(dir)? {
@@ -51,7 +45,7 @@ pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Resul
         let result = if path == socket::path(dir, instance) {
             fs::remove_file(&path).map_err(|error| error.to_string())
         } else if let Some(vip) = vip.filter(|_| holder(&path) == instance) {
-            // Letting go of it removes it.
+            // Dropping the lock removes its file.
             VipLocks::acquire(dir, instance, [vip]).map(drop).map_err(|error| error.to_string())
         } else {
             continue;
@@ -69,7 +63,7 @@ fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The instance that a lock's file names.
+/// The instance name recorded in a lock file.
 fn holder(path: &Path) -> String {
     holder_of(&fs::read(path).unwrap_or_default()).instance
 }

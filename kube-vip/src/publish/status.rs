@@ -1,4 +1,4 @@
-//! What an agent says of itself, as `kube-vip status -o json` prints it.
+//! The agent's status, as printed by `kube-vip status -o json`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,54 +13,46 @@ use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
 use super::wireguard::TunnelStatus;
 
-/// Everything about one instance.
+/// The status of one instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Name of the instance.
     pub instance: String,
     /// Version of the agent.
     pub version: String,
     /// This host's id among the peers.
     pub host: String,
-    /// The agent's process.
     pub pid: u32,
-    /// What should be true on this host is.
+    /// The agent has applied its configuration and is ready to serve.
     pub ready: bool,
-    /// The configuration in force.
     pub config: ConfigStatus,
-    /// Who spreads connections over backends here.
     #[serde(default)]
     pub data_plane: Option<DataPlaneStatus>,
-    /// What ends its ownership if it does not.
     #[serde(default)]
     pub fence: Option<FenceStatus>,
     /// Interfaces packets arrive on.
     pub uplinks: Vec<UplinkStatus>,
-    /// Interfaces through which replies leave besides.
+    /// Additional interfaces through which replies leave.
     pub reply_devices: Vec<ReplyDeviceStatus>,
     /// How processes of this host reach the virtual addresses.
     pub clients: ClientsStatus,
-    /// The other hosts that take part, by each address that is asked.
+    /// One entry per probed peer address.
     #[serde(default)]
     pub peers: Vec<PeerStatus>,
-    /// What the hosts have agreed on, where they elect among themselves.
+    /// `None` without quorum election.
     #[serde(default)]
     pub quorum: Option<QuorumStatus>,
-    /// What the hosts tell each other of connections, where ownership moves between them.
+    /// `None` without flow replication.
     #[serde(default)]
     pub replication: Option<ReplicationStatus>,
-    /// The way to the Kubernetes API, in a cluster.
+    /// `None` outside Kubernetes.
     #[serde(default)]
     pub kubernetes: Option<KubernetesStatus>,
-    /// BGP or the routing table, where routers learn of the virtual addresses.
+    /// `None` without BGP or a routing table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routing: Option<RoutingStatus>,
-    /// What the agent uses.
     #[serde(default)]
     pub process: Option<ProcessStatus>,
-    /// The virtual addresses.
     pub vips: Vec<VipStatus>,
-    /// Kubernetes Services that are to be served.
     #[serde(default)]
     pub services: Vec<ServiceStatus>,
     /// The balanced ports.
@@ -80,165 +72,150 @@ pub struct Status {
     /// This node's UPnP mappings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upnp: Vec<UpnpStatus>,
-    /// Packets by what became of them.
+    /// Packet counts by reason.
     pub counters: BTreeMap<String, u64>,
-    /// Host firewall rules that do not do what they say.
+    /// Warnings, such as host firewall rules that balanced traffic bypasses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Settings that were understood and have no effect, and fallbacks that were taken.
+    /// Ignored settings, active fallbacks and other notices.
     pub notices: Vec<String>,
 }
 
-/// The configuration in force.
+/// The active configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigStatus {
-    /// The file.
     pub path: String,
-    /// Why the file's newest content was refused, while an older one stays in force.
+    /// Why the latest configuration was rejected. The previous one stays active.
     pub refused: Option<String>,
 }
 
-/// Who spreads connections over backends on this host.
+/// The data plane that balances connections on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlaneStatus {
-    /// Who does.
     pub kind: DataPlaneKind,
-    /// Why it is not the kernel programs, or nobody.
+    /// Why eBPF, or any data plane, is unavailable.
     pub reason: Option<String>,
-    /// What to do so that it is.
+    /// How to enable eBPF.
     pub remedy: Option<String>,
 }
 
-/// Who spreads connections over backends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DataPlaneKind {
-    /// The kernel programs.
+    /// eBPF programs.
     Programs,
-    /// Rules of `nf_tables`, by address translation.
+    /// nftables NAT rules.
     Nftables,
-    /// Nobody.
+    /// No load balancing.
     None,
 }
 
 impl DataPlaneKind {
-    /// All of them, by their names in the status.
+    /// All kinds, with their serialized names.
     pub const ALL: [(&'static str, Self); 3] =
         [("programs", Self::Programs), ("nftables", Self::Nftables), ("none", Self::None)];
 }
 
-/// What the agent uses.
+/// The agent's resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProcessStatus {
-    /// CPU time since its start, in user space and in the kernel.
+    /// User and system CPU time.
     pub cpu_seconds: f64,
-    /// Memory that is resident.
     pub resident_bytes: u64,
-    /// Address space.
     pub virtual_bytes: u64,
     /// Open file descriptors.
     pub open_files: u64,
-    /// How many there may be.
+    /// Limit on open file descriptors.
     pub most_files: u64,
-    /// When it was started, in seconds since 1970.
+    /// Start time in seconds since the Unix epoch.
     pub started: f64,
 }
 
-/// What ends this host's ownership when its agent hangs or is killed.
+/// The mechanism that ends this host's ownership if its agent hangs or is killed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceStatus {
-    /// How well.
     pub strength: FenceStrength,
-    /// What is wanting in it, besides what the uplinks say.
+    /// Why the nftables fence is unavailable or limited.
     pub reason: Option<String>,
 }
 
-/// From the strongest to the weakest.
+/// Fencing mechanisms, from strongest to weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FenceStrength {
-    /// The kernel programs, at the deadline.
+    /// eBPF programs enforce the lease deadline.
     Programs,
-    /// Rules of `nf_tables`, at the deadline.
+    /// nftables rules enforce the lease deadline.
     Nftables,
-    /// The lifetime of the address on the interface, seconds later.
+    /// The address expires from the interface, seconds after the deadline.
     Lifetime,
-    /// Nothing.
     None,
 }
 
 /// An interface packets arrive on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UplinkStatus {
-    /// Interface name.
     pub name: String,
-    /// How arriving packets are handled.
     pub xdp: XdpMode,
-    /// How leaving packets are handled.
     pub egress: EgressMode,
-    /// Why it is not the best of the modes.
+    /// Why a fallback hook is used.
     pub reason: Option<String>,
 }
 
 /// An interface through which replies leave, but nothing arrives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplyDeviceStatus {
-    /// Interface name.
     pub name: String,
-    /// How leaving packets are handled.
     pub egress: EgressMode,
-    /// Why it is not the best of the modes.
+    /// Why a fallback hook is used.
     pub reason: Option<String>,
 }
 
-/// How arriving packets are handled.
+/// The hook that handles incoming packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum XdpMode {
-    /// In the driver.
+    /// XDP in the driver.
     Native,
-    /// In the network stack, slower.
+    /// XDP in the network stack, which is slower.
     Generic,
     /// At TC ingress instead of XDP.
     Tc,
-    /// By the kernel alone.
+    /// No ingress program is attached.
     None,
 }
 
-/// How leaving packets are handled.
+/// The hook that handles outgoing packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EgressMode {
-    /// By a program at TCX.
     Tcx,
-    /// By a program at a clsact qdisc.
     Clsact,
-    /// By the kernel alone.
+    /// No egress program is attached.
     None,
 }
 
-/// Another host that takes part.
+/// Another host that runs an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Its id.
     pub id: String,
-    /// The address of it that is asked.
+    /// The probed address.
     pub address: IpAddr,
-    /// How packets of that address's family get there from here.
+    /// The forwarding path for this address family.
     pub way: PeerWay,
-    /// Largest IP packet that fits on that way, in bytes, headers of a tunnel included.
+    /// The path MTU in bytes, including tunnel headers.
     pub mtu: Option<u32>,
-    /// Probes have shown that the network carries forwarded packets that way, and the peer's replies.
+    /// Probes have confirmed that the path carries forwarded packets and the peer's replies.
     #[serde(default)]
     pub verified: bool,
     /// The slower path that the network forces, with cause and remedy.
     #[serde(default)]
     pub degraded: Option<String>,
-    /// Why nothing is forwarded to it now.
+    /// Why no traffic is forwarded to the peer.
     pub reason: Option<String>,
-    /// Version of its kernel programs, where it has answered.
+    /// Version of the peer's eBPF programs, if it has answered a probe.
     pub version: Option<String>,
-    /// Time since it answered last.
+    /// Time since the last probe reply.
     pub answered_ms: Option<u64>,
 }
 
@@ -246,24 +223,23 @@ pub struct PeerStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PeerWay {
-    /// On a link that both are on.
+    /// Directly, on a shared link.
     Link,
     /// In a tunnel: behind a router, or where the link filters source addresses.
     Tunnel,
-    /// Not at all.
+    /// No forwarding path.
     None,
 }
 
 /// How processes of this host reach the virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientsStatus {
-    /// Whose sockets are meant, as configured: `host`, `all` or `none`.
+    /// The configured scope: `host`, `all` or `none`.
     pub processes: String,
-    /// How they get to a backend.
     pub way: ClientsWay,
-    /// The cgroup whose processes are led.
+    /// The cgroup whose sockets are redirected.
     pub cgroup: Option<String>,
-    /// Why they are not led, or what is not as configured.
+    /// Why redirection is off or differs from the configuration.
     pub reason: Option<String>,
 }
 
@@ -271,217 +247,197 @@ pub struct ClientsStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientsWay {
-    /// Led by programs on this host, when they connect or send.
+    /// eBPF programs redirect the socket on connect or send.
     Led,
-    /// Like any client of the network, through the owner.
+    /// Through the VIP's owner, like a remote client.
     Owner,
 }
 
-/// What the hosts have agreed on.
+/// This host's view of the Raft quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumStatus {
-    /// The part this host takes.
     pub role: QuorumRole,
-    /// Number of the election that made the leader whom this host follows.
+    /// The current Raft term.
     #[serde(default)]
     pub term: u64,
-    /// Id of the host that leads, as far as this one knows.
+    /// The leader's ID, if known.
     pub leader: Option<String>,
-    /// The hosts that take part.
+    /// The quorum members.
     pub hosts: Vec<QuorumHostStatus>,
     /// A change of the voters is under way.
     pub changing: bool,
-    /// VIPs that only this host's file names, or only the leader's.
+    /// VIPs configured on this host or on the leader, but not on both.
     pub differing: Vec<IpAddr>,
-    /// Hosts that only this host's file names, or that take part without being named there.
+    /// Hosts that are configured here but are not members, or the reverse.
     pub strangers: Vec<String>,
-    /// What keeps this host from taking part.
+    /// The error that keeps this host from participating.
     pub trouble: Option<String>,
 }
 
-/// A host that takes part.
+/// A quorum member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumHostStatus {
-    /// Its id.
     pub id: String,
-    /// Where the others reach it.
     pub addresses: Vec<SocketAddr>,
-    /// The part it takes.
     pub role: QuorumRole,
-    /// Its share of the virtual addresses, relative to the others'.
+    /// The host's relative share of the VIPs.
     pub weight: u32,
-    /// It is to hold none: `kube-vip drain`.
+    /// Set by `kube-vip drain`: the host may own no VIP.
     pub drained: bool,
-    /// The virtual addresses that are assigned to it.
+    /// The VIPs assigned to the host.
     pub assigned: Vec<IpAddr>,
 }
 
-/// What part a host takes.
+/// A host's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum QuorumRole {
-    /// It belongs to no cluster yet.
+    /// Not yet a member.
     Outside,
-    /// It follows without a vote.
+    /// A non-voting member.
     Learner,
-    /// It votes.
     Voter,
-    /// It leads.
     Leader,
 }
 
-/// What the hosts tell each other of connections.
+/// The state of flow replication between hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationStatus {
-    /// Whom this host tells.
+    /// The peers that this host replicates to.
     pub hosts: Vec<ReplicationHostStatus>,
-    /// Translated connections that it was told of, each time it was told of one.
+    /// NAT flow updates received.
     pub translations: u64,
-    /// Connections that are elsewhere though their slot leads here, each time it was told of one.
+    /// Updates received about strays: flows that hash to this host but are served by another.
     pub strays: u64,
-    /// What it was told and cannot use.
+    /// Received updates that were rejected.
     pub refused: u64,
-    /// Why it and the others do not find each other, where a Kubernetes Lease is all that they share.
+    /// Why peer discovery fails, with Lease election.
     #[serde(default)]
     pub trouble: Option<String>,
 }
 
-/// Another host, as it is told of connections.
+/// The progress of flow replication to one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationHostStatus {
-    /// Its id.
     pub id: String,
-    /// It answers.
+    /// The peer is responding.
     pub reached: bool,
-    /// Translated connections that it was told of, each time it was told of one.
+    /// NAT flow updates sent.
     pub translations: u64,
-    /// Strays, likewise.
+    /// Updates sent about strays: local flows that now hash to the peer.
     pub strays: u64,
-    /// Changes that it has yet to be told.
+    /// Updates waiting to be sent.
     pub behind: u64,
-    /// All translated connections are being gone through for it.
+    /// A full resync of NAT flows is in progress.
     pub sweeping: bool,
-    /// How long the last change took to be known there, or how old the oldest is that is not.
+    /// Latency of the last update, or age of the oldest unacknowledged one.
     pub lag_ms: u64,
 }
 
-/// A virtual address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VipStatus {
-    /// The address.
     pub address: IpAddr,
-    /// This host owns it.
+    /// This host owns the VIP.
     pub owned: bool,
-    /// Id of the host that owns it, where that is known.
+    /// The owner's ID, if known.
     pub owner: Option<String>,
-    /// It is a local address of this host.
+    /// The VIP is assigned to a local interface.
     pub held: bool,
-    /// The interface it belongs to; `none` where this host has none for it.
+    /// The VIP's interface, or `none`.
     pub interface: String,
-    /// The Kubernetes Lease that says who owns it, with its namespace, where one does.
+    /// `NAMESPACE/NAME` of the VIP's Lease, with Lease election.
     #[serde(default)]
     pub lease_name: Option<String>,
-    /// Its route by way of this host, where routers learn of it.
+    /// `None` unless the VIP is routed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<RouteStatus>,
-    /// By which right this host owns it.
     pub lease: Option<LeaseStatus>,
-    /// How often it has got another owner since the agent started, as far as this host knows.
+    /// Ownership changes observed since the agent started.
     #[serde(default)]
     pub transitions: u64,
-    /// How often this host has become its owner since then.
+    /// Number of times this host became the owner since the agent started.
     #[serde(default)]
     pub takeovers: u64,
-    /// Others that have said in the last ten minutes that it is at their place.
+    /// Address conflicts seen in the last ten minutes.
     #[serde(default)]
     pub conflicts: Vec<ConflictStatus>,
 }
 
-/// Somebody else's claim to a VIP.
+/// Another host's claim to a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictStatus {
-    /// The Ethernet address it is said to be at.
+    /// The claimant's MAC address.
     pub mac: String,
-    /// Id of the host that has that address, where it takes part.
+    /// The claimant's ID, if it is a peer.
     pub peer: Option<String>,
-    /// The interface it was heard on.
+    /// The interface that received the claim.
     pub interface: String,
-    /// How it was said: `ARP` or `neighbour discovery`.
+    /// The protocol: `ARP` or `neighbour discovery`.
     pub by: String,
-    /// Time since it was heard first.
+    /// Time since the claim was first seen.
     pub since_seconds: u64,
-    /// Time since it was heard last.
+    /// Time since the claim was last seen.
     pub heard_seconds: u64,
 }
 
-/// By which right this host owns a VIP.
+/// This host's lease on a VIP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
-    /// Number of the grant.
+    /// Sequence number of the ownership grant.
     pub epoch: u64,
-    /// Time until the programs fall silent by themselves; none if they never do.
+    /// Time until the lease expires in the kernel; `None` if it never does.
     pub remaining_ms: Option<u64>,
 }
 
 /// A balanced port.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FrontendStatus {
-    /// Its name in the configuration.
     pub name: String,
     /// Address clients connect to.
     pub address: IpAddr,
     /// Port clients connect to.
     pub port: u16,
-    /// `tcp` or `udp`.
+    /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// Packets that arrived for it on this host.
+    /// Packets received on this host.
     pub packets: u64,
-    /// Their bytes.
     pub bytes: u64,
-    /// Who serves it.
     pub backends: Vec<BackendStatus>,
 }
 
 /// A server behind a balanced port.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BackendStatus {
-    /// Where it listens.
     pub address: IpAddr,
-    /// Where it listens.
     pub port: u16,
-    /// Id of the host it runs on, where that takes part.
+    /// ID of the backend's host, if that runs an agent.
     pub node: Option<String>,
-    /// How packets get there from here.
+    /// Forwarding mode from this host.
     pub way: BackendWay,
-    /// Whether it gets new connections.
     pub state: BackendState,
-    /// Why it does not.
+    /// Why the backend is not ready.
     pub reason: Option<String>,
-    /// What this host's own checks say; none where there are none.
+    /// The local health check result; `None` without checks.
     pub health: Option<HealthStatus>,
-    /// Whether it is up by what the hosts have agreed on; none where each goes by its own checks.
+    /// Whether the hosts' shared health verdict is "up"; `None` if each host uses its own checks.
     #[serde(default)]
     pub agreed: Option<bool>,
-    /// Its share relative to the others', as configured.
     pub weight: u16,
-    /// Its share of new connections by weight, 0 to 1.
+    /// Fraction of new connections, 0 to 1.
     pub share: f64,
-    /// Packets sent to it by this host.
+    /// Packets that this host sent to the backend.
     pub packets: u64,
-    /// Their bytes.
     pub bytes: u64,
-    /// Packets it answered through this host.
+    /// Reply packets that passed through this host.
     pub reply_packets: u64,
-    /// Their bytes.
     pub reply_bytes: u64,
 }
 
-/// What this host's own checks say of a backend.
+/// The result of this host's health checks of a backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthStatus {
-    /// It serves.
     pub up: bool,
-    /// For so long it does, or does not.
+    /// Time since `up` last changed.
     pub for_seconds: u64,
     /// Why the last check failed, if it did.
     pub error: Option<String>,
@@ -491,25 +447,22 @@ pub struct HealthStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendWay {
-    /// It runs on this host.
+    /// Delivered locally.
     Here,
-    /// To the peer it runs on.
+    /// Forwarded to the peer that hosts the backend.
     Peer,
-    /// The same, in a tunnel because `forwardingMethod` asks for one.
+    /// Tunnelled to the backend's host, as set by `forwardingMethod`.
     Tunnel,
-    /// By address translation.
     Nat,
-    /// Not at all.
+    /// Unreachable.
     None,
 }
 
 /// Whether a backend gets new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackendState {
-    /// It does.
     #[serde(rename = "ready")]
     Ready,
-    /// It does not.
     #[serde(rename = "not ready")]
     NotReady,
 }

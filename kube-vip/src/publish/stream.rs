@@ -1,4 +1,4 @@
-//! A status of thousands of Services, as JSON that neither the agent nor the command holds whole.
+//! Streams a large status as JSON, so that neither the agent nor the CLI holds all of it in memory.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -15,29 +15,26 @@ use super::request::Answer;
 use super::services::ServiceStatus;
 use super::status::{FrontendStatus, Status, VipStatus};
 
-/// The place of the long lists in a status without them. No JSON string has quotes like these.
+/// Marks where the long lists are spliced in. Its unescaped quotes cannot occur inside a JSON string.
 const LISTS: &str = r#""vips":[],"services":[],"frontends":[]"#;
 
-/// The reader may be a person at a pager.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Generous, because the output may be piped to a pager.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A list, some entries at a time.
+/// A list streamed in chunks.
 pub type Parts<T> = BoxStream<'static, Vec<T>>;
 
-/// A [`Status`] whose long lists are yet to be made.
+/// A [`Status`] whose long lists are built lazily.
 pub struct LongStatus {
-    /// All but these lists, which are empty here.
+    /// The status with empty `vips`, `services` and `frontends`.
     pub head: Status,
-    /// [`Status::vips`].
     pub vips: Parts<VipStatus>,
-    /// [`Status::services`].
     pub services: Parts<ServiceStatus>,
-    /// [`Status::frontends`].
     pub frontends: Parts<FrontendStatus>,
 }
 
 impl LongStatus {
-    /// Writes the same bytes as [`Answer::Status`] of the whole would have.
+    /// Writes the same bytes as serializing the complete [`Answer::Status`].
     pub(super) async fn write(self, out: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let text = serde_json::to_string(&Answer::Status(Box::new(self.head)))?;
         let (before, after) = text.split_once(LISTS).ok_or(io::ErrorKind::InvalidData)?;
@@ -67,7 +64,7 @@ async fn write_list<T: Serialize>(
 }
 
 async fn write(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
-    timeout(PATIENCE, out.write_all(bytes)).await?
+    timeout(WRITE_TIMEOUT, out.write_all(bytes)).await?
 }
 
 /// Copies the status in an agent's answer to `out`, indented. The inner error is the agent's refusal.
@@ -88,7 +85,7 @@ impl<'de, W: Write> Visitor<'de> for Copier<W> {
         match answer.next_key::<String>()?.as_deref() {
             Some("status") => answer.next_value_seed(self).map(Ok),
             Some("refused") => answer.next_value().map(Err),
-            _ => Err(A::Error::custom("it answers something else")),
+            _ => Err(A::Error::custom("unexpected response type")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The status as people read it.
+//! Renders the status as text tables.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -60,7 +60,7 @@ fn head(out: &mut String, status: &Status, style: Style) {
         balancer(out, data_plane);
         said_before = data_plane.reason.as_deref();
     }
-    // The same reason once is enough.
+    // Do not repeat the data plane's reason on every line.
     let reason =
         |reason: &'_ Option<String>| reason.clone().filter(|it| Some(&**it) != said_before);
     for uplink in &status.uplinks {
@@ -70,15 +70,15 @@ fn head(out: &mut String, status: &Status, style: Style) {
             XdpMode::Tc => "TC ingress",
             XdpMode::None => "no XDP",
         };
-        let said = format!("{xdp}, {}", egress(uplink.egress));
-        interface(out, &uplink.name, &said, reason(&uplink.reason).as_deref());
+        let summary = format!("{xdp}, {}", egress(uplink.egress));
+        interface(out, &uplink.name, &summary, reason(&uplink.reason).as_deref());
     }
     if let Some(FenceStatus { strength, reason }) = &status.fence {
         interface(out, "fence", fence(*strength), reason.as_deref());
     }
     for device in &status.reply_devices {
-        let said = format!("replies only, {}", egress(device.egress));
-        interface(out, &device.name, &said, reason(&device.reason).as_deref());
+        let summary = format!("replies only, {}", egress(device.egress));
+        interface(out, &device.name, &summary, reason(&device.reason).as_deref());
     }
     clients(
         out,
@@ -86,47 +86,47 @@ fn head(out: &mut String, status: &Status, style: Style) {
     );
     if let Some(KubernetesStatus { server, lease, .. }) = &status.kubernetes {
         let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
-        let server = server.as_deref().unwrap_or("nothing says where the API server is");
+        let server = server.as_deref().unwrap_or("API server address unknown");
         let _ = writeln!(out, "Kubernetes: {server}{lease}");
     }
     if let Some(agreed) = &status.quorum {
         out.push_str(&quorum(agreed, style));
     }
-    if let Some(told) = &status.replication {
-        replication(out, told, style);
+    if let Some(progress) = &status.replication {
+        replication(out, progress, style);
     }
     if let Some(reason) = &status.config.refused {
         let refused = not_ready("refused").paint(style);
-        let _ = writeln!(out, "The newest {} is {refused}: {reason}", status.config.path);
+        let _ = writeln!(out, "configuration {} {refused}: {reason}", status.config.path);
     }
     out.push('\n');
 }
 
-/// Who balances, where that is not the kernel programs.
+/// Describes the data plane, unless it is eBPF.
 fn balancer(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
-    let said = match kind {
+    let summary = match kind {
         DataPlaneKind::Programs => return,
-        DataPlaneKind::Nftables => "nftables balances, by address translation",
-        DataPlaneKind::None => "nothing is balanced",
+        DataPlaneKind::Nftables => "nftables NAT",
+        DataPlaneKind::None => "no load balancing",
     };
-    interface(out, "data plane", said, reason.as_deref());
+    interface(out, "data plane", summary, reason.as_deref());
     if let Some(remedy) = remedy {
-        let _ = writeln!(out, "data plane: to have kernel programs, {remedy}");
+        let _ = writeln!(out, "data plane: to enable eBPF, {remedy}");
     }
 }
 
-/// What silences this host when its agent hangs or is killed, and when.
+/// Describes the fencing mechanism and when it takes effect.
 fn fence(strength: FenceStrength) -> &'static str {
     match strength {
-        FenceStrength::Programs => "kernel programs, at the lease's end",
-        FenceStrength::Nftables => "nftables, at the lease's end",
-        FenceStrength::Lifetime => "lifetime of the address, seconds late",
+        FenceStrength::Programs => "eBPF, at lease expiry",
+        FenceStrength::Nftables => "nftables, at lease expiry",
+        FenceStrength::Lifetime => "address lifetime, seconds after lease expiry",
         FenceStrength::None => "none",
     }
 }
 
-fn interface(out: &mut String, name: &str, said: &str, reason: Option<&str>) {
-    let _ = write!(out, "{name}: {said}");
+fn interface(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
+    let _ = write!(out, "{name}: {summary}");
     if let Some(reason) = reason {
         let _ = write!(out, " ({reason})");
     }
@@ -135,8 +135,8 @@ fn interface(out: &mut String, name: &str, said: &str, reason: Option<&str>) {
 
 fn clients(out: &mut String, clients: &ClientsStatus) {
     let way = match (clients.way, clients.processes.as_str()) {
-        (ClientsWay::Led, "all") => "led to backends, in all network namespaces",
-        (ClientsWay::Led, _) => "led to backends",
+        (ClientsWay::Led, "all") => "redirected to backends, in all network namespaces",
+        (ClientsWay::Led, _) => "redirected to backends",
         (ClientsWay::Owner, _) => "through the owner",
     };
     let _ = write!(out, "clients on this host: {way}");
@@ -146,40 +146,40 @@ fn clients(out: &mut String, clients: &ClientsStatus) {
     out.push('\n');
 }
 
-/// Who votes and who leads, on one line, and what is wrong with that on further ones.
+/// Renders a line with the leader and members, then a line for each problem.
 fn quorum(quorum: &QuorumStatus, style: Style) -> String {
     let QuorumStatus { role, leader, hosts, changing, differing, strangers, trouble, .. } = quorum;
-    let said = match role {
-        QuorumRole::Leader => "this host leads".to_owned(),
-        QuorumRole::Outside => not_ready("this host belongs to no cluster yet").paint(style),
+    let summary = match role {
+        QuorumRole::Leader => "this host is the leader".to_owned(),
+        QuorumRole::Outside => not_ready("this host is not a member yet").paint(style),
         QuorumRole::Learner | QuorumRole::Voter => match leader {
-            Some(leader) => format!("{leader} leads"),
-            None => not_ready("nobody leads").paint(style),
+            Some(leader) => format!("leader {leader}"),
+            None => not_ready("no leader").paint(style),
         },
     };
-    let mut text = format!("quorum: {said}");
+    let mut text = format!("quorum: {summary}");
     let named = |is_meant: &dyn Fn(&&QuorumHostStatus) -> bool| -> Vec<&str> {
         hosts.iter().filter(is_meant).map(|host| host.id.as_str()).collect()
     };
     let voters = named(&|host| matches!(host.role, QuorumRole::Voter | QuorumRole::Leader));
     let learners = named(&|host| host.role == QuorumRole::Learner);
     let drained = named(&|host| host.drained);
-    for (hosts, what) in [(voters, "vote"), (learners, "without a vote"), (drained, "drained")] {
+    for (hosts, what) in [(voters, "voters"), (learners, "learners"), (drained, "drained")] {
         if !hosts.is_empty() {
-            let _ = write!(text, "; {} {what}", hosts.join(" "));
+            let _ = write!(text, "; {what} {}", hosts.join(" "));
         }
     }
     if *changing {
-        text.push_str("; the voters are being changed");
+        text.push_str("; membership change in progress");
     }
     text.push('\n');
     if !differing.is_empty() {
         let all: Vec<_> = differing.iter().map(ToString::to_string).collect();
-        let _ = writeln!(text, "quorum: the hosts' files differ: {} not in all", all.join(", "));
+        let _ = writeln!(text, "quorum: VIPs not configured on all hosts: {}", all.join(", "));
     }
     if !strangers.is_empty() {
         let all = strangers.join(", ");
-        let _ = writeln!(text, "quorum: {all}: in this host's file or taking part, not both");
+        let _ = writeln!(text, "quorum: {all}: membership differs from this host's configuration");
     }
     if let Some(trouble) = trouble {
         let _ = writeln!(text, "quorum: {}", not_ready(trouble).paint(style));
@@ -187,26 +187,26 @@ fn quorum(quorum: &QuorumStatus, style: Style) -> String {
     text
 }
 
-/// Whether the other hosts know of the connections here, in time.
-fn replication(out: &mut String, told: &ReplicationStatus, style: Style) {
-    if let Some(trouble) = &told.trouble {
-        let nobody = not_ready("nobody is told").paint(style);
-        let _ = writeln!(out, "connections told: {nobody}: {trouble}");
+/// Renders the flow replication lag for each peer.
+fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
+    if let Some(trouble) = &progress.trouble {
+        let state = not_ready("unavailable").paint(style);
+        let _ = writeln!(out, "flow replication: {state}: {trouble}");
         return;
     }
-    if told.hosts.is_empty() {
+    if progress.hosts.is_empty() {
         return;
     }
     let of = |host: &ReplicationHostStatus| {
         let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
         match (reached, behind) {
-            (false, _) => not_ready(&format!("{id} is not reached")).paint(style),
+            (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
             (true, 0) => format!("{id} within {lag_ms} ms"),
             (true, behind) => format!("{id} {behind} behind, {lag_ms} ms"),
         }
     };
-    let hosts: Vec<_> = told.hosts.iter().map(of).collect();
-    let _ = writeln!(out, "connections told: {}", hosts.join(", "));
+    let hosts: Vec<_> = progress.hosts.iter().map(of).collect();
+    let _ = writeln!(out, "flow replication: {}", hosts.join(", "));
 }
 
 fn egress(mode: EgressMode) -> &'static str {
@@ -223,7 +223,7 @@ fn vips(out: &mut String, status: &Status, style: Style) {
         let lease = match &vip.lease {
             None => "-".to_owned(),
             Some(lease) => match lease.remaining_ms {
-                None => format!("epoch {}, without end", lease.epoch),
+                None => format!("epoch {}, no expiry", lease.epoch),
                 Some(left) => {
                     format!("epoch {}, {}.{} s left", lease.epoch, left / 1000, left % 1000 / 100)
                 }
@@ -255,10 +255,10 @@ fn vips(out: &mut String, status: &Status, style: Style) {
     for (vip, conflict) in conflicts {
         let ConflictStatus { mac, peer, interface, by, heard_seconds, .. } = conflict;
         let who = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
-        let said = not_ready("conflict").paint(style);
+        let summary = not_ready("conflict").paint(style);
         let _ = writeln!(
             out,
-            "{said}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
+            "{summary}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
             vip.address
         );
     }
@@ -268,7 +268,7 @@ fn vips(out: &mut String, status: &Status, style: Style) {
 }
 
 fn peers(out: &mut String, status: &Status, style: Style) {
-    let mut table = Table::new(&["PEER", "ADDRESS", "WAY", "MTU", "VERSION", "ANSWERED", ""]);
+    let mut table = Table::new(&["PEER", "ADDRESS", "PATH", "MTU", "VERSION", "ANSWERED", ""]);
     for peer in &status.peers {
         let way = match peer.way {
             PeerWay::Link => "link",
@@ -293,7 +293,7 @@ fn peers(out: &mut String, status: &Status, style: Style) {
     table.print(out, style);
 }
 
-/// Each with its first address; further ones, and what is wrong, stand below.
+/// Renders a row per Service. Further addresses and problems go on continuation rows.
 fn services(out: &mut String, status: &Status, style: Style) {
     let count = counter(status);
     let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
@@ -335,7 +335,7 @@ fn services(out: &mut String, status: &Status, style: Style) {
 fn frontends(out: &mut String, status: &Status, style: Style) {
     let count = counter(status);
     let mut columns =
-        vec!["FRONTEND", "ADDRESS", "NODE", "WAY", "STATE", "HEALTH", "SHARE", "PACKETS"];
+        vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
     if style.wide {
         columns.extend(["BYTES", "REPLIES", "REPLY BYTES", "WEIGHT"]);
     }
@@ -368,7 +368,7 @@ fn frontends(out: &mut String, status: &Status, style: Style) {
     table.print(out, style);
 }
 
-/// Only the kernel programs count packets.
+/// Returns the formatter for packet counts, which only the eBPF data plane has.
 fn counter(status: &Status) -> fn(u64) -> Cell {
     match &status.data_plane {
         Some(it) if it.kind != DataPlaneKind::Programs => |_| Cell::right(&"-"),
@@ -452,7 +452,7 @@ fn proxies(out: &mut String, proxies: &[ProxyStatus], style: Style) {
     table.print(out, style);
 }
 
-/// What the hosts have agreed on, and what this one sees where that is something else.
+/// Renders the shared health verdict, and the local result if it differs.
 fn agreed(backend: &BackendStatus) -> Cell {
     match (backend.agreed, backend.health.as_ref()) {
         (Some(agreed), Some(seen)) if seen.up != agreed => {
@@ -503,7 +503,7 @@ mod tests {
         status.data_plane = Some(DataPlaneStatus { kind: DataPlaneKind::Nftables, reason, remedy });
         let text = render(&status, Style::default());
         assert_eq!(text.matches("capability BPF").count(), 1, "{text}");
-        assert!(text.contains("data plane: to have kernel programs, grant it\n"), "{text}");
+        assert!(text.contains("data plane: to enable eBPF, grant it\n"), "{text}");
         assert!(!text.contains("1204"), "nobody has counted: {text}");
     }
 
@@ -512,13 +512,13 @@ mod tests {
         let expected = "\
 n1: ready (instance default, pid 1, version 0.1.0)
 eth0: native XDP, tcx
-fence: kernel programs, at the lease's end
-clients on this host: led to backends
+fence: eBPF, at lease expiry
+clients on this host: redirected to backends
 Kubernetes: https://10.77.0.11:6443/
-quorum: n2 leads; n1 n2 vote; n3 without a vote; n2 drained
-quorum: the hosts' files differ: 10.77.0.101 not in all
-quorum: n4: in this host's file or taking part, not both
-connections told: n2 3 behind, 12 ms, n3 is not reached
+quorum: leader n2; voters n1 n2; learners n3; drained n2
+quorum: VIPs not configured on all hosts: 10.77.0.101
+quorum: n4: membership differs from this host's configuration
+flow replication: n2 3 behind, 12 ms, n3 unreachable
 
 VIP          OWNER    HERE   INTERFACE  LEASE
 10.77.0.100  n1       owned  eth0       epoch 1, 2.5 s left
@@ -526,7 +526,7 @@ fd77::100    unknown  -      eth0       -
 
 conflict: 02:00:00:00:00:09 on eth0 claims 10.77.0.100 by ARP, last 3 s ago
 
-PEER  ADDRESS     WAY      MTU  VERSION  ANSWERED
+PEER  ADDRESS     PATH     MTU  VERSION  ANSWERED
 n2    10.77.0.12  link    1500  0.1.0    0.4 s ago
 n3    10.78.0.13  tunnel  1400  -        -          the agent of n3 has been stopped
 
@@ -535,7 +535,7 @@ shop/web  10.77.0.110  n2     80/tcp 80/udp  Cluster  1 on n1, 2 on n3       40
           fd77::110
 shop/db   -            -      -              Local    -                       0  it has no address yet
 
-FRONTEND  ADDRESS             NODE  WAY   STATE      HEALTH            SHARE  PACKETS
+FRONTEND  ADDRESS             NODE  PATH  STATE      HEALTH            SHARE  PACKETS
 web       10.77.0.100:80/tcp                                                     1204
             10.77.0.11:8080   n1    here  ready      up 1h             50.0%      602
             10.77.0.12:8080   n2    -     not ready  up, here down 9s   0.0%        0  nobody answers for it
@@ -589,7 +589,7 @@ app    10.77.0.100:8000/http         listening                     3      1000  
         let text = render(&status, Style::default());
         assert!(text.starts_with("n1: not ready"), "{text}");
         assert!(
-            text.contains("\nThe newest /etc/kube-vip/config.yaml is refused: config.yaml, line 3")
+            text.contains("\nconfiguration /etc/kube-vip/config.yaml refused: config.yaml, line 3")
         );
     }
 }

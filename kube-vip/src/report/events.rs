@@ -1,4 +1,4 @@
-//! What becomes of virtual IPs and Services, as events of the Kubernetes API: each thing is told once.
+//! Generates Kubernetes events for VIP and Service changes, once per change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,25 +14,25 @@ use crate::config::{Service, Trouble};
 use crate::observe::conflicts::Claim;
 use crate::plan::{Desired, Vip};
 
-/// A trouble that ends within this time is not told: at first most Services wait for an address, or for Pods.
-const SETTLED: Duration = Duration::from_secs(3);
+/// Shorter problems are not reported, since most new Services briefly wait for an address or Pods.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// So many addresses are named in one event.
-const NAMED: usize = 16;
+/// Maximum number of addresses listed in one event.
+const MAX_LISTED_ADDRESSES: usize = 16;
 
-/// What was told last.
-pub(super) struct Chronicle {
+/// The last reported state, used to detect changes.
+pub(super) struct EventState {
     node: String,
     vips: CowMap<IpAddr, Vip>,
     services: CowMap<Name, Arc<Service>>,
-    /// Of those Services that have any.
-    troubles: BTreeMap<Name, Troubles>,
+    /// Current problems by Service.
+    troubles: BTreeMap<Name, Problems>,
 }
 
-/// Since when there is one that is yet to be told.
-type Troubles = BTreeMap<Trouble, Option<Instant>>;
+/// When each problem began; `None` once it has been reported.
+type Problems = BTreeMap<Trouble, Option<Instant>>;
 
-impl Chronicle {
+impl EventState {
     pub(super) fn new(node: &str) -> Self {
         Self {
             node: node.to_owned(),
@@ -42,28 +42,28 @@ impl Chronicle {
         }
     }
 
-    /// Tells what is new. `leaving`: this node gives up what it owns, and means to. A trouble that `tell` does
-    /// not take is told another time.
+    /// Emits events for changes. `leaving` means that VIPs are being released for shutdown. If `emit` returns `false`
+    /// for a Service problem, it is retried later.
     pub(super) fn follow(
         &mut self,
         desired: &Desired,
         leaving: bool,
         now: Instant,
-        mut tell: impl FnMut(Event) -> bool,
+        mut emit: impl FnMut(Event) -> bool,
     ) {
         let (vips, news) = (&desired.dataplane.vips, &desired.news);
         let before = std::mem::replace(&mut self.vips, vips.clone());
         let services = std::mem::replace(&mut self.services, news.clone());
-        // What nobody is to own any more is not lost.
+        // A VIP removed from the configuration does not count as lost.
         let moved = before.changes(vips).filter(|it| it.new.is_some()).map(|it| *it.key);
         let moved = moved.filter(|vip| owns(&before, vip) != owns(vips, vip));
         let (taken, lost): (BTreeSet<_>, BTreeSet<_>) = moved.partition(|vip| owns(vips, vip));
         for event in changes(&lost, &taken, leaving) {
-            tell(event);
+            emit(event);
         }
         let changed = services.changes(news).map(|it| it.key.clone());
         let mut names: BTreeSet<Name> = changed.chain(self.troubles.keys().cloned()).collect();
-        // A new address belongs to Services that have changed. Any other may be anybody's.
+        // A new VIP belongs to a changed Service. Any other acquired VIP requires checking all Services.
         let of_changed = names.iter().filter_map(|name| news.get(name)).flat_map(|it| &it.vips);
         let of_changed: BTreeSet<&IpAddr> = of_changed.collect();
         if taken.iter().any(|vip| before.contains_key(vip) || !of_changed.contains(vip)) {
@@ -75,44 +75,44 @@ impl Chronicle {
                 if let Some(event) =
                     last.filter(|_| leaving).and_then(|it| self.released(it, &before))
                 {
-                    tell(event);
+                    emit(event);
                 }
                 continue;
             };
             let last = last.filter(|last| last.uid == service.uid);
-            let was_told =
+            let was_reported =
                 |vip: &IpAddr| owns(&before, vip) && last.is_some_and(|it| it.vips.contains(vip));
             let here = || service.vips.iter().filter(|vip| owns(vips, vip));
-            if here().any(|vip| !was_told(vip)) {
+            if here().any(|vip| !was_reported(vip)) {
                 let (about, reason) = (about(service), "VirtualIPTaken");
-                let note = format!("node {} answers for {} now", self.node, named(here()));
-                tell(Event { about, warning: false, reason, action: "TakeOver", note });
+                let note = format!("node {} now owns {}", self.node, named(here()));
+                emit(Event { about, warning: false, reason, action: "TakeOver", note });
             }
             let troubles = troubles.filter(|_| last.is_some()).unwrap_or_default();
-            let left = follow_troubles(troubles, service, now, &mut tell);
+            let left = report_problems(troubles, service, now, &mut emit);
             if !left.is_empty() {
                 self.troubles.insert(name.clone(), left);
             }
         }
     }
 
-    /// That this node gives up those addresses of a Service that it owned `before`, if there are any.
+    /// The release event for a Service, if this node owned any of its VIPs `before`.
     fn released(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
         let mut were_here = service.vips.iter().filter(|vip| owns(before, vip)).peekable();
         were_here.peek()?;
         let (about, reason) = (about(service), "VirtualIPReleased");
         let (node, vips) = (&self.node, named(were_here));
-        let note = format!("node {node} gives up {vips}, as kube-vip ends there");
+        let note = format!("node {node} released {vips} because kube-vip is shutting down");
         Some(Event { about, warning: false, reason, action: "Release", note })
     }
 
-    /// How long nothing has to happen until there is something to tell.
+    /// Time until the next pending problem is due to be reported.
     pub(super) fn settles_in(&self, now: Instant) -> Option<Duration> {
         let troubles = self.troubles.values().flat_map(|troubles| troubles.values().flatten());
-        troubles.map(|since| (*since + SETTLED).duration_since(now)).min()
+        troubles.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
 
-    /// Somebody else's claim to a VIP, where this node owns that.
+    /// Events for an address conflict; empty unless this node owns the VIP.
     pub(super) fn conflict(&self, claim: &Claim) -> Vec<Event> {
         let Claim { address, mac, interface, by } = claim;
         if !owns(&self.vips, address) {
@@ -138,22 +138,22 @@ fn about(service: &Service) -> Subject {
     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) }
 }
 
-/// Tells what has troubled a Service for long enough. Returns what troubles it.
-fn follow_troubles(
-    mut known: Troubles,
+/// Emits events for problems that outlast the grace period. Returns the Service's current problems.
+fn report_problems(
+    mut known: Problems,
     service: &Service,
     now: Instant,
-    tell: &mut impl FnMut(Event) -> bool,
-) -> Troubles {
+    emit: &mut impl FnMut(Event) -> bool,
+) -> Problems {
     known.retain(|trouble, _| service.troubles.contains(trouble));
     for trouble in &service.troubles {
         let since = known.entry(trouble.clone()).or_insert(Some(now));
-        if since.is_none_or(|since| now.duration_since(since) < SETTLED) {
+        if since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
             continue;
         }
         let (about, note) = (about(service), trouble.text.clone());
         let (warning, reason) = (!trouble.waits, trouble.reason);
-        if tell(Event { about, warning, reason, action: "Serve", note }) {
+        if emit(Event { about, warning, reason, action: "Serve", note }) {
             *since = None;
         }
     }
@@ -162,7 +162,7 @@ fn follow_troubles(
 
 fn named<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let mut addresses = addresses.into_iter();
-    let all: Vec<String> = addresses.by_ref().take(NAMED).map(ToString::to_string).collect();
+    let all: Vec<String> = addresses.by_ref().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
     match addresses.count() {
         0 => all.join(", "),
         more => format!("{} and {more} more", all.join(", ")),
@@ -176,14 +176,14 @@ fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> 
     let about = Subject::Node;
     if !gone.is_empty() {
         let (warning, reason, note) = if leaving {
-            (false, "VirtualIPReleased", format!("gave up {gone}, as kube-vip ends here"))
+            (false, "VirtualIPReleased", format!("released {gone} because kube-vip is shutting down"))
         } else {
-            (true, "VirtualIPLost", format!("does not own {gone} any more"))
+            (true, "VirtualIPLost", format!("lost ownership of {gone}"))
         };
         events.push(Event { about: about.clone(), warning, reason, action: "Release", note });
     }
     if !new.is_empty() {
-        let (reason, note) = ("VirtualIPTaken", format!("owns {new} now"));
+        let (reason, note) = ("VirtualIPTaken", format!("now owns {new}"));
         events.push(Event { about, warning: false, reason, action: "TakeOver", note });
     }
     events
@@ -199,14 +199,14 @@ mod tests {
         let set = |addresses: &[&str]| addresses.iter().map(|it| it.parse().unwrap()).collect();
         let told = |before: &[&str], now: &[&str], leaving| {
             let events = changes(&set(before), &set(now), leaving);
-            let tell = |it: Event| (it.reason, it.warning, it.note);
-            events.into_iter().map(tell).collect::<Vec<_>>()
+            let emit = |it: Event| (it.reason, it.warning, it.note);
+            events.into_iter().map(emit).collect::<Vec<_>>()
         };
         let both = ["10.0.0.9", "fd00::9"];
-        let taken = "owns 10.0.0.9, fd00::9 now".to_owned();
+        let taken = "now owns 10.0.0.9, fd00::9".to_owned();
         assert_eq!(told(&[], &both, false), [("VirtualIPTaken", false, taken)]);
         assert_eq!(told(&both, &both, false), []);
-        let lost = "does not own 10.0.0.9, fd00::9 any more".to_owned();
+        let lost = "lost ownership of 10.0.0.9, fd00::9".to_owned();
         assert_eq!(told(&both, &[], false), [("VirtualIPLost", true, lost)]);
         assert!(matches!(told(&both, &[], true)[..], [("VirtualIPReleased", false, _)]));
     }
@@ -240,9 +240,9 @@ mod tests {
         Name { namespace: "shop".into(), name: format!("web{number}").into() }
     }
 
-    /// What is told of Services at one moment, while so much is taken.
-    fn tell(
-        chronicle: &mut Chronicle,
+    /// Returns the Service events emitted at `now`, accepting up to `most`.
+    fn emit(
+        event_state: &mut EventState,
         all: &[Service],
         (now, most): (Instant, usize),
         leaving: bool,
@@ -256,7 +256,7 @@ mod tests {
         let vips = vips.map(|vip| (*vip, Vip { grant, ..Vip::default() }));
         desired.dataplane.vips = vips.collect();
         let mut told = Vec::new();
-        chronicle.follow(&desired, leaving, now, |event| {
+        event_state.follow(&desired, leaving, now, |event| {
             let takes = told.len() < most && event.about != Subject::Node;
             told.extend(takes.then_some((event.reason, event.warning)));
             takes
@@ -266,10 +266,10 @@ mod tests {
 
     #[test]
     fn what_becomes_of_a_service_is_told_once() {
-        let (mut chronicle, start) = (Chronicle::new("n1"), Instant::now());
+        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let mut at = |seconds, news: &[Service], leaving| {
             let now = start + Duration::from_secs(seconds);
-            tell(&mut chronicle, news, (now, usize::MAX), leaving)
+            emit(&mut event_state, news, (now, usize::MAX), leaving)
         };
         let waits = news("1", &[], &[("NoEndpoints", true)]);
         let wrong = news("1", &["10.0.0.9"], &[("PortTaken", false)]);
@@ -290,23 +290,23 @@ mod tests {
 
     #[test]
     fn a_trouble_is_told_as_soon_as_it_has_lasted() {
-        let (mut chronicle, start) = (Chronicle::new("n1"), Instant::now());
-        assert_eq!(chronicle.settles_in(start), None);
+        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
+        assert_eq!(event_state.settles_in(start), None);
         let wrong = [news("1", &[], &[("AddressRefused", false)])];
-        tell(&mut chronicle, &wrong, (start, 1), false);
-        assert_eq!(chronicle.settles_in(start), Some(SETTLED));
-        assert_eq!(tell(&mut chronicle, &wrong, (start + SETTLED, 1), false).len(), 1);
-        assert_eq!(chronicle.settles_in(start + SETTLED), None);
+        emit(&mut event_state, &wrong, (start, 1), false);
+        assert_eq!(event_state.settles_in(start), Some(GRACE_PERIOD));
+        assert_eq!(emit(&mut event_state, &wrong, (start + GRACE_PERIOD, 1), false).len(), 1);
+        assert_eq!(event_state.settles_in(start + GRACE_PERIOD), None);
     }
 
     #[test]
     fn troubles_of_many_services_are_told_bit_by_bit() {
-        let (mut chronicle, start) = (Chronicle::new("n1"), Instant::now());
+        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
         let many = vec![news("1", &[], &[("AddressRefused", false)]); 1000];
         let mut told = Vec::new();
         for seconds in 0..30 {
             let now = start + Duration::from_secs(seconds);
-            told.push(tell(&mut chronicle, &many, (now, 100), false).len());
+            told.push(emit(&mut event_state, &many, (now, 100), false).len());
         }
         assert!(told.iter().all(|count| *count <= 100));
         assert_eq!(told.iter().sum::<usize>(), many.len());
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn a_claim_is_told_of_the_services_at_the_address() {
-        let (mut chronicle, now) = (Chronicle::new("n1"), Instant::now());
+        let (mut event_state, now) = (EventState::new("n1"), Instant::now());
         let services = ["10.0.0.9", "10.0.0.8"].map(|vip| news("1", &[vip], &[]));
         let claim = |last| Claim {
             address: [10, 0, 0, last].into(),
@@ -322,9 +322,9 @@ mod tests {
             interface: "eth0".to_owned(),
             by: "ARP",
         };
-        assert!(chronicle.conflict(&claim(8)).is_empty(), "nobody owns it here");
-        tell(&mut chronicle, &services, (now, usize::MAX), false);
-        let about: Vec<_> = chronicle.conflict(&claim(8)).into_iter().map(|it| it.about).collect();
+        assert!(event_state.conflict(&claim(8)).is_empty(), "nobody owns it here");
+        emit(&mut event_state, &services, (now, usize::MAX), false);
+        let about: Vec<_> = event_state.conflict(&claim(8)).into_iter().map(|it| it.about).collect();
         let service = Subject::Service { name: name(1), uid: "1".into() };
         assert_eq!(about, [Subject::Node, service]);
     }

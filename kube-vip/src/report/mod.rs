@@ -1,4 +1,4 @@
-//! Driver: what the Kubernetes API is told. Events, the statuses of Services, and the owner's label.
+//! Writes events, Service statuses and Node labels to the Kubernetes API.
 
 mod egress;
 mod events;

@@ -10,10 +10,10 @@ use tracing::{info, warn};
 use crate::plan;
 use crate::view::{Probe, View};
 
-/// One filter degrades the paths to all peers within this time, which makes one event.
+/// Paths that degrade within this time share one event, since one network filter usually affects all peers.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// What has been reported of degraded paths.
+/// Tracks which degraded paths have been reported.
 #[derive(Default)]
 pub struct PathEvents {
     /// The description of each degraded path, by peer.
@@ -31,7 +31,7 @@ impl PathEvents {
             let mut probes = peer.addresses.iter().filter_map(|it| view.probes.get(it));
             let answers = probes.all(|it| matches!(it, Probe::Answered(_)));
             let of = |v4| plan::degradation(&view.probes, peer, v4);
-            // A path does not recover by its peer going down.
+            // Keep a path degraded while its peer is down.
             let current = of(true).or_else(|| of(false)).or(before.filter(|_| !answers).cloned());
             match &current {
                 _ if current.as_ref() == before => {}

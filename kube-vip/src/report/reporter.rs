@@ -1,4 +1,4 @@
-//! The writers to the API, fed from the plan.
+//! Feeds each plan to the background writers of events, statuses and labels.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::egress::EgressEvents;
-use super::events::Chronicle;
+use super::events::EventState;
 use super::sessions::SessionEvents;
 use crate::announce::bgp::SessionReport;
 use crate::config::{Config, Network};
@@ -28,13 +28,13 @@ pub struct Reporter {
     label: Option<Label>,
     service_labels: Option<ServiceLabels>,
     statuses: Option<Statuses<Status>>,
-    chronicle: Chronicle,
+    event_state: EventState,
     sessions: SessionEvents,
     egress: EgressEvents,
 }
 
 impl Reporter {
-    /// `services` are the Services as the API has them, where this agent follows any.
+    /// Starts the writers. `services` is the Service watch, if Services are enabled.
     pub fn start(
         manager: &Manager,
         server: &Access,
@@ -52,13 +52,13 @@ impl Reporter {
             label: manager.label_node.then(|| Label::start(server.clone(), node)),
             service_labels,
             statuses: services.map(|services| Statuses::start(server.clone(), node, services)),
-            chronicle: Chronicle::new(node),
+            event_state: EventState::new(node),
             sessions: SessionEvents::default(),
             egress: EgressEvents::default(),
         }
     }
 
-    /// Tells what has changed. `leaving`: this node gives up what it owns, and means to.
+    /// Reports a plan's changes. `leaving` means that VIPs are being released for shutdown.
     pub(crate) fn apply(&mut self, view: &View, desired: &Desired, leaving: bool) {
         if let Some(labels) = &self.service_labels {
             labels.set(plan::service_labels(view, desired));
@@ -71,10 +71,10 @@ impl Reporter {
             statuses.set(&desired.statuses);
         }
         let events = &self.events;
-        self.chronicle.follow(desired, leaving, Instant::now(), |event| events.tell(event));
+        self.event_state.follow(desired, leaving, Instant::now(), |event| events.tell(event));
     }
 
-    /// Tells of BGP sessions that have come up or failed.
+    /// Reports BGP sessions that have come up or failed.
     pub(crate) fn sessions(&mut self, reports: &[SessionReport]) {
         for event in self.sessions.follow(reports) {
             self.events.tell(event);
@@ -118,30 +118,30 @@ impl Reporter {
         self.events.tell(event);
     }
 
-    /// How long nothing has to happen until there is something to tell.
+    /// Time until the next pending Service problem is due to be reported.
     pub(crate) fn settles_in(&self, now: Instant) -> Option<Duration> {
-        self.chronicle.settles_in(now)
+        self.event_state.settles_in(now)
     }
 
-    /// Tells of somebody else's claim to a VIP that this node owns.
+    /// Reports an address conflict on a VIP that this node owns.
     pub(crate) fn conflict(&self, claim: &Claim) {
-        for event in self.chronicle.conflict(claim) {
+        for event in self.event_state.conflict(claim) {
             self.events.tell(event);
         }
     }
 
-    /// Takes the label away and sends the last events, within that time.
-    pub(crate) async fn stop(self, patience: Duration) {
+    /// Removes the Node labels and flushes events, within `timeout`.
+    pub(crate) async fn stop(self, timeout: Duration) {
         let label = async {
             if let Some(label) = self.label {
-                label.stop(patience).await;
+                label.stop(timeout).await;
             }
         };
         let service_labels = async {
             if let Some(labels) = self.service_labels {
-                labels.stop(patience).await;
+                labels.stop(timeout).await;
             }
         };
-        tokio::join!(label, service_labels, self.events.stop(patience));
+        tokio::join!(label, service_labels, self.events.stop(timeout));
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of BGP sessions, as events of the Node.
+//! Generates Node events for BGP session changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use kube_vip_kubernetes::events::{Event, Subject};
 
 use crate::announce::bgp::SessionReport;
 
-/// A session that has never been established is given this long.
+/// Grace period before a session that was never established is reported as down.
 const FIRST_ATTEMPTS: Duration = Duration::from_secs(3);
 
-/// Whether each router was last told of as established.
+/// Whether each session was last reported as established.
 #[derive(Default)]
 pub(super) struct SessionEvents(BTreeMap<String, bool>);
 
 impl SessionEvents {
-    /// The events for what has changed.
+    /// Returns an event for each session that went up or down.
     pub(super) fn follow(&mut self, reports: &[SessionReport]) -> Vec<Event> {
         self.0.retain(|router, _| reports.iter().any(|it| it.router == *router));
         let mut events = Vec::new();

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::view::{Link, Mac};
 
-/// A directory of its own, removed when dropped.
+/// A unique temporary directory, removed on drop.
 pub(crate) struct TempDir(PathBuf);
 
 impl TempDir {
@@ -30,7 +30,7 @@ impl Drop for TempDir {
     }
 }
 
-/// An interface that is up, with that number and these addresses; 0 has no Ethernet address.
+/// An interface that is up, with ifindex `number`. Number 0 gives an all-zero MAC address.
 pub(crate) fn link(number: u8, addresses: &[&str]) -> Link {
     Link {
         index: number.into(),

@@ -1,4 +1,4 @@
-//! Network namespaces for tests: each belongs to a thread, and goes when the thread does.
+//! Network namespaces for tests. Each lives as long as its thread.
 
 use std::process::Command;
 use std::sync::mpsc;
@@ -25,7 +25,7 @@ pub(crate) fn in_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Se
 fn enter() {
     unshare(CloneFlags::CLONE_NEWNET).unwrap();
     ip("link set lo up");
-    // Addresses of this namespace are used at once, the links' own included.
+    // Disable DAD, so that addresses, including link-local ones, are usable immediately.
     sysctl("net/ipv6/conf/default/accept_dad", "0");
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// `here` in the caller's namespace, `there` in the peer's; both up, with link-local addresses.
+    /// Creates a veth pair with `here` in the caller's namespace and `there` in the peer's, and brings both up.
     pub(crate) fn new(here: &str, there: &str) -> Self {
         let (jobs, queue) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
         let (ready, thread_id) = mpsc::channel();
@@ -69,7 +69,7 @@ impl Peer {
         peer
     }
 
-    /// Runs something on the other host.
+    /// Runs `job` in the peer's namespace.
     pub(crate) fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = mpsc::channel();
         let job = Box::new(move || drop(done.send(job())));
@@ -91,7 +91,7 @@ impl Drop for Peer {
     }
 }
 
-/// Waits until a watched value is as it should be.
+/// Waits until the watched value satisfies `wanted`. Panics on timeout.
 pub(crate) async fn until<T: Clone + std::fmt::Debug>(
     receiver: &mut tokio::sync::watch::Receiver<T>,
     within: Duration,

@@ -1,4 +1,4 @@
-//! Each kernel-facing driver's part in the steps of a transition.
+//! The build, switch and retire steps of each driver that configures the kernel.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,13 +17,12 @@ use crate::plan;
 use crate::proxy::Proxies;
 use crate::sublinks::Sublinks;
 
-/// Of more new addresses than this, only those come before the switch that clients need.
-const MANY: usize = 50;
+/// If more addresses than this are new, only the urgent ones are added before the switch.
+const MAX_EAGER_ADDRESSES: usize = 50;
 
 type Step<'a> = BoxFuture<'a, ()>;
 
-/// The steps of [`Drivers`](super::Drivers), for one driver. Each compares what should be with what is, so a repeated call
-/// does no harm.
+/// One driver's share of the steps of [`Drivers`](super::Drivers). Every step is idempotent.
 pub(super) trait KernelDriver {
     fn build<'a>(&'a mut self, _: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         Box::pin(async {})
@@ -63,9 +62,9 @@ impl KernelDriver for Addresses {
         self.limit(!has_programs && !is_awaited || to.dataplane.addresses_expire);
         let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
-        // Thousands of addresses take the kernel seconds, and the programs balance ports without them.
+        // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them.
         outcome.postponed =
-            has_programs && to.addresses.difference(&from.addresses).nth(MANY).is_some();
+            has_programs && to.addresses.difference(&from.addresses).nth(MAX_EAGER_ADDRESSES).is_some();
         let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, ports));
         Box::pin(async move {
             let report = match urgent {
@@ -73,7 +72,7 @@ impl KernelDriver for Addresses {
                 None if is_audit => Addresses::build(self, &to.addresses).await,
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
-            take_in(report, transition, outcome);
+            record_added(report, transition, outcome);
         })
     }
 
@@ -85,7 +84,7 @@ impl KernelDriver for Addresses {
         Box::pin(async move {
             let wanted = &transition.to.addresses;
             if outcome.postponed {
-                take_in(Addresses::build(self, wanted).await, transition, outcome);
+                record_added(Addresses::build(self, wanted).await, transition, outcome);
             }
             let report = match transition.is_audit {
                 true => Addresses::retire(self, wanted).await,
@@ -102,8 +101,8 @@ impl KernelDriver for Addresses {
     }
 }
 
-/// Does what follows from addresses having been added.
-fn take_in(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
+/// Flushes conntrack entries of newly added VIPs if configured, and records the report in `outcome`.
+fn record_added(report: Report, transition: &Transition<'_>, outcome: &mut Outcome) {
     let is_flushed = |vip: &IpAddr| transition.config.vips.get(vip).is_some_and(|vip| vip.flushed);
     let flushed: Vec<_> = report.added.iter().map(|held| held.address).filter(is_flushed).collect();
     netfilter::forget(&flushed, |it| {
@@ -193,7 +192,7 @@ impl KernelDriver for dataplane::Driver {
         Box::pin(async {
             for ifindex in qdiscs {
                 if let Err(error) = netlink::delete_clsact(ifindex).await {
-                    warn!("clsact stays behind on interface {ifindex}: {error}");
+                    warn!(%error, ifindex, "failed to remove the clsact qdisc");
                 }
             }
         })

@@ -30,7 +30,7 @@ use crate::proxy::Proxies;
 use crate::sublinks::Sublinks;
 use crate::wireguard::Tunnels;
 
-/// No driver calls another: what one needs of another passes through here.
+/// All drivers. They never call each other; this struct passes data between them.
 pub(super) struct Drivers {
     pub(super) addresses: Addresses,
     pub(super) sublinks: Sublinks,
@@ -40,45 +40,42 @@ pub(super) struct Drivers {
     pub(super) tunnels: Tunnels,
     pub(super) dataplane: dataplane::Driver,
     pub(super) announcers: Vec<Box<dyn Announcer>>,
-    /// Replication of connections to other agents, where VIPs fail over.
+    /// Flow replication to other agents; `None` without failover.
     pub(super) peers: Option<Arc<Peers>>,
 }
 
-/// The way from one plan to the next.
+/// A change from one plan to the next.
 pub(super) struct Transition<'a> {
     pub(super) config: &'a Arc<Config>,
     pub(super) ports: &'a ServicePorts,
     pub(super) from: &'a Desired,
     pub(super) to: &'a Desired,
-    /// The last transition has failed in part, so `from` may never have been in force.
+    /// The last transition partly failed, so `from` may not be fully applied.
     pub(super) is_retry: bool,
-    /// The kernel is asked what it has. Otherwise `from` is taken to be in force, and only the difference is made.
+    /// Compare with the kernel's state instead of applying only the difference from `from`.
     pub(super) is_audit: bool,
-    /// Kernel programs are loaded.
+    /// The eBPF programs are loaded.
     pub(super) has_programs: bool,
-    /// The programs for IPv6 are still being loaded, and the plan is without that family.
+    /// The IPv6 programs are still loading, so the plan omits IPv6.
     pub(super) awaits_ipv6: bool,
 }
 
-/// What the drivers have done and found during a transition.
+/// The results of a transition.
 #[derive(Default)]
 pub(super) struct Outcome {
-    /// One failure stops nothing else.
+    /// Driver errors. A failure does not stop the other drivers.
     pub(super) failures: Vec<String>,
     /// VIPs that were on this host before the agent.
     pub(super) foreign: Vec<HeldAddress>,
     /// The sublinks that have just failed, with the error.
     pub(super) link_errors: Vec<(String, String)>,
-    /// The data plane is another one than before.
+    /// The data plane has changed.
     switched: bool,
     /// Some addresses are to be added after the switch.
     postponed: bool,
 }
 
-/// One announcer for each way in which the network learns of VIPs. `heartbeat` is when the main loop came round last.
-///
-/// # Errors
-/// The kernel refuses a socket.
+/// Creates the ARP/NDP, BGP or routing table announcer. `heartbeat` is the time of the main loop's last iteration.
 pub(super) fn announcers(
     config: &Config,
     dataplane: &dataplane::Driver,
@@ -96,16 +93,17 @@ pub(super) fn announcers(
 }
 
 fn on_link(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
-    // Programs that an earlier agent has left must take the frames of an agent without programs for foreign, and step aside.
+    // An agent without eBPF uses a plain socket, so that leftover eBPF programs see its frames as foreign and yield.
     let socket =
         if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
-    let socket = socket.context("cannot open a packet socket to announce VIPs")?;
+    let socket = socket.context("failed to open a packet socket to announce VIPs")?;
     let fence = dataplane.fence();
     Ok(LinkAnnouncer::new(socket, move |vip| fence.lets_speak(vip)))
 }
 
 impl Drivers {
-    /// In the order of each step. Addresses go before the data plane: without its fence the kernel would answer for them.
+    /// The kernel drivers in execution order. Addresses are removed before the data plane, because the kernel would
+    /// answer for them without its fence.
     fn kernel(&mut self) -> [&mut dyn KernelDriver; 5] {
         [
             &mut self.addresses,
@@ -116,7 +114,7 @@ impl Drivers {
         ]
     }
 
-    /// Makes what packets will need, before any are led there.
+    /// Creates the resources that the new plan needs, before traffic is switched.
     pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         // Before the addresses, or the kernel would reset the egress connections of other nodes.
         self.egress.apply(&transition.to.egress, transition.is_audit);
@@ -129,7 +127,7 @@ impl Drivers {
         }
     }
 
-    /// Leads packets by the new plan, and tells the other agents and the network.
+    /// Switches traffic to the new plan, notifies peers and announces VIPs.
     pub(super) fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         for driver in self.kernel() {
             driver.switch(transition, outcome);
@@ -144,10 +142,7 @@ impl Drivers {
         }
     }
 
-    /// Leads packets by a plan in which only Pods have changed.
-    ///
-    /// # Errors
-    /// What could not be written; a whole transition has to follow.
+    /// Applies a plan in which only Pods have changed. After an error, the caller must run a full transition.
     pub(super) fn follow(
         &mut self,
         desired: &Desired,
@@ -190,7 +185,7 @@ impl Drivers {
             .await;
     }
 
-    /// Takes back everything that the drivers have done to the host; after [`Self::stop_announcing`].
+    /// Reverts all changes to the host. Call [`Self::stop_announcing`] first.
     pub(super) async fn close(&mut self) {
         let fence = self.dataplane.fence();
         if let Err(error) = fence.give_up_all() {
@@ -213,8 +208,8 @@ impl Drivers {
         self.announcers.iter().flat_map(|announcer| announcer.sessions()).collect()
     }
 
-    /// Why no route of this host gets out, if none does.
-    pub(super) fn unheard(&self) -> Option<String> {
+    /// The reason why no router receives this host's routes; `None` if any does.
+    pub(super) fn announce_error(&self) -> Option<String> {
         self.announcers.iter().find(|announcer| !announcer.is_heard())?.trouble()
     }
 

@@ -1,4 +1,4 @@
-//! How this node stands for Leases, by the settings.
+//! Builds the Lease or etcd election parameters from the settings.
 
 use anyhow::{anyhow, ensure};
 use kube_vip_kubernetes::client::{Access, ConnectError};
@@ -10,7 +10,7 @@ use crate::election::kubernetes::{By, Candidacy};
 use crate::settings::{Agreement, ControlPlane, Lease, Manager};
 use crate::source::kubernetes::lease_name;
 
-/// How this node stands for addresses; not at all where the nodes agree among themselves.
+/// Returns the election parameters; `None` with Raft, or if neither control plane nor Services are enabled.
 pub(super) async fn candidacy(
     manager: &Manager,
     server: &Access,
@@ -22,7 +22,7 @@ pub(super) async fn candidacy(
             return Ok(None);
         }
         (Some(ControlPlane { agreement: Agreement::Etcd(endpoints), lease, .. }), _) => {
-            // Both have the same names and times.
+            // etcd reuses the Lease's name and timing.
             let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
             let election = format!("{}-{}", lease.namespace, lease.name);
             let settings = etcd::Settings { election, name, timing };
@@ -37,7 +37,7 @@ pub(super) async fn candidacy(
         (None, None) => return Ok(None),
     };
     let seed = match (&by, services) {
-        // Agents that serve Services have the same tables, whatever else they do.
+        // All agents that serve Services must share a hash seed, so that their tables match.
         (By::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
         (By::Lease { settings, .. }, None) => settings.lease.to_string(),
         (By::Etcd { settings, .. }, _) => settings.election.clone(),
@@ -54,18 +54,18 @@ pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Resu
             client.map_err(|error| {
                 let why = error.to_string();
                 anyhow!(
-                    "no client for the API server: {}",
+                    "failed to create the API client: {}",
                     why.trim_start_matches("ServiceError: ")
                 )
             })
         }
-        // kubeadm may write the kubeconfig while this runs already. Whoever has the client looks again.
+        // kubeadm may write the kubeconfig later. The election retries the lookup.
         Err(error @ ConnectError::NoWay(_)) => Ok(server.nobody(&error)),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The Leases of the Services' addresses, where that of the control plane is another one.
+/// The Leases for Service addresses; `None` if Services are off or share the control plane's Lease.
 pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Several>> {
     let Some(services) = &manager.services else { return Ok(None) };
     let leases = Several { first: lease_name(&services.lease)?, number: services.leases };
@@ -95,7 +95,7 @@ pub(super) fn settings(
         name: manager.node.clone(),
         annotations: lease.annotations.clone(),
         timing: timing.checked()?,
-        // Whoever knows the kernel says so.
+        // Set later, once the data plane is known.
         fenced: false,
         many: None,
         number: None,

@@ -1,4 +1,4 @@
-//! Starts everything that speaks to the API server.
+//! Starts the components that use the Kubernetes API.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,16 +21,15 @@ use crate::settings::Manager;
 use crate::source::kubernetes;
 use crate::upnp::Upnp;
 
-/// The port of API servers, where nobody says another.
-const API_PORT: u16 = 6443;
+const DEFAULT_API_PORT: u16 = 6443;
 
-/// At the end the API server gets so long to take the last writes.
-const PARTING: Duration = Duration::from_secs(1);
+/// Time allowed for the last API writes at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The cluster that this node is in.
+/// The agent's Kubernetes components.
 pub(crate) struct Cluster {
     pub(crate) manager: Manager,
-    /// The main Lease, with its namespace, where one says who owns the VIPs.
+    /// `NAMESPACE/NAME` of the main Lease, with Lease election.
     pub(crate) lease: Option<String>,
     pub(crate) reporter: Reporter,
     pub(crate) server: Access,
@@ -42,7 +41,7 @@ pub(crate) struct Cluster {
 /// Starts the watches and the writers.
 ///
 /// # Errors
-/// The way to the API server is no good, or the settings do not fit this host.
+/// The API client configuration is invalid, or the settings do not fit this host.
 pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let server = access(&manager);
     let mut candidacy = candidacy(&manager, &server).await?;
@@ -51,8 +50,8 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         .is_some_and(|plane| plane.health.is_some() && plane.balancer.is_some() && plane.elected)
     {
         warn!(
-            "control_plane_health_check_address: has no effect beside lb_enable, which leaves API \
-             servers out that do not answer"
+            "control_plane_health_check_address: has no effect with lb_enable, which already \
+             excludes unresponsive API servers"
         );
     }
     let leases = services_leases(&manager)?;
@@ -132,14 +131,15 @@ impl Cluster {
     pub(crate) async fn leave(self) {
         let allocator = async {
             if let Some(allocator) = self.allocator {
-                allocator.stop(PARTING).await;
+                allocator.stop(SHUTDOWN_TIMEOUT).await;
             }
         };
-        tokio::join!(allocator, self.reporter.stop(PARTING));
+        tokio::join!(allocator, self.reporter.stop(SHUTDOWN_TIMEOUT));
     }
 }
 
-/// The way to the API server. Each user makes a client of its own, so that an election waits behind no other request.
+/// API client configuration. Each component creates its own client, so that elections never queue behind other
+/// requests.
 fn access(manager: &Manager) -> Access {
     let plane = manager.control_plane.as_ref();
     Access::new(Wishes {
@@ -147,7 +147,7 @@ fn access(manager: &Manager) -> Access {
         address: manager.kubernetes.address.clone(),
         control_plane: plane.is_some(),
         detect: manager.kubernetes.detect,
-        port: plane.map_or(API_PORT, |plane| plane.port),
+        port: plane.map_or(DEFAULT_API_PORT, |plane| plane.port),
         vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
         names: plane.map(|plane| plane.names.clone()).unwrap_or_default(),
     })

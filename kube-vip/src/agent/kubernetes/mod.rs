@@ -1,4 +1,4 @@
-//! The parts that only an agent in Kubernetes has.
+//! Agent components that are used only in Kubernetes.
 
 mod candidacy;
 mod cluster;

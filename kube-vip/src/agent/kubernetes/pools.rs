@@ -1,4 +1,4 @@
-//! How this node stands for giving Services their addresses.
+//! Starts the address pool allocator and its leader election.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::host::boot_time;
 use crate::settings::Manager;
 use crate::source::kubernetes::Reserved;
 
-/// The Lease that the Go program's cloud provider holds while it gives out addresses.
+/// The Lease that Go kube-vip's cloud provider holds while it allocates addresses.
 const LEASE: [&str; 2] = ["kube-system", "kube-vip-cloud-controller"];
 
-/// Nothing where pools are off.
+/// Starts the allocator; `None` if pools are disabled.
 pub(super) async fn allocator(
     manager: &Manager,
     server: &Access,
@@ -30,7 +30,7 @@ pub(super) async fn allocator(
     election.lease = LeaseName { namespace, name };
     // There may be two instances on a node.
     election.name = format!("{}_{}", manager.node, manager.instance);
-    // Nothing is written that could arrive after the term.
+    // The allocator sends no write that could arrive after its leadership term.
     election.fenced = true;
     let client = candidacy::client(server, &election).await?;
     let class = services.class.clone();

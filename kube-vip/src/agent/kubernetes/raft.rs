@@ -1,5 +1,4 @@
-//! What nodes that agree among themselves may want of the API server at their first start: the secret.
-//! Nothing that is owned waits for it.
+//! Fetches the Raft secret from a Kubernetes Secret on first start. Later starts do not need the API server.
 
 use std::fs;
 use std::time::Duration;
@@ -15,28 +14,25 @@ use crate::config::SecretSource;
 use crate::host::secret_file;
 use crate::settings::Raft;
 
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the secret is called in the Secret.
+/// The data key in the Kubernetes Secret.
 const KEY: &str = "secret";
 
-/// A client, once something says where an API server is: the first node of a cluster starts before its
-/// kubeconfig is written.
+/// Retries until an API client can be created: a cluster's first node starts before its kubeconfig exists.
 async fn api(server: &Access) -> Client {
-    let mut told = String::new();
+    let mut last_error = String::new();
     loop {
         let way = server.look().await.map_err(anyhow::Error::from);
         match way.and_then(|way| Ok(server.client(way)?)) {
             Ok(client) => return client,
-            Err(error) => tell(&mut told, format!("{error:#}")),
+            Err(error) => warn_once(&mut last_error, format!("{error:#}")),
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Makes the secret's file of the Kubernetes Secret where there is none yet, so that no later start
-/// needs the API server.
+/// Copies the Kubernetes Secret to the secret file, unless that file exists.
 pub(super) async fn fetch_secret(
     server: &Access,
     fallback_namespace: &str,
@@ -51,27 +47,27 @@ pub(super) async fn fetch_secret(
     }
     let namespace = namespace.clone().or_else(client::own_namespace);
     let namespace = namespace.unwrap_or_else(|| fallback_namespace.to_owned());
-    info!("the secret is taken from the Kubernetes Secret {namespace}/{name}, this once");
+    info!("fetching the quorum secret from Secret {namespace}/{name} (first start only)");
     let client = api(server).await;
-    let mut told = String::new();
+    let mut last_error = String::new();
     let text = loop {
         match secrets::text(&client, &namespace, name, KEY).await {
             Ok(text) => break text,
-            Err(error) => tell(&mut told, format!("{:#}", anyhow::Error::from(error))),
+            Err(error) => warn_once(&mut last_error, format!("{:#}", anyhow::Error::from(error))),
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     };
     let secrets: Secrets =
-        text.parse().with_context(|| format!("the Secret {namespace}/{name}"))?;
+        text.parse().with_context(|| format!("invalid Secret {namespace}/{name}"))?;
     let written = path.parent().map_or(Ok(()), fs::create_dir_all);
     let written = written.and_then(|()| secret_file::write(path, &secrets.text()));
-    written.with_context(|| format!("cannot write {}", path.display()))
+    written.with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// Says what keeps it waiting, once.
-fn tell(told: &mut String, why: String) {
-    if *told != why {
+/// Logs the error unless it repeats the previous one.
+fn warn_once(last_error: &mut String, why: String) {
+    if *last_error != why {
         warn!("waiting for the API server: {why}");
-        *told = why;
+        *last_error = why;
     }
 }

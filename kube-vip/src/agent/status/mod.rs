@@ -1,4 +1,4 @@
-//! The agent's state as people and programs read it.
+//! Builds the [`Status`] from the agent's state.
 
 mod egress;
 mod network;
@@ -37,7 +37,7 @@ use crate::publish::{
 };
 use crate::view::Health;
 
-/// What is true now; counters are read from the kernel at this moment.
+/// Builds the full status, reading counters from the kernel.
 pub(super) fn of(state: &State) -> Status {
     let planned = &state.desired.dataplane;
     Status {
@@ -48,10 +48,10 @@ pub(super) fn of(state: &State) -> Status {
     }
 }
 
-/// The same without the lists that grow with the number of Services.
+/// Builds the status without the lists that grow with the number of Services.
 fn head(state: &State) -> Status {
     let config = &state.config;
-    let (reasons, unheard) = (state.drivers.dataplane.reasons(), state.drivers.unheard());
+    let (reasons, announce_error) = (state.drivers.dataplane.reasons(), state.drivers.announce_error());
     let stale = state.cluster.as_ref().and_then(Cluster::staleness);
     Status {
         instance: config.instance.clone(),
@@ -59,7 +59,7 @@ fn head(state: &State) -> Status {
         host: config.local_peer.id.clone(),
         pid: std::process::id(),
         ready: state.ready
-            && unheard.is_none()
+            && announce_error.is_none()
             && stale.is_none()
             && wireguard::unready(state).is_none(),
         config: ConfigStatus {
@@ -116,13 +116,13 @@ fn head(state: &State) -> Status {
     }
 }
 
-/// What is wrong at this moment; the kernel is asked whether the programs are attached.
+/// Evaluates liveness and readiness, including whether the eBPF programs are still attached.
 pub(super) fn verdict(state: &State) -> Verdict {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
-    let missing = missing.map(|name| format!("{name}: there is no such interface"));
+    let missing = missing.map(|name| format!("{name}: no such interface"));
     let trouble = state.quorum.as_ref().and_then(|standing| standing.trouble.clone());
-    let beginning = || (!state.ready).then(|| "the agent has just started".to_owned());
+    let beginning = || (!state.ready).then(|| "the agent is starting".to_owned());
     Verdict {
         broken: missing.or_else(|| state.drivers.dataplane.trouble()),
         unready: state
@@ -132,12 +132,12 @@ pub(super) fn verdict(state: &State) -> Verdict {
             .or(trouble)
             .or_else(beginning)
             .or_else(|| wireguard::unready(state))
-            .or_else(|| state.drivers.unheard())
+            .or_else(|| state.drivers.announce_error())
             .or_else(|| state.cluster.as_ref()?.staleness()),
     }
 }
 
-/// Who balances, and what keeps the programs from it.
+/// The active data plane and, unless it is eBPF, the reason.
 fn data_plane(state: &State) -> DataPlaneStatus {
     let unavailable = state.drivers.dataplane.unavailable.clone();
     let (kind, reason) = match state.drivers.dataplane.balancer() {
@@ -148,12 +148,12 @@ fn data_plane(state: &State) -> DataPlaneStatus {
     DataPlaneStatus { kind, reason, remedy: unavailable.and_then(|_| dataplane::remedy()) }
 }
 
-/// What ends this host's ownership if its agent does not.
+/// The mechanism that ends this host's ownership if the agent hangs.
 fn fence(state: &State) -> FenceStatus {
     let strength = match state.drivers.dataplane.strength(&state.config.interface) {
         Strength::Programs => FenceStrength::Programs,
         Strength::Rules => FenceStrength::Nftables,
-        // An address that was there before has no end.
+        // A pre-existing address never expires.
         Strength::Lifetime if state.foreign.is_empty() => FenceStrength::Lifetime,
         Strength::Lifetime | Strength::None => FenceStrength::None,
     };
@@ -178,15 +178,15 @@ fn left_to_host(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
-/// A note on a host that may vote, but not own.
+/// A notice if this host votes but cannot own VIPs because it has no fence.
 fn unfenced(state: &State) -> Option<String> {
     let interface = &state.config.interface;
     let note = || {
         let reason = state.drivers.dataplane.unruled().map(|reason| format!(" ({reason})"));
         format!(
-            "this host votes and owns nothing: nothing on {interface} would end its ownership on time \
-             if its agent hung; that takes kernel programs (capabilities BPF and PERFMON) or \
-             nf_tables{}",
+            "this host votes but cannot own VIPs: {interface} has no fence to end ownership \
+             if the agent hangs; fencing requires eBPF (capabilities BPF and PERFMON) or \
+             nftables{}",
             reason.unwrap_or_default()
         )
     };
@@ -196,7 +196,7 @@ fn unfenced(state: &State) -> Option<String> {
 
 fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
-    // The one with the VIPs first.
+    // The main VIP interface is listed first.
     let names = state.config.interfaces();
     let names = names.filter(|name| state.desired.dataplane.uplinks.contains_key(*name));
     names
@@ -265,14 +265,14 @@ fn clients(state: &State) -> ClientsStatus {
 }
 
 fn replication(report: Report) -> ReplicationStatus {
-    let host = |(id, told): (String, Progress)| ReplicationHostStatus {
+    let host = |(id, progress): (String, Progress)| ReplicationHostStatus {
         id,
-        reached: told.reached,
-        translations: told.translations,
-        strays: told.strays,
-        behind: told.behind,
-        sweeping: told.sweeping,
-        lag_ms: told.lag.as_millis() as u64,
+        reached: progress.reached,
+        translations: progress.translations,
+        strays: progress.strays,
+        behind: progress.behind,
+        sweeping: progress.sweeping,
+        lag_ms: progress.lag.as_millis() as u64,
     };
     ReplicationStatus {
         hosts: report.sent.into_iter().map(host).collect(),
@@ -298,7 +298,7 @@ fn vips<'a>(
     state: &State,
     planned: impl Iterator<Item = (&'a IpAddr, &'a plan::Vip)>,
 ) -> Vec<VipStatus> {
-    let (fence, unheard) = (state.drivers.dataplane.fence(), state.drivers.unheard());
+    let (fence, announce_error) = (state.drivers.dataplane.fence(), state.drivers.announce_error());
     let deadlines = state.is_fenced();
     let desired = planned.filter(|(_, vip)| !vip.host_address);
     let for_all = state.cluster.as_ref().and_then(|cluster| cluster.lease.as_deref());
@@ -313,13 +313,13 @@ fn vips<'a>(
                     epoch: grant.epoch,
                     remaining_ms: (nanoseconds != u64::MAX).then_some(nanoseconds / 1_000_000),
                 });
-            let route = routing::route(state, address, unheard.as_deref());
+            let route = routing::route(state, address, announce_error.as_deref());
             let tunnel = state.config.tunnel(address).map(|it| &it.name);
             let is_elected = route.as_ref().is_none_or(|route| !route.everyone);
             let Changes { transitions, takeovers } = state.owners.changes(address);
             VipStatus {
                 address: *address,
-                // Where nothing keeps deadlines there is no lease to hold.
+                // Without a fence, the kernel holds no lease.
                 owned: vip.grant.is_some() && (lease.is_some() || !deadlines),
                 owner: vip.owner.map(|owner| owner.to_string()),
                 held: vip.held,
@@ -374,20 +374,20 @@ fn frontends<'a>(
 /// A note on a frontend whose backends all fail their checks.
 fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
     let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
-    let note = format!("{name} at {address}: all backends fail their checks, so all are kept");
+    let note = format!("{name} at {address}: all backends are unhealthy; failing open");
     frontend.all_down.then_some(note)
 }
 
 /// A note on a proxy whose backends all fail their checks.
 fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let (name, some) = (&proxy.name, !proxy.upstreams.is_empty());
-    let nobody = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
+    let unavailable = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
     match proxy.all_down {
         true => {
-            Some(format!("{name} at {address}: all backends fail their checks, so all are kept"))
+            Some(format!("{name} at {address}: all backends are unhealthy; failing open"))
         }
-        false if some && nobody => {
-            Some(format!("{name} at {address}: no backend is there, clients get 503"))
+        false if some && unavailable => {
+            Some(format!("{name} at {address}: no backend available; clients get 503"))
         }
         false => None,
     }
@@ -444,7 +444,7 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
     };
     let backends = frontend.served_by();
     let total: u32 = backends.iter().map(weight_of).sum();
-    let nobody = match state.drivers.dataplane.balancer() {
+    let unavailable = match state.drivers.dataplane.balancer() {
         Balancer::Programs | Balancer::Rules => None,
         Balancer::Nobody(reason) => Some(reason),
     };
@@ -460,11 +460,11 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
                 Way::Nat(_) | Way::Kernel(_) => (BackendWay::Nat, None),
                 Way::None(reason) => (BackendWay::None, Some(reason.clone())),
             };
-            let reason = reason.or_else(|| nobody.clone());
+            let reason = reason.or_else(|| unavailable.clone());
             let seen = backend.health.as_deref().filter(|health| !health.up);
             let others = match state.quorum {
-                Some(_) => "most of the hosts see it down",
-                None => "the owner sees it down",
+                Some(_) => "reported down by a majority of hosts",
+                None => "reported down by the owner",
             };
             let fails = || match seen {
                 None if backend.agreed == Some(false) => Some(others.to_owned()),

@@ -1,4 +1,4 @@
-//! The status of one Service, and that of thousands part by part.
+//! Builds the status of one Service, and large statuses in chunks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::config::Service;
 use crate::publish::{LongStatus, Parts, Status};
 use crate::text::{nearest, quote};
 
-/// So many entries of a list are put into words at a time, while the main loop waits.
-const PART: usize = 128;
+/// Entries converted per chunk. The main loop is blocked meanwhile.
+const CHUNK_SIZE: usize = 128;
 
 /// The status with only the Services of that name, `NAMESPACE/NAME` or `NAME` in any namespace, and their addresses and
 /// ports.
 ///
 /// # Errors
-/// There is none, in words.
+/// No Service matches.
 pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status, String> {
     let (all, planned) = (&state.config.services, &state.desired.dataplane);
     let word = asked.trim().to_lowercase();
@@ -33,10 +33,10 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     if found.is_empty() {
         let names: Vec<&str> = all.keys().map(|it| &*it.name).collect();
         let near = nearest(name, &names).and_then(|near| all.keys().find(|it| *it.name == *near));
-        let way_out = near.map_or("`kube-vip status` lists them".to_owned(), |near| {
+        let hint = near.map_or("`kube-vip status` lists them".to_owned(), |near| {
             format!("did you mean {near}?")
         });
-        return Err(format!("this agent knows no Service {}; {way_out}", quote(asked)));
+        return Err(format!("unknown Service {}; {hint}", quote(asked)));
     }
     let addresses: BTreeSet<_> = found.iter().flat_map(|it| &it.vips).collect();
     let ports: BTreeSet<_> = found.iter().flat_map(|it| ports(it)).collect();
@@ -55,11 +55,11 @@ pub(in super::super) fn of_service(state: &State, asked: &str) -> Result<Status,
     })
 }
 
-/// The status where its lists are too long to be built at once. They have the entries of this moment, `now`; counters are
-/// read when an entry is sent.
+/// Returns a chunked status, or `None` if the lists are short. Entries are taken from `now`; counters are read as
+/// each chunk is sent.
 pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Option<LongStatus> {
     let (all, planned) = (&now.config.services, &now.desired.dataplane);
-    (all.len().max(planned.frontends.len()) > PART).then(|| LongStatus {
+    (all.len().max(planned.frontends.len()) > CHUNK_SIZE).then(|| LongStatus {
         head: head(now),
         vips: parts(state, &planned.vips, |state, part| vips(state, part.iter().copied())),
         services: parts(state, all, |state, part| services(state, part.iter().map(|it| it.1))),
@@ -69,22 +69,22 @@ pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Opti
     })
 }
 
-/// Puts some entries into words.
-type Tell<K, V, T> = fn(&State, &[(&K, &V)]) -> Vec<T>;
+/// Converts map entries to status entries.
+type Convert<K, V, T> = fn(&State, &[(&K, &V)]) -> Vec<T>;
 
-fn parts<K, V, T>(state: &Arc<Mutex<State>>, all: &CowMap<K, V>, tell: Tell<K, V, T>) -> Parts<T>
+fn parts<K, V, T>(state: &Arc<Mutex<State>>, all: &CowMap<K, V>, convert: Convert<K, V, T>) -> Parts<T>
 where
     K: Clone + Send + Sync + 'static,
     V: Clone + Send + Sync + 'static,
     T: 'static,
 {
     let (state, all) = (Arc::clone(state), all.clone());
-    let starts = stream::iter((0..all.len()).step_by(PART));
+    let starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
     let part = move |start| {
         let (state, all) = (Arc::clone(&state), all.clone());
         async move {
             let state = state.lock().await;
-            tell(&state, &all.iter().skip(start).take(PART).collect::<Vec<_>>())
+            convert(&state, &all.iter().skip(start).take(CHUNK_SIZE).collect::<Vec<_>>())
         }
     };
     starts.then(part).boxed()

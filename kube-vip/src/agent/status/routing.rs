@@ -1,4 +1,4 @@
-//! What routers have been told, and why not more.
+//! The status of BGP sessions and announced routes.
 
 use std::net::IpAddr;
 
@@ -19,12 +19,12 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
     })
 }
 
-/// Nothing for a VIP that is announced on its link or by a tunnel. `unheard` is why no route gets out, if none does.
-pub(super) fn route(state: &State, address: &IpAddr, unheard: Option<&str>) -> Option<RouteStatus> {
+/// A VIP's route status; `None` unless it is routed. `unheard` is the reason why no router receives routes.
+pub(super) fn route(state: &State, address: &IpAddr, announce_error: Option<&str>) -> Option<RouteStatus> {
     state.view.config.routing.as_ref()?;
     let vip = state.view.config.vips.get(address).filter(|vip| vip.is_routed())?;
     let withheld = plan::withheld(&state.view, &state.desired.dataplane.vips, address);
-    let reason = withheld.map(plan::Withheld::words).or(unheard);
+    let reason = withheld.map(plan::Withheld::words).or(announce_error);
     Some(RouteStatus {
         everyone: vip.owner == Owner::Everyone,
         announced: reason.is_none(),

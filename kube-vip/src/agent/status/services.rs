@@ -1,4 +1,4 @@
-//! Services as the configuration has them, with who owns them and what has arrived for them.
+//! The status of Services: owner, Pods, packet counts and problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,11 +17,11 @@ pub(super) fn services<'a>(
     state: &State,
     services: impl Iterator<Item = &'a Arc<config::Service>>,
 ) -> Vec<ServiceStatus> {
-    let (vips, unheard) = (&state.desired.dataplane.vips, state.drivers.unheard());
+    let (vips, announce_error) = (&state.desired.dataplane.vips, state.drivers.announce_error());
     let owner = |vip: &IpAddr| vips.get(vip)?.owner.map(|owner| owner.to_string());
     let packets = |port: &TransportAddr| state.drivers.dataplane.frontend_traffic(port).packets;
     let with_routes = |service: &Arc<config::Service>| {
-        let route = |vip| routing::route(state, vip, unheard.as_deref());
+        let route = |vip| routing::route(state, vip, announce_error.as_deref());
         let announced = service.vips.iter().filter_map(route).map(|it| it.announced).max();
         let mut status = of(service, &state.view.ports, owner, packets);
         status.troubles.extend(delegations(state, service));
@@ -102,7 +102,7 @@ fn trouble(trouble: &Trouble) -> TroubleStatus {
     TroubleStatus { reason: trouble.reason.to_owned(), text: trouble.text.clone() }
 }
 
-/// A Pod may serve several ports, and have an address of each IP version: those of one version count.
+/// Counts Pods per node. A Pod counts once, even with several ports or both IP families.
 fn pods<'a>(balancers: impl Iterator<Item = &'a LoadBalancer>) -> BTreeMap<String, usize> {
     let backends = balancers.flat_map(|balancer| balancer.backends.iter());
     let all: BTreeSet<(IpAddr, &str)> =

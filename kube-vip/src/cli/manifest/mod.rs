@@ -1,4 +1,4 @@
-//! `kube-vip manifest`, and `kube-vip kubeadm`, which prints the same Pod.
+//! `kube-vip manifest` and `kube-vip kubeadm`: print Kubernetes manifests.
 
 use std::path::PathBuf;
 
@@ -19,46 +19,46 @@ Examples:
   kube-vip manifest rbac | kubectl apply -f -")]
 pub(super) struct Manifest {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum What {
-    /// A static Pod, for /etc/kubernetes/manifests on each control plane node
+enum Action {
+    /// Print a static Pod for /etc/kubernetes/manifests on each control plane node
     #[command(after_long_help = settings::help("\
 Example:
   kube-vip manifest pod --interface eth0 --address 192.168.0.40 --controlplane --services --arp \\
     --leaderElection | tee /etc/kubernetes/manifests/kube-vip.yaml"))]
     Pod(Box<Common>),
-    /// A DaemonSet, for a cluster that runs already
+    /// Print a DaemonSet for an existing cluster
     #[command(after_long_help = settings::help("\
 Example:
   kube-vip manifest daemonset --interface eth0 --address 192.168.0.40 --inCluster --taint \\
     --controlplane --arp --leaderElection | kubectl apply -f -"))]
     Daemonset(Box<Daemonset>),
-    /// What Pods with --inCluster may do at the Kubernetes API: with the flags of the DaemonSet no more than
-    /// that needs, with --noBPF what the Go program needs
+    /// Print the RBAC resources for --inCluster Pods. Pass the DaemonSet's flags for minimal permissions, or --noBPF
+    /// for those of Go kube-vip
     #[command(after_long_help = settings::help("\
 Examples:
   kube-vip manifest rbac | kubectl apply -f -
   kube-vip manifest rbac --features events,pools
   kube-vip manifest rbac --services --arp --features events"))]
-    Rbac(Box<Rights>),
+    Rbac(Box<RbacArgs>),
 }
 
 #[derive(Debug, clap::Args)]
 struct Common {
-    /// The Pod uses its service account (`kube-vip manifest rbac`), not a kubeconfig of the host
+    /// Use the Pod's service account (`kube-vip manifest rbac`) instead of the host's kubeconfig
     #[arg(long = "inCluster", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", default_value = "false", value_parser = boolean)]
     in_cluster: bool,
 
-    /// The container's image; without a tag it gets this program's version
+    /// Container image; the tag defaults to this binary's version
     #[arg(long, value_name = "NAME", env = "KUBE_VIP_IMAGE", default_value = DEFAULT_IMAGE)]
     image: String,
 
-    /// Ask for no more than the Go program did, whose image it fits too: nftables balances then, and
-    /// hides clients' addresses
+    /// Request only Go kube-vip's privileges, so the manifest works with either image. Balancing then uses nftables,
+    /// which hides client addresses
     #[arg(long = "noBPF", value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", default_value = "false", value_parser = boolean)]
     no_bpf: bool,
@@ -69,7 +69,7 @@ struct Common {
 
 #[derive(Debug, clap::Args)]
 struct Daemonset {
-    /// Run on control plane nodes only, whatever they are tainted with
+    /// Run only on control plane nodes and tolerate their taints
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", default_value = "false", value_parser = boolean)]
     taint: bool,
@@ -79,7 +79,7 @@ struct Daemonset {
 }
 
 #[derive(Debug, clap::Args)]
-struct Rights {
+struct RbacArgs {
     /// A Role for one namespace, instead of a ClusterRole
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", default_value = "false", value_parser = boolean)]
@@ -90,7 +90,7 @@ struct Rights {
           default_missing_value = "true", default_value = "false", value_parser = boolean)]
     rolebinding: bool,
 
-    /// Rights for what the Go program did not do, with commas between
+    /// Optional features to grant RBAC permissions for (comma-separated)
     #[arg(long, value_enum, value_delimiter = ',', value_name = "FEATURE,…")]
     features: Vec<Feature>,
 
@@ -98,7 +98,7 @@ struct Rights {
     common: Common,
 }
 
-/// Print a static Pod for a control plane that kubeadm makes
+/// Print a static Pod for a kubeadm control plane
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
@@ -107,17 +107,17 @@ Examples:
   kubeadm init --control-plane-endpoint 192.168.0.40:6443 --upload-certs")]
 pub(super) struct Kubeadm {
     #[command(subcommand)]
-    when: When,
+    when: KubeadmPhase,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum When {
-    /// Before `kubeadm init`, on the first node
+enum KubeadmPhase {
+    /// Print the manifest for the first node, before `kubeadm init`
     #[command(after_long_help = settings::help("\
 Example:
   kube-vip kubeadm init --interface eth0 --address 192.168.0.40 --controlplane --arp"))]
     Init(Box<Common>),
-    /// Before `kubeadm join`, on the others
+    /// Print the manifest for an additional node, before `kubeadm join`
     #[command(after_long_help = settings::help("\
 Example:
   kube-vip kubeadm join --interface eth0 --address 192.168.0.40 --controlplane --arp"))]
@@ -139,21 +139,21 @@ impl Manifest {
         output::print(self.yaml(settings::load)?)
     }
 
-    /// `load` finds out what holds.
+    /// Renders the manifest. `load` resolves the flags to effective settings.
     fn yaml(self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<String> {
-        let documents = match self.what {
-            What::Pod(common) => {
+        let documents = match self.action {
+            Action::Pod(common) => {
                 let settings = common.settings(load)?;
                 vec![manifest::pod(&settings, &common.options())?]
             }
-            What::Daemonset(daemonset) => {
+            Action::Daemonset(daemonset) => {
                 let Daemonset { taint, common } = *daemonset;
                 let settings = common.settings(load)?;
                 vec![manifest::daemonset(&settings, &common.options(), taint)?]
             }
-            What::Rbac(rights) => {
-                let settings = valid(load(&rights.common.flags))?;
-                let Rights { role, rolebinding: role_binding, features, common } = *rights;
+            Action::Rbac(args) => {
+                let settings = valid(load(&args.common.flags))?;
+                let RbacArgs { role, rolebinding: role_binding, features, common } = *args;
                 let of_old = common.no_bpf;
                 manifest::rbac(&settings, &Rbac { role, role_binding, features, of_old })
             }
@@ -169,12 +169,12 @@ impl Kubeadm {
 
     fn yaml(self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<String> {
         let common = match self.when {
-            When::Init(mut common) => {
-                // Who else could begin, where the nodes agree among themselves.
+            KubeadmPhase::Init(mut common) => {
+                // With Raft, the first node must bootstrap the cluster.
                 common.flags.0.push(("startAsLeader".to_owned(), "true".to_owned()));
                 *common
             }
-            When::Join(join) => join.common,
+            KubeadmPhase::Join(join) => join.common,
         };
         let settings = common.settings(load)?;
         ensure!(!settings.text("vip_interface").is_empty(), "--interface is missing");
@@ -185,7 +185,7 @@ impl Kubeadm {
 
 impl Common {
     fn options(&self) -> Options {
-        // An empty variable says nothing.
+        // Treat an empty `KUBE_VIP_IMAGE` as unset.
         let image = if self.image.is_empty() { DEFAULT_IMAGE } else { &self.image };
         Options { image: image.to_owned(), in_cluster: self.in_cluster, bpf: !self.no_bpf }
     }
@@ -195,8 +195,8 @@ impl Common {
         ensure!(has_address(&settings) || !settings.is_on("cp_enable"), NO_ADDRESS);
         if !settings.text("vip_secret").is_empty() {
             output::warning(
-                "the secret stands in clear in this manifest, for everybody who may read Pods: put it into a \
-                 Kubernetes Secret and name that with --secretName",
+                "this manifest exposes the secret in plain text to anyone who can read Pods; \
+                 store it in a Kubernetes Secret and pass --secretName",
             );
         }
         warn(&settings);
@@ -217,15 +217,15 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
     Err(output::all(settings.problems.iter().map(|problem| anyhow!("{problem}"))))
 }
 
-/// A manifest may be for the Go program too, so what this one would refuse is only said.
+/// Prints startup errors as warnings, because the manifest may be meant for Go kube-vip.
 fn warn(settings: &Settings) {
     for problem in settings.manager().err().unwrap_or_default() {
-        output::warning(&format!("kube-vip would not start so: {problem}"));
+        output::warning(&format!("kube-vip would not start with these settings: {problem}"));
     }
 }
 
 fn boolean(text: &str) -> Result<bool, String> {
-    words::boolean(text).ok_or_else(|| "write true or false".to_owned())
+    words::boolean(text).ok_or_else(|| "expected true or false".to_owned())
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What the old program printed for the lines of its documentation, this one prints too. The files
-//! in `manifest/golden` are as it wrote them, with IMAGE and VERSION for what differs by nature.
+//! Compares generated manifests with Go kube-vip's output for its documented commands. The files in `manifest/golden`
+//! hold that output, with IMAGE and VERSION as placeholders.
 
 use std::path::Path;
 
@@ -37,7 +37,7 @@ fn parse(text: &str) -> Value {
 
 const PEERS: &str = "192.168.0.10:65000::false,192.168.0.11:65000::false";
 
-/// The documented lines, without what a shell puts in and takes away, and what they print.
+/// Go kube-vip's documented commands after shell expansion, each with its golden file.
 fn documented() -> [(String, &'static str); 9] {
     let arp = "--interface ens160 --address 192.168.0.40 --controlplane --services --arp \
                --leaderElection";
@@ -77,7 +77,7 @@ fn documented() -> [(String, &'static str); 9] {
     ]
 }
 
-/// What the old program printed, but for the directory of kubeadm's files in the place of one of them.
+/// Go kube-vip's output, changed to mount `/etc/kubernetes` instead of `admin.conf`.
 fn of_old(name: &str) -> String {
     const FILE: &str = "/etc/kubernetes/admin.conf\n      name: kubeconfig\n";
     const DIRECTORY: &str = "/etc/kubernetes\n      name: kubeconfig\n      readOnly: true\n";
@@ -141,7 +141,7 @@ fn kernel_programs_add_what_they_need_and_change_nothing_else() {
         named(&["bpffs", "cgroup", "run"], &mut spec["volumes"]);
         spec.retain(|key, value| key != "volumes" || value != &json!([]));
         let text = of_old(name);
-        // An agent for the control plane may be beside it.
+        // A control plane agent on the same node may already use port 2112.
         let text = match line.contains("--controlplane") || line.contains("kubeadm") {
             true => text,
             false => text.replace(":2112", ":2113"),
@@ -159,7 +159,7 @@ fn the_old_program_gets_its_own_rights() {
     ] {
         assert_eq!(run(&format!("kube-vip {line}"), &[]).unwrap(), golden(name), "{line}");
     }
-    // A ClusterRole's rights, for one namespace only.
+    // A ClusterRole bound in one namespace.
     let text = run("kube-vip manifest rbac --noBPF --rolebinding", &[]).unwrap();
     let cluster = golden("rbac.yaml");
     assert!(text.starts_with(cluster.rsplit_once("---").unwrap().0), "{text}");
@@ -191,7 +191,7 @@ fn features_add_their_rules_and_nothing_else() {
     assert_eq!(one.len(), plain.len() + 1);
 }
 
-/// Each right as `[namespace:]resource[=names] verbs`.
+/// Each RBAC rule as `[namespace:]resource[=names] verbs`.
 fn rights(flags: &str) -> Vec<String> {
     let text = run(&format!("kube-vip manifest rbac {flags}"), &[]).unwrap();
     let documents: Vec<Value> = text.split("---\n").map(parse).collect();
@@ -244,7 +244,7 @@ fn an_agent_may_do_what_its_settings_need_and_no_more() {
     assert_eq!(rights("--controlplane --address 10.0.0.1 --enableLoadBalancer"), balanced);
     let elsewhere = rights("--controlplane --address 10.0.0.1 --leaseName lan/vip");
     assert_eq!(elsewhere, ["lan:leases get,list,watch,create", "lan:leases=vip update"]);
-    // What belongs to no namespace cannot be granted in one.
+    // A Role cannot grant access to cluster-scoped resources.
     let role = services.iter().chain([&all_leases]).map(|it| format!("kube-system:{it}"));
     assert_eq!(rights("--role"), role.collect::<Vec<_>>());
 }
@@ -287,7 +287,7 @@ fn nodes_that_elect_among_themselves_keep_their_state_on_the_host() {
     };
     assert!(says(&first, "vip_leaderelectiontype", "raft"));
     assert!(says(&first, "vip_startleader", "true"));
-    // Those that join have the same manifest but for this.
+    // Joining nodes must not bootstrap the cluster.
     assert!(!says(&manifest("manifest pod"), "vip_startleader", "true"));
 }
 
@@ -310,7 +310,7 @@ fn a_secret_is_named_and_not_told() {
         let found = variables(&format!("daemonset --inCluster --secretName {name}"), &[]);
         assert_eq!(json!(found), reference);
     }
-    // No static Pod may name a Secret, and none may name another namespace's.
+    // Static Pods cannot reference Secrets, and no Pod can reference one in another namespace.
     for (command, name) in [("pod", "vip"), ("daemonset --inCluster", "network/vip")] {
         let found = variables(&format!("{command} --secretName {name}"), &[]);
         assert_eq!(json!(found), json!([{ "name": "vip_secretname", "value": name }]));
