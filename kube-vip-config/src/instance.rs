@@ -1,16 +1,15 @@
-//! Several agents on one host are told apart by the name of their instance.
+//! Identifiers derived from the instance name, which separates agents on one host.
 
-/// A number that is the same at each start of an instance and differs between two: FNV-1a. What it
-/// marks in the kernel is known again after a `kill -9`.
+/// A stable hash (FNV-1a) of the instance name. It marks kernel objects, so that they can be found after a crash.
 pub fn tag(instance: &str) -> u32 {
     let hash = instance
         .bytes()
         .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    // Zero means "no mark" wherever it is put.
+    // Zero means "unmarked".
     hash.max(1)
 }
 
-/// The name in letters that names of files and maps may have.
+/// Sanitises the instance name for use in file and map names.
 pub fn file_name(instance: &str) -> String {
     let fit = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     instance.to_lowercase().chars().map(fit).take(32).collect()

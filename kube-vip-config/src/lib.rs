@@ -1,13 +1,13 @@
-//! What users write, and the configuration that it comes to.
+//! Configuration parsing and validation, and manifest generation.
 //!
 //! | module | content |
 //! |---|---|
-//! | [`config`] | the configuration as plain data, and the rules that hold for it whatever its source |
+//! | [`config`] | the configuration as plain data, and its validation rules |
 //! | [`mod@file`] | the format of the file for plain hosts |
 //! | [`settings`] | flags, variables and file keys of `kube-vip manager` |
 //! | [`manifest`] | Kubernetes manifests made from settings |
 //! | [`wireguard`] | the format of the Secret with WireGuard tunnels |
-//! | [`text`] | what both readers share: encodings, YAML, quoting, "did you mean" |
+//! | [`text`] | shared parsing helpers: encodings, YAML, quoting, "did you mean" |
 
 #![forbid(unsafe_code)]
 

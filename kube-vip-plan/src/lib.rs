@@ -1,6 +1,6 @@
-//! `View` ──[`plan::plan`]──> `Desired`: no I/O, no clock, no randomness.
+//! Computes a host's desired state from its observed state ([`plan::plan`]), without I/O, clocks or randomness.
 //!
-//! A crate of its own, so that the plan cannot reach a source or a driver, and its tests build in seconds.
+//! A separate crate, so that the planner cannot depend on sources or drivers, and its tests build in seconds.
 
 #![forbid(unsafe_code)]
 

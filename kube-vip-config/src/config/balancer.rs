@@ -8,46 +8,37 @@ use ipnet::IpNet;
 
 use super::{Affinity, Backend, HealthCheck, Protocol, TableSize, Trust, Vips};
 
-/// Address, port and protocol, of a frontend or of a backend.
+/// The address, port and protocol of a frontend or backend.
 pub type TransportAddr = (IpAddr, u16, Protocol);
 
-/// The default of Kubernetes.
+/// Kubernetes' default session affinity timeout.
 pub(crate) const AFFINITY_TIMEOUT: Duration = Duration::from_secs(10800);
 
-/// One port of the VIPs (or of the hosts) and who serves it.
+/// A load-balanced port on the VIPs or host addresses, and its backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadBalancer {
-    /// Name for people.
     pub name: Arc<str>,
-    /// TCP or UDP.
     pub protocol: Protocol,
     /// Port clients connect to.
     pub port: u16,
-    /// On the VIPs; otherwise on each host's own addresses.
+    /// Serve the port on the VIPs instead of each host's own addresses.
     pub bind_to_vip: bool,
-    /// Of the VIPs only these are meant; nothing: all of them.
+    /// Restricts the port to these VIPs; `None` means all.
     pub vips: Option<Vec<IpAddr>>,
     /// Slots of the Maglev table.
     pub table_size: TableSize,
-    /// What is hashed to choose a backend.
     pub affinity: Affinity,
-    /// How long a client stays with its backend after its last connection began, where its address is hashed.
+    /// With `ClientIP` affinity, how long a client keeps its backend after its last new connection.
     pub affinity_timeout: Duration,
-    /// Which ways to the backends are taken.
     pub forwarding: Forwarding,
-    /// Where translated connections come from.
     pub nat_source: NatSource,
-    /// How they are looked at; nothing where they are not.
     pub health_check: Option<Box<HealthCheck>>,
-    /// What is done while all of them fail their checks.
     pub all_down: AllDown,
-    /// How clients are told that there is no backend.
     pub no_backend: NoBackend,
-    /// So many new connections a client may open in a second; nothing: as many as it likes.
+    /// Maximum new connections per second and client.
     pub rate_limit: Option<u32>,
-    /// The networks whose clients may use it; nothing: everybody may.
+    /// Allowed client networks; `None` allows all.
     pub source_ranges: Option<Vec<IpNet>>,
-    /// Who serves it.
     pub backends: Arc<[Backend]>,
 }
 
@@ -74,17 +65,17 @@ impl LoadBalancer {
         }
     }
 
-    /// The addresses among `all` that the port is on.
+    /// The VIPs in `all` that serve this port.
     pub fn on<'a>(&'a self, all: &'a Vips) -> impl Iterator<Item = &'a IpAddr> {
         let all = self.vips.is_none().then(|| all.addresses());
         self.vips.iter().flatten().chain(all.into_iter().flatten())
     }
 }
 
-/// What is done while all backends of a load balancer fail their checks.
+/// Policy for when all backends fail their health checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AllDown {
-    /// All are kept: the checks may be wrong, and refusing everybody helps nobody.
+    /// Fail open: keep using all backends, since the checks may be wrong.
     #[default]
     Keep,
     /// Clients are treated as if there were no backend.
@@ -93,36 +84,36 @@ pub enum AllDown {
     Local,
 }
 
-/// How clients are told that a load balancer has no backend.
+/// Response to clients when a load balancer has no backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NoBackend {
-    /// By RST or port unreachable, so that they fail at once.
+    /// Send TCP RST or ICMP port unreachable, so that clients fail fast.
     #[default]
     Refuse,
-    /// Not at all.
+    /// Drop packets silently.
     Drop,
 }
 
-/// Which ways to its backends a load balancer takes.
+/// How a load balancer forwards packets to its backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Forwarding {
-    /// For each backend the best there is.
+    /// Choose the best available path for each backend.
     #[default]
     Auto,
-    /// Only to backends on this host.
+    /// Use only backends on this host.
     Local,
-    /// By address translation to every backend on another host.
+    /// Use NAT for every remote backend.
     Masquerade,
-    /// Tunnelled to every backend on another host.
+    /// Use a tunnel for every remote backend.
     Tunnel,
-    /// Only to backends here and on peers on this L2 network.
+    /// Use only local backends and those on peers in the same L2 network.
     DirectRoute,
-    /// Not at all: packets are left to the kernel.
+    /// Do not balance; pass packets to the kernel.
     Bypass,
 }
 
 impl Forwarding {
-    /// Word and way, in the order they are documented.
+    /// Each method with its configuration name, in documentation order.
     pub const ALL: [(&'static str, Self); 6] = [
         ("auto", Self::Auto),
         ("local", Self::Local),
@@ -132,60 +123,52 @@ impl Forwarding {
         ("bypass", Self::Bypass),
     ];
 
-    /// The word.
+    /// The method's name in the configuration.
     pub fn word(self) -> &'static str {
         Self::ALL.iter().find(|(_, way)| *way == self).map_or("auto", |(word, _)| word)
     }
 }
 
-/// Where connections that are translated come from.
+/// The source address of NAT flows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NatSource {
-    /// The VIP.
     #[default]
     Vip,
     /// The owner's own address.
     Node,
-    /// From nowhere: backends are to see their clients, so nothing is translated.
+    /// Disables NAT, because backends must see the client's address.
     Nobody,
 }
 
 /// A port whose HTTP requests are proxied by the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpBalancer {
-    /// Name for people.
     pub name: String,
     /// Port clients connect to.
     pub port: u16,
-    /// On the VIPs, by their owner; otherwise on all of each host's addresses.
+    /// Listen on the VIPs while owning them, instead of on all host addresses.
     pub bind_to_vip: bool,
-    /// What is done while all backends fail their checks.
     pub all_down: AllDown,
-    /// How they are looked at; nothing where they are not.
     pub health_check: Option<HealthCheck>,
-    /// Which certificates of https backends are believed.
+    /// Certificate verification for HTTPS backends.
     pub trust: Option<Trust>,
-    /// Who serves it.
     pub backends: Vec<HttpBackend>,
 }
 
-/// A server behind a proxy.
+/// An upstream server of the HTTP proxy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpBackend {
-    /// Where it listens.
     pub address: SocketAddr,
-    /// What it is called: name or address, with the port if that is written.
+    /// The URL's `host[:port]`.
     pub authority: String,
-    /// It speaks HTTPS.
     pub tls: bool,
-    /// What is put before each request's path; without a slash at its end.
+    /// Prepended to each request path; has no trailing slash.
     pub prefix: String,
-    /// Its share relative to the others'; 0 takes no new requests.
+    /// Relative weight; a backend with 0 gets no new requests.
     pub weight: u16,
 }
 
 impl HttpBackend {
-    /// Its URL.
     pub fn url(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{}{}", self.authority, self.prefix)

@@ -1,19 +1,19 @@
-//! The [`rules`] applied to a configuration that no file has spelt out.
+//! Applies the validation [`rules`] to a configuration that was built in code rather than parsed.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::limits::{Needs, room_for};
+use super::limits::{RequiredEntries, capacity_for};
 use super::rules::{self, DistinctPeers};
 use super::{Config, ConfigError, LoadBalancer, Problem};
 
 impl Config {
-    /// Checks a configuration by the rules for a file, adds the notices that a file would get, and raises the limits
-    /// to what its load balancers need. `source` names its origin in messages.
+    /// Validates the configuration like a file, adds the same notices, and raises the limits to fit its load
+    /// balancers. `source` names its origin in messages.
     ///
     /// # Errors
-    /// Every value that breaks a rule, under the key that the file has for it.
+    /// Lists every invalid value under its file key.
     pub fn checked(mut self, source: &str) -> Result<Self, ConfigError> {
         let vips: Vec<IpAddr> = self.vips.addresses().copied().collect();
         let mut found = Problems::default();
@@ -36,9 +36,9 @@ impl Config {
             return Err(ConfigError::new(source, found.0));
         }
         let own = self.peers().map(|peer| peer.addresses.len()).sum();
-        let needs = Needs::of(vips.len(), own, &self.load_balancers);
-        self.limits.frontends = self.limits.frontends.max(room_for(needs.frontends));
-        self.limits.backends = self.limits.backends.max(room_for(needs.backends));
+        let needs = RequiredEntries::of(vips.len(), own, &self.load_balancers);
+        self.limits.frontends = self.limits.frontends.max(capacity_for(needs.frontends));
+        self.limits.backends = self.limits.backends.max(capacity_for(needs.backends));
         Ok(self)
     }
 }
@@ -97,11 +97,11 @@ fn unicast(address: IpAddr) -> Option<String> {
 }
 
 fn port(port: u16) -> Option<String> {
-    (port == 0).then(|| "0 is not a port; ports are 1 to 65535".to_owned())
+    (port == 0).then(|| "0 is invalid: expected a port from 1 to 65535".to_owned())
 }
 
 fn time(time: Duration, bounds: &RangeInclusive<Duration>) -> Option<String> {
-    (!bounds.contains(&time)).then(|| rules::no_time_within(&rules::in_words(time), bounds))
+    (!bounds.contains(&time)).then(|| rules::invalid_duration(&rules::format_duration(time), bounds))
 }
 
 #[cfg(test)]
@@ -115,7 +115,7 @@ mod tests {
         election: file\ninterface: eth0\nvip: 10.0.0.9\nannounceInterval: 3s\ncgroupRoot: /cg\n\
         loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.3, port: 81}]}]\n";
 
-    /// Text of the file, its replacement, and the same edit of a configuration.
+    /// A substring of the file, its replacement, and the equivalent change to a `Config`.
     type Edit = (&'static str, &'static str, fn(&mut Config, &str));
 
     #[test]

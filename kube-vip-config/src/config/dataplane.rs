@@ -1,18 +1,18 @@
-//! Where the kernel programs are attached, and what they do besides balancing.
+//! Data plane options: ingress hook, socket load balancing, MSS clamping, reply devices and mirroring.
 
-/// How arriving packets are to be handled.
+/// The hook for the eBPF ingress program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum XdpMode {
-    /// Native XDP where it does no harm, else TC ingress.
+    /// Native XDP where safe, otherwise TC ingress.
     #[default]
     Auto,
-    /// In the driver or not at all.
+    /// Driver-mode XDP, without fallback.
     Native,
-    /// In the network stack.
+    /// Generic (SKB-mode) XDP.
     Generic,
-    /// At TC ingress.
+    /// TC ingress.
     Tc,
-    /// By the kernel alone.
+    /// No eBPF programs.
     None,
 }
 
@@ -27,36 +27,36 @@ impl XdpMode {
     ];
 }
 
-/// Whose sockets on a host are led to backends.
+/// Which local sockets are redirected straight to backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LocalClients {
-    /// Those of processes in the agent's own network namespace.
+    /// Sockets in the agent's network namespace.
     #[default]
     Host,
-    /// Those of all network namespaces.
+    /// Sockets in all network namespaces.
     All,
-    /// Nobody's: packets go through the owner.
+    /// No redirection: packets go through the VIP's owner.
     None,
 }
 
-/// What clients are told to send in a TCP segment at most.
+/// Limit on the TCP MSS advertised to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MssClamp {
-    /// What the backend says.
+    /// Keep the backend's MSS.
     #[default]
     Off,
-    /// What fits into the tunnels to the other hosts.
+    /// Clamp to fit the tunnels to peers.
     Auto,
-    /// This many bytes over IPv4, 20 less over IPv6.
+    /// Clamp to this many bytes for IPv4, and 20 fewer for IPv6.
     To(u16),
 }
 
 /// Devices through which replies leave instead of an uplink, an overlay's for example.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyDevices {
-    /// Those of the usual kinds.
+    /// Include overlay devices, such as VXLAN, by link type.
     pub by_kind: bool,
-    /// Those with these names; `*` stands for any characters.
+    /// Interface name patterns; `*` is a wildcard.
     pub names: Vec<String>,
 }
 
@@ -67,20 +67,20 @@ impl Default for ReplyDevices {
 }
 
 impl ReplyDevices {
-    /// Whether an interface is named.
+    /// Whether an interface matches one of the name patterns.
     pub fn name(&self, interface: &str) -> bool {
         self.names.iter().any(|pattern| fits(pattern, interface))
     }
 }
 
-/// Whether a name fits a pattern, in which each `*` stands for any characters.
+/// Glob match in which `*` is the only wildcard.
 fn fits(pattern: &str, name: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
     let Some(mut left) = name.strip_prefix(head) else { return false };
     let mut parts: Vec<&str> = rest.split('*').collect();
     let tail = parts.pop().unwrap_or_default();
     for part in parts {
-        // The first place will do: it leaves most for the others.
+        // The earliest match leaves the most input for the remaining parts.
         let Some(at) = left.find(part) else { return false };
         left = &left[at + part.len()..];
     }
@@ -111,7 +111,7 @@ mod tests {
     }
 }
 
-/// `mirror_dest_interface`, by interface names.
+/// The interfaces for traffic mirroring (`mirror_dest_interface`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
     /// The interface whose traffic is copied.

@@ -1,4 +1,4 @@
-//! Egress: connections that a Service's Pods open leave from the Service's address.
+//! Egress configuration: SNAT of Pods' outbound connections to their Service's VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ pub struct EgressSettings {
     pub pod_networks: Option<Vec<IpNet>>,
     /// `egress_servicecidr`; discovered if `None`.
     pub service_networks: Option<Vec<IpNet>>,
-    /// No annotation can have traffic inside the cluster translated.
+    /// Never apply SNAT to in-cluster traffic, regardless of annotations.
     pub forbids_internal: bool,
     /// Go kube-vip's rules are removed at startup.
     pub clean: bool,
@@ -25,9 +25,8 @@ pub struct EgressSettings {
 /// The egress requests of all Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Egress {
-    /// Only those with valid annotations.
+    /// The Services with valid egress annotations.
     pub services: BTreeMap<Name, Arc<EgressService>>,
-    /// The agent's settings.
     pub settings: EgressSettings,
     /// The VIPs of control planes, which count as part of the cluster.
     pub control_planes: Vec<IpAddr>,
@@ -36,9 +35,9 @@ pub struct Egress {
 /// The egress annotations of one Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EgressService {
-    /// The oldest matching Service translates a connection.
+    /// Creation time; the oldest Service wins if several match a connection.
     pub created: Option<Time>,
-    /// If empty, its EndpointSlices choose among the Pods of its namespace.
+    /// The Pod selector. If empty, the Service's EndpointSlices select Pods of its namespace.
     pub selector: Box<[(String, String)]>,
     /// The source addresses, at most one per IP version.
     pub vips: Vec<IpAddr>,

@@ -1,21 +1,21 @@
-//! How this host takes part in choosing owners.
+//! Leader election configuration.
 
 use std::path::PathBuf;
 
 use kube_vip_quorum::time::Timing;
 use kube_vip_quorum::transport::Secrets;
 
-/// Who says who owns the VIPs.
+/// How VIP owners are chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Election {
-    /// The files: `singleNode`, or `startAsLeader` on one of the hosts.
+    /// Statically, by `singleNode` or by `startAsLeader` on one host.
     #[default]
     File,
-    /// A majority of the hosts.
+    /// By a Raft quorum of the hosts.
     Quorum(Box<Quorum>),
-    /// Kubernetes Leases, or keys in etcd: the owner may be a host that is no peer of this one.
+    /// By Kubernetes Leases or etcd keys. The owner need not be a known peer.
     Lease {
-        /// A VIP stays an address of its last owner until the next owner is known.
+        /// The previous owner keeps the VIP on its interface until a new owner is known.
         keeps_address: bool,
     },
 }
@@ -26,12 +26,11 @@ impl Election {
         *self != Self::File
     }
 
-    /// Whether Leases say who owns the VIPs.
     pub fn is_by_lease(&self) -> bool {
         matches!(self, Self::Lease { .. })
     }
 
-    /// Whether a running agent can go on by the other one: it can with another secret.
+    /// Whether a running agent can reload to `other`. Only the secret may change.
     pub fn can_become(&self, other: &Self) -> bool {
         let (Self::Quorum(old), Self::Quorum(new)) = (self, other) else { return self == other };
         let is_insecure = |quorum: &Quorum| quorum.secret == SecretSource::Insecure;
@@ -40,24 +39,24 @@ impl Election {
     }
 }
 
-/// How the hosts agree.
+/// Raft quorum configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// What protects their talk.
+    /// The shared secret that protects peer traffic.
     pub secret: SecretSource,
-    /// Where each instance has a directory with what it has promised.
+    /// The parent of each instance's Raft state directory.
     pub state_dir: PathBuf,
-    /// Share of the VIPs that are spread.
+    /// This host's relative share when VIPs are spread across hosts.
     pub weight: u32,
-    /// Lengths of time, the same on all hosts.
+    /// Election timers; must match on all hosts.
     pub timing: Timing,
-    /// The other hosts were found, and are not what somebody has written: one that is missing is
-    /// removed only if it is silent too, and may have other addresses from one moment to the next.
+    /// Peers are discovered rather than configured. An unlisted peer is then removed only if it is also unresponsive,
+    /// and peer addresses may change at any time.
     pub discovered: bool,
 }
 
 impl Quorum {
-    /// Of hosts that find each other.
+    /// The default configuration for discovered peers.
     pub fn discovered(secret: SecretSource, state_dir: PathBuf) -> Self {
         Self { secret, state_dir, weight: 1, timing: Timing::default(), discovered: true }
     }
@@ -66,12 +65,11 @@ impl Quorum {
 /// Where the shared secret is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretSource {
-    /// In the file itself.
+    /// Inline in the configuration.
     Text(Secrets),
-    /// In another file.
     File(PathBuf),
-    /// In the environment, if anywhere.
+    /// In an environment variable, which may be unset.
     Environment,
-    /// There is none: whoever reaches the port can take part.
+    /// No authentication: any host that reaches the port can join.
     Insecure,
 }

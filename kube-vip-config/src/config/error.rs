@@ -1,24 +1,23 @@
-//! Why a configuration was refused.
+//! Configuration validation errors.
 
 use std::fmt;
 
-/// A configuration was refused as a whole; it holds every reason that was found, in file order.
+/// All problems found in a rejected configuration, in file order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     source: String,
     problems: Vec<Problem>,
 }
 
-/// One thing that is wrong, and the way out.
+/// One validation error, with its location and remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The flag or variable that says it, where that is not the file.
+    /// The flag or variable that set the value; `None` for the file.
     pub origin: Option<String>,
-    /// Line in the file, where it has one.
     pub line: Option<u64>,
-    /// The key it is about, like `loadBalancers[1].port`; empty when it is about the whole file.
+    /// The key path, such as `loadBalancers[1].port`; empty for file-level errors.
     pub path: String,
-    /// What is wrong with which value, and what to do.
+    /// The error and its remedy.
     pub message: String,
 }
 
@@ -30,13 +29,13 @@ impl ConfigError {
         Self { source: source.to_owned(), problems }
     }
 
-    /// A problem that is about no single key.
+    /// Creates a file-level error, not tied to a key.
     pub fn whole(source: &str, line: Option<u64>, message: impl Into<String>) -> Self {
         let problem = Problem { origin: None, line, path: String::new(), message: message.into() };
         Self::new(source, vec![problem])
     }
 
-    /// All reasons, first the one that [`fmt::Display`] prints.
+    /// All problems; [`fmt::Display`] prints only the first.
     pub fn problems(&self) -> &[Problem] {
         &self.problems
     }

@@ -3,24 +3,20 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How backends are looked at.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HealthCheck {
-    /// What is asked.
     pub probe: Probe,
-    /// Where, if not at the backend's own port.
+    /// The port to probe; defaults to the backend's port.
     pub port: Option<u16>,
-    /// From one probe to the next.
+    /// Interval between probes.
     pub period: Duration,
-    /// What takes longer has failed.
     pub timeout: Duration,
-    /// After so many failures in a row a backend is down.
+    /// Consecutive failures that mark a backend down.
     pub fall: u32,
-    /// After so many successes in a row it is up again.
+    /// Consecutive successes that mark a backend up.
     pub rise: u32,
-    /// The connection of a look stays until the next one, so that a server's end is noticed at once, and a
-    /// refusal counts as much as [`Self::fall`] failures. No file can ask for this: a server may have room
-    /// for few connections.
+    /// Keep each probe's connection open until the next, to detect a server exit at once. A refused connection then
+    /// counts as [`Self::fall`] failures. Not available in the file, because a server may allow few connections.
     pub held: bool,
 }
 
@@ -37,33 +33,33 @@ impl HealthCheck {
     };
 }
 
-/// What is asked of a backend.
+/// The type of health check.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Probe {
-    /// To take a connection.
+    /// Open a TCP connection.
     Tcp,
-    /// To answer a GET.
+    /// Send an HTTP GET.
     Http(HttpProbe),
 }
 
-/// A GET and the answer that is good.
+/// An HTTP GET health check and its expected status.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HttpProbe {
     /// Path and query.
     pub path: String,
-    /// The Host header, and the name a certificate must be for; else the address.
+    /// The Host header and TLS server name; defaults to the address.
     pub host: Option<String>,
-    /// First and last status that is good.
+    /// Inclusive range of healthy status codes.
     pub status: (u16, u16),
-    /// HTTPS, and who is believed.
+    /// Certificate verification for HTTPS; `None` for plain HTTP.
     pub tls: Option<Trust>,
 }
 
-/// Which server certificates are believed.
+/// How server certificates are verified.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Trust {
-    /// All: that somebody speaks TLS is enough.
+    /// Skip verification.
     Anybody,
-    /// Those that lead to a certificate in this PEM file.
+    /// Verify against the CAs in this PEM file.
     CaFile(PathBuf),
 }

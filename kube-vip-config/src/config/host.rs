@@ -14,91 +14,79 @@ use super::{
     Vips, WireGuard, XdpMode,
 };
 
-/// Whoever restarts an agent has done so by then.
+/// Default of `abandonedAfter`: long enough for any agent restart.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// Below two minutes a NAT must not forget a UDP flow (RFC 4787 §4.3), and Linux's connection
-/// tracking does not either, so clients count on it.
+/// Default UDP idle timeout. Clients rely on the two minutes of RFC 4787 §4.3 and Linux conntrack.
 const UDP_IDLE: Duration = Duration::from_secs(120);
 
-/// A configuration that has been checked.
+/// A validated agent configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Tells several agents on one host apart: pins, locks and sockets carry it.
+    /// Separates agents on one host; part of the names of pins, locks and sockets.
     pub instance: String,
-    /// The first uplink: VIPs are held and announced there, unless their record names another.
+    /// The primary uplink, and the default interface for VIPs.
     pub interface: String,
-    /// Further interfaces where packets arrive, and through which peers are reached.
+    /// Additional interfaces for client and peer traffic.
     pub uplinks: Vec<String>,
-    /// Where replies leave besides.
     pub reply_devices: ReplyDevices,
-    /// This host.
     pub local_peer: Peer,
-    /// The other hosts.
     pub remote_peers: Vec<Peer>,
-    /// Addresses that other hosts have on further links, by id.
+    /// Peers' addresses on additional links, by peer id.
     pub link_addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The virtual addresses.
     pub vips: Vips,
-    /// The Kubernetes Services that are to be served, by VIPs of their own.
+    /// The Kubernetes Services to serve.
     pub services: ServicesByName,
     /// DHCP clients, VLAN links and UPnP mappings.
     pub network: Arc<Network>,
-    /// How routers learn of VIPs, where they do.
+    /// BGP or routing table configuration, in those modes.
     pub routing: Option<Routing>,
     /// The tunnels, in WireGuard mode.
     pub wireguard: Option<Arc<WireGuard>>,
     /// Announce by gratuitous ARP and unsolicited neighbour advertisements.
     pub gratuitous_arp: bool,
-    /// Leave to others what they answer for when it is first to be owned.
+    /// Probe for a duplicate address before a VIP's first use, and skip the VIP if it is taken.
     pub conflict_detection: bool,
     /// Time between two announcements after the first burst.
     pub announce_interval: Duration,
-    /// A UDP flow ends when nothing has come for this long.
+    /// Idle timeout of UDP flows.
     pub udp_idle: Duration,
-    /// The kernel programs let everything pass once no agent has been there for this long.
+    /// The eBPF programs pass all traffic after this long without an agent.
     pub abandoned_after: Duration,
-    /// Whether clients are told to send smaller TCP segments than backends take.
     pub mss_clamp: MssClamp,
-    /// How long a backend that takes no new flows keeps those it has; as long as they live if unset.
+    /// How long a draining backend keeps its flows; `None` is unlimited.
     pub drain_timeout: Option<Duration>,
     /// There are no other hosts; ownership never ends.
     pub single_node: bool,
-    /// This host owns the VIPs where the files say who does; where the hosts agree it may begin.
+    /// This host owns the VIPs with `election: file`, or may bootstrap the quorum.
     pub start_as_leader: bool,
-    /// Who says who owns the VIPs.
     pub election: Election,
-    /// What is balanced; [`ServicePorts`](super::ServicePorts) are besides.
+    /// L4 load balancers, excluding [`ServicePorts`](super::ServicePorts).
     pub load_balancers: Vec<LoadBalancer>,
-    /// What is proxied by the agent.
     pub http_balancers: Vec<HttpBalancer>,
-    /// Where the kernel leads clients of the VIPs to a server of this host: how that is looked at.
+    /// The address and health check of the local server that serves the VIPs without load balancing.
     pub local_server: Option<(SocketAddr, HealthCheck)>,
     /// The Services whose Pods connect from a VIP.
     pub egress: Arc<Egress>,
-    /// Where traffic is copied.
     pub mirror: Option<Mirror>,
-    /// How arriving packets are to be handled.
     pub xdp_mode: XdpMode,
-    /// Ports of the hosts' own addresses for connections that are translated to come from there.
+    /// Source ports for NAT from the host's own address.
     pub nat_ports: Option<PortRange>,
-    /// Whose sockets on this host are led to backends.
     pub local_clients: LocalClients,
-    /// The cgroup2 directory whose processes those are, where it is not to be looked for.
+    /// The cgroup2 directory for socket load balancing; detected if `None`.
     pub cgroup_root: Option<PathBuf>,
-    /// Let the kernel programs write log lines on their rare paths.
+    /// Enable logging on the eBPF programs' slow paths.
     pub log_data_plane: bool,
-    /// At SIGTERM the data plane stays for the next agent.
+    /// Leave the data plane running on SIGTERM, for the next agent.
     pub keep_on_exit: bool,
-    /// Where metrics and health are told over HTTP.
+    /// Listen address of the metrics and health endpoints.
     pub prometheus_server: Option<SocketAddr>,
-    /// Others than this host are told more there than the Go program's metrics.
+    /// Expose all metrics to remote clients, not only those of Go kube-vip.
     pub prometheus_details: bool,
-    /// The port where health is told over HTTP, on all addresses of this host.
+    /// Port of the health endpoints, on all host addresses.
     pub health_check_port: Option<u16>,
-    /// Sizes of the maps.
     pub limits: Limits,
-    /// One line for each setting that was understood and has no effect yet, for the log.
+    /// Warnings to log, such as for settings that have no effect.
     pub notices: Vec<String>,
 }
 
@@ -147,12 +135,12 @@ impl Config {
         }
     }
 
-    /// The interface that a VIP is on; nothing where this host has none for it.
+    /// A VIP's interface; `None` if this host has none for it.
     pub fn interface_of(&self, vip: &IpAddr) -> Option<&String> {
         self.vips.get(vip).map_or(Some(&self.interface), |vip| self.interface_for(vip))
     }
 
-    /// The same by its record.
+    /// Like [`Self::interface_of`], given the VIP's record.
     pub fn interface_for<'a>(&'a self, vip: &'a Vip) -> Option<&'a String> {
         match &vip.interface {
             None => Some(&self.interface),
@@ -172,13 +160,13 @@ impl Config {
         vips.filter(|vip| self.tunnel(vip).is_none())
     }
 
-    /// Whether another one is equal to this but for its VIPs and Services.
+    /// Whether the configurations are equal apart from VIPs and Services.
     pub fn has_same_rest(&self, other: &Self) -> bool {
         let (vips, services) = (other.vips.clone(), other.services.clone());
         Self { vips, services, ..self.clone() } == *other
     }
 
-    /// The same without the VIPs of IPv6.
+    /// A copy without IPv6 VIPs.
     pub fn of_ipv4(&self) -> Self {
         let mut config = self.clone();
         self.vips.addresses().filter(|vip| vip.is_ipv6()).for_each(|vip| config.vips.remove(vip));
@@ -188,7 +176,7 @@ impl Config {
         config
     }
 
-    /// The uplinks, the first one first.
+    /// All uplinks, starting with the primary.
     pub fn interfaces(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.interface).chain(&self.uplinks)
     }
@@ -199,20 +187,19 @@ impl Config {
     }
 }
 
-/// A host that takes part.
+/// A member host of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name, unique among the peers.
+    /// Unique host name.
     pub id: String,
-    /// Its addresses; the first one is the one it is known by.
+    /// The host's addresses, primary first.
     pub addresses: Vec<IpAddr>,
-    /// Port for the agents' own talk.
+    /// Port for traffic between agents.
     pub port: u16,
-    /// Addresses of its Pods, or whatever else sends from behind it: one range of each family at most.
+    /// The host's Pod CIDRs, at most one per IP family.
     pub pods: Vec<IpNet>,
 }
 
 impl Peer {
-    /// The port where none is written.
     pub const DEFAULT_PORT: u16 = 10000;
 }

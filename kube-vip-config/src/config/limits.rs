@@ -1,21 +1,21 @@
-//! Sizes of the maps.
+//! eBPF map capacities.
 
 use super::LoadBalancer;
 
-/// Sizes of the maps, fixed while the agent runs, and what the programs are for.
+/// eBPF map capacities and IPv6 support, chosen when the programs load.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Ports of VIPs.
+    /// Maximum number of frontends (address, port and protocol).
     pub frontends: u32,
     /// Backends over all frontends.
     pub backends: u32,
     /// Connections delivered on this host, per address family.
     pub flows: u32,
-    /// Those among them whose client has not yet proved that it exists; they have room of their own.
+    /// Connections with an incomplete handshake, which have a separate table.
     pub half_open: u32,
-    /// Connections translated on this host, per address family.
+    /// NAT flows on this host, per address family.
     pub nat: u32,
-    /// There is an IPv6 VIP, or may be one without another configuration.
+    /// An IPv6 VIP exists, or may appear without a configuration change.
     pub ipv6: bool,
 }
 
@@ -32,13 +32,13 @@ impl Default for Limits {
     }
 }
 
-/// How many entries of each map the load balancers fill.
-pub(crate) struct Needs {
+/// The number of map entries that the load balancers require.
+pub(crate) struct RequiredEntries {
     pub(crate) frontends: usize,
     pub(crate) backends: usize,
 }
 
-impl Needs {
+impl RequiredEntries {
     /// Counts every load balancer once per address it is reached at; `own` is the number of the hosts' addresses.
     pub(crate) fn of(vips: usize, own: usize, load_balancers: &[LoadBalancer]) -> Self {
         let mut needs = Self { frontends: 0, backends: 0 };
@@ -51,8 +51,8 @@ impl Needs {
     }
 }
 
-/// The size of a map for that many entries: a change builds the new ones beside the old ones.
-pub(crate) fn room_for(needed: usize) -> u32 {
+/// The map capacity for `needed` entries. It is doubled because old and new entries coexist during an update.
+pub(crate) fn capacity_for(needed: usize) -> u32 {
     let room = needed.saturating_mul(2).checked_next_power_of_two();
     room.and_then(|room| u32::try_from(room).ok()).unwrap_or(u32::MAX)
 }

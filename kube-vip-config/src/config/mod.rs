@@ -1,4 +1,4 @@
-//! What an agent is to do, as plain data. The hosts' file and Kubernetes both come to a [`Config`].
+//! The agent's configuration as plain data. Both the file and Kubernetes sources produce a [`Config`].
 
 pub(crate) mod balancer;
 mod check;

@@ -1,4 +1,4 @@
-//! What Services and the control plane request from the local network: DHCP leases, VLAN links and UPnP mappings.
+//! DHCP leases, VLAN links and UPnP mappings requested by Services and the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ use kube_vip_dhcp::Identity;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::Name;
 
-/// All such requests. Every node derives the same ones.
+/// All DHCP, VLAN and UPnP requests; identical on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// By a key that changes only when a server would see another client.
+    /// DHCP clients, by a key that changes only with the client's identity.
     pub dhcp: BTreeMap<String, Arc<DhcpClient>>,
-    /// By link name.
+    /// VLAN links by name.
     pub vlans: BTreeMap<String, Vlan>,
     /// The Services whose ports the gateway should forward.
     pub upnp: BTreeMap<Name, Upnp>,
@@ -26,19 +26,18 @@ pub struct Network {
 /// The DHCP client for one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DhcpClient {
-    /// How servers know it.
     pub identity: Identity,
     /// The Services that use the address, with their UIDs; none for the control plane.
     pub services: Vec<(Name, Arc<str>)>,
-    /// `None` is the first uplink.
+    /// The interface to run DHCP on; `None` is the primary uplink.
     pub interface: Option<String>,
-    /// Without one, the address is an ordinary VIP of the interface.
+    /// If `None`, the leased address is an ordinary VIP on the interface.
     pub macvlan: Option<Arc<Macvlan>>,
     /// The Lease whose holder runs the client while the address has no owner; `None` is the main one.
     pub lease: Option<LeaseName>,
     /// The address in use.
     pub address: Option<IpAddr>,
-    /// The address to ask for otherwise.
+    /// The address to request if none is in use.
     pub hint: Option<IpAddr>,
     /// `dhcp_backoff_attempts`.
     pub attempts: u32,
@@ -56,7 +55,6 @@ impl DhcpClient {
 /// The link that gives a leased address its own MAC address. It exists only on the owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Macvlan {
-    /// The link's name.
     pub name: String,
     /// The MAC address that the DHCP server knows.
     pub mac: [u8; 6],
@@ -72,22 +70,21 @@ impl Macvlan {
 /// An 802.1Q link that every node needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vlan {
-    /// The interface below it.
+    /// The parent interface's name.
     pub parent: String,
-    /// The VLAN ID.
     pub id: u16,
     /// The subnets of its VIPs, by `vip_subnet`.
     pub subnets: BTreeSet<IpNet>,
-    /// The Services on it, with their UIDs.
+    /// The Services on this VLAN, with their UIDs.
     pub services: Vec<(Name, Arc<str>)>,
 }
 
 /// A Service's UPnP settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upnp {
-    /// Zero is permanent.
+    /// Lifetime of the port mappings; zero is permanent.
     pub lease: Duration,
-    /// The external address in its status, which a new owner keeps until it has asked the gateway.
+    /// The external address in the Service status. A new owner keeps it until it has queried the gateway.
     pub published: Option<IpAddr>,
 }
 
@@ -101,38 +98,35 @@ pub struct DhcpBinding {
     pub address: Option<IpAddr>,
     /// See [`DhcpClient::namespace`].
     pub namespace: String,
-    /// The client's MAC address.
     pub mac: [u8; 6],
-    /// Its host name, or empty.
+    /// The client's hostname, or empty.
     pub hostname: String,
-    /// The name of its macvlan, or empty.
+    /// The name of the client's macvlan, or empty.
     pub link: String,
 }
 
 /// The device groups (`IFLA_GROUP`) that mark an instance's links, so that it recognises them after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkGroups {
-    /// Its macvlans.
     pub macvlan: u32,
-    /// Its VLAN links.
     pub vlan: u32,
     /// Links that are about to be deleted together.
     pub deleted: u32,
 }
 
 impl LinkGroups {
-    /// The kernel's group is a signed integer, and administrators use small ones.
+    /// Derives large positive group numbers: the kernel's type is signed, and administrators use small values.
     pub fn of(instance: &str) -> Self {
         let first = crate::instance::tag(instance) & 0x3fff_fffc | 0x4000_0000;
         Self { macvlan: first, vlan: first + 1, deleted: first + 2 }
     }
 
-    /// Its WireGuard devices.
+    /// The group of the instance's WireGuard devices.
     pub fn wireguard(self) -> u32 {
         self.macvlan + 3
     }
 
-    /// Those of macvlans and VLAN links.
+    /// All groups except WireGuard's.
     pub fn all(self) -> [u32; 3] {
         [self.macvlan, self.vlan, self.deleted]
     }

@@ -1,4 +1,4 @@
-//! How routers learn of VIPs: by BGP, or from a routing table that a daemon reads.
+//! Configuration for announcing VIPs by BGP or through a kernel routing table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,18 +8,18 @@ use std::time::Duration;
 use kube_vip_bgp::Attributes;
 use kube_vip_bgp::bfd::Timers;
 
-/// What holds for all VIPs that routers learn of.
+/// Settings shared by all routed VIPs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routing {
     /// The sessions for [`Announce::Routers`](super::Announce::Routers).
     pub peerings: Vec<Peering>,
     /// The table for [`Announce::Table`](super::Announce::Table).
     pub table: Option<RoutingTable>,
-    /// This host's Node asks for it to be taken out of the routers' paths.
+    /// The Node object requests that this host's routes be withdrawn.
     pub drained: bool,
     /// The other hosts have yet to be listed, so this host's tables may differ from theirs.
     pub awaits_hosts: bool,
-    /// VIPs on `lo` have global scope instead of the host's.
+    /// VIPs on `lo` have global instead of host scope.
     pub global_scope: bool,
 }
 
@@ -33,60 +33,56 @@ impl Routing {
 /// The two ends of a BGP session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peering {
-    /// This host.
     pub speaker: Speaker,
-    /// The other end.
     pub router: Router,
 }
 
 /// This host as a BGP speaker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Speaker {
-    /// Its autonomous system.
     pub local_as: u32,
-    /// Its BGP identifier; unspecified in settings that leave it to the host's addresses.
+    /// The BGP identifier; `0.0.0.0` means derive it from the host's addresses.
     pub router_id: Ipv4Addr,
-    /// The hold time that it proposes.
+    /// The hold time proposed in OPEN.
     pub hold_time: Duration,
     /// Time between two keepalives; zero is a third of the hold time.
     pub keepalive: Duration,
-    /// How long routers keep its routes after a session has broken (RFC 4724).
+    /// Graceful restart time (RFC 4724).
     pub restart_time: Option<Duration>,
-    /// The address that its sessions of that family come from.
+    /// Source address for sessions of the same IP family.
     pub source_address: Option<IpAddr>,
-    /// The interface that its sessions are bound to.
+    /// The interface to bind sessions to.
     pub source_interface: Option<String>,
 }
 
 /// A BGP peer. "Peer" alone is another agent everywhere else.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Router {
-    /// Where it is.
     pub address: RouterAddress,
-    /// Its TCP port, or this host's where the session is passive.
+    /// The router's TCP port, or the local port for a passive session.
     pub port: u16,
-    /// Its autonomous system; an unnumbered one may be in any.
+    /// `None` accepts any AS from an unnumbered peer.
     pub remote_as: Option<u32>,
     /// The key for TCP MD5 signatures (RFC 2385).
     pub password: Option<Password>,
-    /// The TTL of this host's segments, where it is not the usual one.
+    /// Overrides the TTL of outgoing segments.
     pub ttl: Option<u8>,
     /// The router dials, and this host listens.
     pub passive: bool,
-    /// The IPv4 next hop for a session over IPv6, where it is not to be looked for.
+    /// The IPv4 next hop for a session over IPv6; detected if `None`.
     pub next_hop4: Option<Ipv4Addr>,
-    /// The IPv6 next hop for a session over IPv4, where it is not to be looked for.
+    /// The IPv6 next hop for a session over IPv4; detected if `None`.
     pub next_hop6: Option<Ipv6Addr>,
-    /// The timers of BFD, where it is on.
+    /// `None` disables BFD.
     pub bfd: Option<Timers>,
-    /// What all routes to it carry.
+    /// Path attributes of all routes sent to this router.
     pub attributes: Attributes,
-    /// Only nodes whose labels meet all of these peer with it.
+    /// Label selector for the nodes that peer with this router.
     pub nodes: Vec<LabelTerm>,
 }
 
 impl Router {
-    /// The TTL of multihop sessions, as in the Go program.
+    /// The TTL of multihop sessions, as in Go kube-vip.
     pub const MULTIHOP_TTL: u8 = 50;
 
     /// A directly connected router without any options.
@@ -106,18 +102,16 @@ impl Router {
         }
     }
 
-    /// Whether both are the same end of a session, whatever their options.
+    /// Whether both routers have the same address and port.
     pub fn is_at(&self, other: &Self) -> bool {
         (&self.address, self.port) == (&other.address, other.port)
     }
 }
 
-/// Where a router is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouterAddress {
-    /// At this address.
     Numbered(IpAddr),
-    /// At the other end of this interface, by its IPv6 link-local address.
+    /// The IPv6 link-local neighbour on this interface.
     Unnumbered(String),
 }
 
@@ -130,7 +124,7 @@ impl fmt::Display for RouterAddress {
     }
 }
 
-/// A key that is never shown.
+/// A TCP MD5 key, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(Vec<u8>);
 
@@ -138,16 +132,13 @@ impl Password {
     /// `TCP_MD5SIG_MAXKEYLEN` (include/uapi/linux/tcp.h).
     pub const LONGEST: usize = 80;
 
-    /// Nothing for an empty one.
-    ///
-    /// # Errors
-    /// It is longer than the kernel takes.
+    /// Returns `None` for an empty password, and an error if it exceeds the kernel's limit.
     pub fn new(bytes: &[u8]) -> Result<Option<Self>, String> {
         match bytes.len() {
             0 => Ok(None),
             1..=Self::LONGEST => Ok(Some(Self(bytes.to_vec()))),
             length => Err(format!(
-                "the password has {length} bytes; TCP MD5 takes up to {}",
+                "the password has {length} bytes; TCP MD5 allows at most {}",
                 Self::LONGEST
             )),
         }
@@ -168,16 +159,15 @@ impl fmt::Debug for Password {
 /// One term of a label selector: `key`, `!key`, `key=value` or `key!=value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelTerm {
-    /// The label's key.
     pub key: String,
-    /// Its value; nothing stands for any.
+    /// `None` matches any value.
     pub value: Option<String>,
-    /// The term is met by nodes without that label.
+    /// Inverts the match.
     pub negated: bool,
 }
 
 impl LabelTerm {
-    /// Whether a node with these labels meets it.
+    /// Whether the labels match this term.
     pub fn is_met(&self, labels: &BTreeMap<String, String>) -> bool {
         let fits = |found: &String| self.value.as_ref().is_none_or(|value| value == found);
         labels.get(&self.key).is_some_and(fits) != self.negated
@@ -187,16 +177,15 @@ impl LabelTerm {
 /// The kernel's routing table that VIPs are written into.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutingTable {
-    /// Its number.
     pub id: u32,
     /// The routes' `rtm_protocol`.
     pub protocol: u8,
     /// The routes' `rtm_type`.
     pub kind: u8,
-    /// The routes' interface, where it is not that of each VIP.
+    /// The routes' output interface; defaults to each VIP's interface.
     pub device: Option<String>,
-    /// At the start, remove all routes of that protocol that are not wanted, whoever wrote them.
+    /// At startup, delete all stale routes of `protocol`, including other programs'.
     pub cleans: bool,
-    /// Write each route again this often, with another realm.
+    /// Interval for rewriting each route with a new realm.
     pub reassert: Option<Duration>,
 }

@@ -1,7 +1,7 @@
-//! What values may be, whatever their source. Each rule returns its refusal, with the way out.
+//! Validation rules shared by all configuration sources. Each returns an error message with a remedy, or `None`.
 //!
-//! The file's reader applies them value by value, so that it can name lines; [`Config::checked`](super::Config::checked)
-//! applies them to a configuration that a program has put together.
+//! The file reader applies them per value, to report line numbers. [`Config::checked`](super::Config::checked)
+//! applies them to a configuration built in code.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,13 +20,13 @@ pub(crate) const ANNOUNCE_INTERVALS: RangeInclusive<Duration> =
 pub(crate) const CHECK_PERIODS: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(3600);
 
-/// Below are the ports of the system's own services.
-pub(crate) const LOWEST_PAGE_PORT: u32 = 1024;
+/// Lower ports are reserved for system services.
+pub(crate) const MIN_HEALTH_PORT: u32 = 1024;
 
-/// Of a DNS name, as nodes of Kubernetes have (RFC 1123 §2.1 with RFC 1035 §2.3.4).
-const LONGEST_ID: usize = 253;
+/// The maximum length of a DNS name, and so of a Node name (RFC 1123 §2.1, RFC 1035 §2.3.4).
+const MAX_ID_LEN: usize = 253;
 
-const LINK_LOCAL: &str = "is a link-local address; write a global or unique local one (fd00::/8)";
+const LINK_LOCAL: &str = "is a link-local address; use a global or unique local one (fd00::/8)";
 
 /// Whether an address is in 169.254.0.0/16 or `fe80::/10`.
 pub fn is_link_local(address: IpAddr) -> bool {
@@ -36,14 +36,14 @@ pub fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Whether an interface's prefix has room for other hosts and for VIPs.
+/// Whether an interface's prefix is a subnet that can contain peers and VIPs.
 pub fn is_network(net: &IpNet) -> bool {
     net.prefix_len() < net.max_prefix_len()
         && !net.addr().is_loopback()
         && !is_link_local(net.addr())
 }
 
-/// The kind of an address that can be no VIP on any host.
+/// The address type, such as "loopback", if it can never be a VIP.
 pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
     match address {
         _ if address.is_loopback() => Some("loopback"),
@@ -54,12 +54,12 @@ pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Any address; `text` is its spelling.
+/// Rejects non-unicast and IPv4-mapped addresses. `text` is the user's input, for the message.
 pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
     let canonical = address.to_canonical();
     if canonical != address {
         return Some(format!(
-            "{} is an IPv4 address in IPv6 clothes; write {canonical}",
+            "{} is an IPv4-mapped IPv6 address; use {canonical}",
             quote(text)
         ));
     }
@@ -69,28 +69,28 @@ pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
         IpAddr::V4(v4) if v4.is_broadcast() => "the broadcast address",
         _ => return None,
     };
-    Some(format!("{} is {kind}; write the address of one host", quote(text)))
+    Some(format!("{} is {kind}; expected a unicast address", quote(text)))
 }
 
 pub(crate) fn vip(address: IpAddr) -> Option<String> {
     let kind = unfit_as_vip(address)?;
     Some(format!(
-        "{address} is a {kind} address; a virtual IP is a free address of the hosts' network"
+        "{address} is a {kind} address; use an unused address in the hosts' subnet"
     ))
 }
 
 pub(crate) fn vip_count(count: usize) -> Option<String> {
-    (count > LEASES).then(|| format!("{count} addresses; {LEASES} is the most"))
+    (count > LEASES).then(|| format!("too many VIPs: {count} (maximum {LEASES})"))
 }
 
 pub(crate) fn peer_id(id: &str) -> Option<String> {
     let is_bad = |c: char| c.is_whitespace() || c.is_control();
-    (id.is_empty() || id.len() > LONGEST_ID || id.contains(is_bad)).then(|| {
-        format!("{} is not an id; take up to {LONGEST_ID} bytes without spaces", quote(id))
+    (id.is_empty() || id.len() > MAX_ID_LEN || id.contains(is_bad)).then(|| {
+        format!("{} is invalid: expected up to {MAX_ID_LEN} bytes without spaces", quote(id))
     })
 }
 
-/// `earlier` are the addresses that the same peer has before this one.
+/// Validates a peer's address. `earlier` holds the peer's preceding addresses, to detect duplicates.
 pub(crate) fn peer_address(
     address: IpAddr,
     earlier: &[IpAddr],
@@ -98,20 +98,20 @@ pub(crate) fn peer_address(
     single_node: bool,
 ) -> Option<String> {
     let why = if vips.contains(&address) {
-        "is a VIP; write the host's own address, the VIP moves between hosts"
+        "is a VIP; use the host's own address"
     } else if address.is_loopback() && !single_node {
-        "is a loopback address; write the one other hosts reach this host at"
+        "is a loopback address; use an address that peers can reach"
     } else if address.is_ipv6() && is_link_local(address) {
         LINK_LOCAL
     } else if earlier.contains(&address) {
-        "is there twice; write it once"
+        "is listed twice; remove one"
     } else {
         return None;
     };
     Some(format!("{address} {why}"))
 }
 
-/// The ids and addresses of the peers so far, each with the key of its peer.
+/// Detects duplicate peer ids and addresses, by mapping each to the key path of its first use.
 #[derive(Default)]
 pub(crate) struct DistinctPeers {
     ids: BTreeMap<String, String>,
@@ -119,16 +119,16 @@ pub(crate) struct DistinctPeers {
 }
 
 impl DistinctPeers {
-    /// Adds a peer. Returns the field that it shares with an earlier peer, and the refusal.
+    /// Adds a peer. If it duplicates an earlier one, returns the field name and an error message.
     pub(crate) fn add(&mut self, peer: &Peer, path: &str) -> Option<(&'static str, String)> {
         let id = self.ids.get(&peer.id).map(|other| {
-            ("id", format!("{} is the id of {other} too; give each host its own", quote(&peer.id)))
+            ("id", format!("{} is already the id of {other}; peer ids must be unique", quote(&peer.id)))
         });
         let address = peer.addresses.iter().find_map(|address| {
             let other = self.addresses.get(address)?;
             Some((
                 "address",
-                format!("{address} is an address of {other} too; each host has its own"),
+                format!("{address} is already used by {other}; peer addresses must be unique"),
             ))
         });
         self.ids.entry(peer.id.clone()).or_insert_with(|| path.to_owned());
@@ -139,14 +139,14 @@ impl DistinctPeers {
     }
 }
 
-/// The refusal follows the address in a sentence.
+/// Validates a backend address. The caller prefixes the message with the address.
 pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'static str> {
     if address.is_loopback() {
-        Some("is a loopback address, which no packet from outside may go to; write the host's own")
+        Some("is a loopback address, unreachable for external traffic; use the host's address")
     } else if address.is_ipv6() && is_link_local(address) {
         Some(LINK_LOCAL)
     } else if vips.contains(&address) {
-        Some("is a VIP; write the address of the host that serves")
+        Some("is a VIP; use the backend's own address")
     } else {
         None
     }
@@ -155,7 +155,7 @@ pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'stat
 pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
     let (count, slots) = (balancer.backends.len(), balancer.table_size.slots());
     if count > MAX_MEMBERS {
-        return Some(format!("{count} backends; one load balancer has at most {MAX_MEMBERS}"));
+        return Some(format!("too many backends: {count} (maximum {MAX_MEMBERS})"));
     }
     (count > slots as usize).then(|| {
         format!(
@@ -165,20 +165,20 @@ pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
     })
 }
 
-/// Notices on a list of backends that works and is probably not meant.
+/// Warnings for a backend list that is valid but probably a mistake.
 pub(crate) fn backend_notices(balancer: &LoadBalancer, vips: &[IpAddr]) -> Vec<String> {
     let backends = &balancer.backends;
     if backends.is_empty() {
-        return vec!["there are none; clients are refused until there are".to_owned()];
+        return vec!["no backends configured; connections will be refused".to_owned()];
     }
     let mut notices = Vec::new();
     if backends.iter().all(|backend| backend.weight == 0) {
-        notices.push("all have weight 0; clients are refused until one has more".to_owned());
+        notices.push("all backends have weight 0; connections will be refused".to_owned());
     }
     for vip in vips.iter().filter(|_| balancer.bind_to_vip) {
         if !backends.iter().any(|backend| backend.address.is_ipv4() == vip.is_ipv4()) {
             let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
-            notices.push(format!("none has an {family} address; clients of {vip} are refused"));
+            notices.push(format!("no {family} backend; connections to {vip} will be refused"));
         }
     }
     notices
@@ -188,25 +188,25 @@ pub(crate) fn is_absolute_path(text: &str) -> bool {
     text.starts_with('/') && !text.contains(char::is_control)
 }
 
-/// Whether a cgroup is there is seen when it is needed: without one the host does without.
+/// Checks only the syntax: a missing cgroup is detected on use, and is not fatal.
 pub(crate) fn cgroup_root(text: &str) -> Option<String> {
     (!is_absolute_path(text)).then(|| {
         format!(
-            "{} is not an absolute path; write where the host's cgroup2 hierarchy is mounted, \
-             like /sys/fs/cgroup",
+            "{} is invalid: expected an absolute path to the host's cgroup2 mount, \
+             e.g. /sys/fs/cgroup",
             quote(text)
         )
     })
 }
 
-/// The refusal of a time, spelt `text`, that is not within `bounds`.
-pub(crate) fn no_time_within(text: &str, bounds: &RangeInclusive<Duration>) -> String {
-    let (least, most) = (in_words(*bounds.start()), in_words(*bounds.end()));
-    format!("{} is not a time from {least} to {most}; write one like 3s or 500ms", quote(text))
+/// The error message for a duration `text` that is malformed or outside `bounds`.
+pub(crate) fn invalid_duration(text: &str, bounds: &RangeInclusive<Duration>) -> String {
+    let (min, max) = (format_duration(*bounds.start()), format_duration(*bounds.end()));
+    format!("{} is invalid: expected a duration from {min} to {max}, e.g. 3s or 500ms", quote(text))
 }
 
-/// In the unit that needs the fewest digits.
-pub(super) fn in_words(duration: Duration) -> String {
+/// Formats a duration in the largest unit that divides it.
+pub(super) fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(size, _)| millis >= *size && millis.is_multiple_of(*size));

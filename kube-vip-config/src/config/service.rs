@@ -1,4 +1,4 @@
-//! Kubernetes Services among what a host serves.
+//! The Kubernetes Services in a configuration, and their warnings.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,46 +9,41 @@ use kube_vip_kubernetes::services::{Ingress, IngressPort, Name};
 
 use super::{Config, LoadBalancer, TransportAddr};
 
-/// What is balanced for Kubernetes Services, on VIPs of their own. Pods come and go all the time where nothing else
-/// does, so this is not part of the configuration. What has not changed is the same object from one time to the next.
+/// The load balancers of all Service ports. Kept outside [`Config`] because endpoints change far more often.
+/// Unchanged ports keep the same `Arc`.
 pub type ServicePorts = CowMap<TransportAddr, Arc<LoadBalancer>>;
 
-/// Some of them, which others serve now.
+/// Service ports whose backends have changed.
 pub type ChangedPorts = [(TransportAddr, Arc<LoadBalancer>)];
 
-/// All Services that are to be served.
 pub type ServicesByName = CowMap<Name, Arc<Service>>;
 
-/// A Kubernetes Service that is to be served, whether it can be or not.
+/// A Kubernetes Service that kube-vip is responsible for, even if it cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Its name.
     pub name: Name,
-    /// Tells it from an earlier one of its name.
+    /// Distinguishes a recreated Service from its predecessor.
     pub uid: Arc<str>,
-    /// Its `externalTrafficPolicy`.
+    /// `externalTrafficPolicy`.
     pub policy: Symbol,
-    /// Where clients find it; nowhere while it is not served.
+    /// Empty while the Service is not served.
     pub vips: Vec<IpAddr>,
-    /// What is open there.
     pub ports: Vec<IngressPort>,
-    /// The node that has answered for it last, as its object says; nothing where it is served.
+    /// The last owner recorded on the Service object; `None` while it is served.
     pub last_owner: Option<String>,
-    /// What is left of its status without the addresses that nobody serves any more; nothing where all of it
-    /// is true.
+    /// The status with stale addresses removed; `None` if it has no stale address.
     pub true_status: Option<Vec<Ingress>>,
-    /// What keeps it from being served as it asks.
     pub troubles: Vec<Trouble>,
 }
 
-/// What keeps a Service from being served as it asks.
+/// A reason why a Service cannot be served as specified.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Trouble {
-    /// One word for programs, like `PortTaken`.
+    /// Machine-readable reason, such as `PortTaken`.
     pub reason: &'static str,
-    /// What is wrong and what to do, for people.
+    /// Human-readable message and remedy.
     pub text: String,
-    /// It waits for somebody else, as all Services do at first.
+    /// The Service is only pending, as is normal after creation, so no warning is logged.
     pub waits: bool,
 }
 
@@ -56,7 +51,7 @@ impl Trouble {
     /// The reason for a port that is left to the service proxy.
     pub const DELEGATED: &str = "LeftToKubeProxy";
 
-    /// Something that does not end by itself.
+    /// Creates a problem that needs user action.
     pub fn new(reason: &'static str, text: String) -> Self {
         Self { reason, text, waits: false }
     }
@@ -69,12 +64,12 @@ impl Config {
         self.services.insert(service.name.clone(), service);
     }
 
-    /// What the log is to say once: all notices, and the troubles of Services but for those that only wait.
+    /// The warnings to log: all notices, and Service problems other than pending states.
     pub fn warnings(&self) -> BTreeSet<String> {
         self.notices.iter().cloned().chain(self.services.values().flat_map(warnings)).collect()
     }
 
-    /// Those that an earlier configuration did not have.
+    /// The warnings that are new since `before`.
     pub fn warnings_since(&self, before: &Self) -> BTreeSet<String> {
         let of_services = before.services.changes(&self.services).flat_map(|change| {
             let old: Vec<String> = change.old.into_iter().flat_map(warnings).collect();
@@ -84,8 +79,8 @@ impl Config {
         notices.cloned().chain(of_services).collect()
     }
 
-    /// Takes out the VIPs of Services and names that this host cannot serve: the rest goes on. `why` says
-    /// what is wrong with one. Where anything is taken out, gives back what there was before.
+    /// Removes the Service and DNS-derived VIPs for which `why` returns an error. Returns the previous configuration
+    /// if any VIP was removed.
     pub fn leave_out(
         &mut self,
         mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
@@ -106,7 +101,7 @@ impl Config {
                 Some(service) => {
                     Arc::make_mut(service).troubles.push(Trouble::new("NotOnThisNode", why));
                 }
-                None => self.notices.push(format!("where a name of `address` leads: {why}")),
+                None => self.notices.push(format!("skipping a VIP resolved from `address`: {why}")),
             }
             left_out.insert(vip);
         }

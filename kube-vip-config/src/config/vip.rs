@@ -1,4 +1,4 @@
-//! One record for each virtual IP.
+//! Per-VIP configuration.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -12,32 +12,29 @@ use kube_vip_kubernetes::lease::LeaseName;
 
 use super::{Election, Macvlan};
 
-/// Everything that is configured of a virtual IP but its address.
+/// A VIP's configuration, excluding its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Vip {
-    /// Its interface; `None` is the first uplink.
+    /// `None` selects the primary uplink.
     pub interface: Option<VipInterface>,
-    /// Who owns it.
     pub owner: Owner,
-    /// How the network learns of it.
     pub announce: Announce,
-    /// What its BGP routes carry.
+    /// BGP path attributes of the VIP's route.
     pub attributes: Attributes,
-    /// Where it is a local address of the hosts that answer for it.
     pub holding: Holding,
-    /// The link above its interface that holds it instead.
+    /// The macvlan that gets the address instead of `interface`.
     pub macvlan: Option<Arc<Macvlan>>,
-    /// A host answers for it only while [`Config::local_server`](super::Config::local_server) is up.
+    /// Announce the VIP only while [`Config::local_server`](super::Config::local_server) is healthy.
     pub needs_local_server: bool,
-    /// A DNS name of the control plane resolves to it.
+    /// The VIP was resolved from a control plane DNS name.
     pub named: bool,
-    /// It exists only for Services, so its owner records it in the address registry.
+    /// Only Services use the VIP, so its owner records it in the address registry.
     pub of_service: bool,
-    /// Only its balanced ports can be reached.
+    /// Drop traffic except to load-balanced ports.
     pub guarded: bool,
-    /// Its entries in connection tracking are deleted when this host takes it.
+    /// Delete the VIP's conntrack entries on takeover.
     pub flushed: bool,
-    /// Pods connect from it.
+    /// Pods use the VIP as their egress source address.
     pub egress: bool,
 }
 
@@ -47,7 +44,7 @@ impl Vip {
         Self { owner, ..Self::default() }
     }
 
-    /// The name of its Lease, where that is not the main one.
+    /// The VIP's Lease, unless it uses the main Lease or none.
     pub fn lease(&self) -> Option<&LeaseName> {
         match &self.owner {
             Owner::Lease { name, .. } => name.as_ref(),
@@ -55,21 +52,21 @@ impl Vip {
         }
     }
 
-    /// Whether routers lead its packets to the hosts, instead of ARP and neighbour discovery.
+    /// Whether traffic reaches the VIP by routing rather than ARP and NDP.
     pub fn is_routed(&self) -> bool {
         self.announce != Announce::Link
     }
 }
 
-/// Who owns a VIP.
+/// How a VIP's owner is chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Owner {
-    /// The host whose file says so.
+    /// Statically, in the configuration file.
     #[default]
     File,
-    /// The host that a majority of the hosts chooses.
+    /// By the Raft quorum.
     Hosts {
-        /// Ids of the hosts that get the VIP first, in that order.
+        /// Host ids in order of preference.
         prefer: Vec<String>,
     },
     /// The holder of a Kubernetes Lease, or of a key in etcd.
@@ -84,7 +81,7 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// The owner of a VIP that asks nothing special of that election.
+    /// The default ownership for an election type.
     pub fn by(election: &Election) -> Self {
         match election {
             Election::File => Self::File,
@@ -93,13 +90,13 @@ impl Owner {
         }
     }
 
-    /// The holder of that Lease.
+    /// Ownership by the named Lease; `None` is the main Lease.
     pub fn lease(name: Option<LeaseName>) -> Self {
         Self::Lease { name, tied: BTreeSet::new() }
     }
 }
 
-/// How the network learns where a VIP is.
+/// How a VIP is announced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Announce {
     /// By ARP and neighbour discovery on its interface.
@@ -113,36 +110,35 @@ pub enum Announce {
     WireGuard,
 }
 
-/// Where a VIP is a local address.
+/// The device that a VIP is assigned to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Holding {
-    /// On its interface.
+    /// The VIP's own interface.
     #[default]
     Interface,
-    /// On a device that no packets arrive at, like `lo`.
+    /// A device that receives no external traffic, such as `lo`.
     Device(Symbol),
-    /// Nowhere, so that it leads to no port of the host itself.
+    /// Unassigned, so that the VIP exposes none of the host's own ports.
     Nowhere,
 }
 
-/// The word for the interface whose network an address is in.
+/// The interface name that requests selection by subnet.
 const AUTO: &str = "auto";
 
 /// The interface of a VIP that is not on the first uplink.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum VipInterface {
-    /// The one with this name.
     Named(String),
-    /// The one whose network the VIP is in; it is yet to be found.
+    /// Not resolved yet: the interface whose subnet contains the VIP.
     Auto,
-    /// The same, of these alone.
+    /// Like `Auto`, restricted to these interfaces.
     OneOf(Arc<[String]>),
-    /// This host has none for it. It delivers there what others send it, and owns nothing.
+    /// This host has no matching interface. It delivers forwarded packets, but cannot own the VIP.
     Missing,
 }
 
 impl VipInterface {
-    /// As a setting or an annotation has it; nothing where that is empty.
+    /// Parses a setting or annotation; `None` if it is empty.
     pub fn read(text: &str) -> Option<Self> {
         match text.trim() {
             "" => None,
@@ -175,22 +171,18 @@ impl fmt::Debug for Vips {
 }
 
 impl Vips {
-    /// The number of addresses.
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
-    /// Whether there is no VIP.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Whether an address is a VIP.
     pub fn contains(&self, address: &IpAddr) -> bool {
         self.all.contains_key(address)
     }
 
-    /// The record of an address.
     pub fn get(&self, address: &IpAddr) -> Option<&Vip> {
         self.all.get(address).map(Arc::as_ref)
     }
@@ -218,7 +210,6 @@ impl Vips {
         self.all.keys()
     }
 
-    /// Whether any address is of IPv6.
     pub fn has_ipv6(&self) -> bool {
         self.all.keys().next_back().is_some_and(IpAddr::is_ipv6)
     }
@@ -261,7 +252,6 @@ impl Vips {
         }
     }
 
-    /// Takes a VIP out.
     pub fn remove(&mut self, address: &IpAddr) {
         self.uncount(address);
         self.all.remove(address);
@@ -308,7 +298,7 @@ impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
     }
 }
 
-/// Counts one more address of a record. Returns the one that they all share.
+/// Increments a record's use count and returns its shared instance.
 fn count(records: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
     let entry = records.entry(vip);
     let shared = Arc::clone(entry.key());

@@ -1,4 +1,4 @@
-//! How packets get to backends, by kube-vip's words, and where translated connections come from.
+//! Parses the forwarding, NAT and MSS clamping keys.
 
 use kube_vip_common::nat::PortRange;
 
@@ -6,7 +6,7 @@ use super::reader::Section;
 use crate::config::{Forwarding, MssClamp, NatSource};
 use crate::text::quote;
 
-/// `forwardingMethod`.
+/// Parses `forwardingMethod`.
 pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     let Some(text) = entry.text("forwardingMethod") else { return Forwarding::Auto };
     let word = text.value.to_ascii_lowercase();
@@ -15,30 +15,30 @@ pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     }
     let words = Forwarding::ALL.map(|(word, _)| word).join(", ");
     let shown = quote(&text.value);
-    entry.problem("forwardingMethod", format!("{shown} is not a method; write one of {words}"));
+    entry.problem("forwardingMethod", format!("{shown} is invalid: expected one of {words}"));
     Forwarding::Auto
 }
 
-/// `natSource`; `ports` is whether the file has `natPorts`.
+/// Parses `natSource`; `ports` is whether `natPorts` is set.
 pub(super) fn source(entry: &Section<'_>, ports: bool) -> NatSource {
     let Some(text) = entry.text("natSource") else { return NatSource::Vip };
     match text.value.to_ascii_lowercase().as_str() {
         "vip" => return NatSource::Vip,
         "node" if ports => return NatSource::Node,
         "node" => {
-            let message = "node needs ports of the hosts that nobody else uses; \
-                           write them at the top of the file, like `natPorts: 28000-31999`";
+            let message = "`node` requires a range of unused host ports for \
+                           NAT; set it at the top level, e.g. `natPorts: 28000-31999`";
             entry.problem("natSource", message);
         }
         _ => {
             let shown = quote(&text.value);
-            entry.problem("natSource", format!("{shown} is not a source; write vip or node"));
+            entry.problem("natSource", format!("{shown} is invalid: expected vip or node"));
         }
     }
     NatSource::Vip
 }
 
-/// `natPorts`.
+/// Parses `natPorts`.
 pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
     let text = section.text("natPorts")?;
     let range = text.value.split_once('-').and_then(|(first, last)| {
@@ -49,7 +49,7 @@ pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
         _ => {
             let shown = quote(&text.value);
             let message = format!(
-                "{shown} is not a range of ports from 1024 to 65535; write one like 28000-31999"
+                "{shown} is invalid: expected a port range within 1024 to 65535, e.g. 28000-31999"
             );
             section.problem("natPorts", message);
             None
@@ -57,9 +57,8 @@ pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
     }
 }
 
-/// `mssClamp`.
 pub(super) fn mss_clamp(section: &Section<'_>) -> MssClamp {
-    /// What every host takes (RFC 9293 §3.7.1), and what a frame of any length leaves.
+    /// From the default MSS (RFC 9293 §3.7.1) to the largest that fits an IPv4 packet.
     const SIZES: std::ops::RangeInclusive<u16> = 536..=65_495;
     let Some(text) = section.text("mssClamp") else { return MssClamp::Off };
     match (text.value.as_str(), text.value.parse()) {
@@ -68,7 +67,7 @@ pub(super) fn mss_clamp(section: &Section<'_>) -> MssClamp {
         (_, Ok(size)) if SIZES.contains(&size) => MssClamp::To(size),
         (other, _) => {
             let message = format!(
-                "{} is no segment size; write auto, off, or a number from {} to {}",
+                "{} is invalid: expected auto, off, or a number from {} to {}",
                 quote(other),
                 SIZES.start(),
                 SIZES.end()

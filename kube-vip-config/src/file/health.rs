@@ -1,4 +1,4 @@
-//! `healthCheck` of a load balancer: how its backends are looked at.
+//! Parses a load balancer's `healthCheck`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::config::rules::CHECK_PERIODS;
 use crate::config::{HealthCheck, HttpProbe, Probe, Protocol, Trust};
 use crate::text::quote;
 
-const KEYS: [&str; 11] = [
+pub(super) const KEYS: [&str; 11] = [
     "type",
     "port",
     "period",
@@ -21,23 +21,23 @@ const KEYS: [&str; 11] = [
     "caFile",
     "insecureSkipVerify",
 ];
-/// They say something to types http and https only.
+/// Keys valid only for types http and https.
 const HTTP_KEYS: [&str; 3] = ["path", "host", "status"];
-/// They say something to type https only.
+/// Keys valid only for type https.
 const TLS_KEYS: [&str; 2] = ["caFile", "insecureSkipVerify"];
 
-const MOST_IN_A_ROW: u32 = 100;
-/// What the kubelet takes for healthy.
-const GOOD: (u16, u16) = (200, 399);
-const LONGEST: usize = 1024;
+const MAX_THRESHOLD: u32 = 100;
+/// The status codes that kubelet probes treat as healthy.
+const HEALTHY_STATUSES: (u16, u16) = (200, 399);
+const MAX_LEN: usize = 1024;
 
-/// Reads it; where there is none, TCP backends are connected to and others left alone.
+/// Parses `healthCheck`. By default TCP backends get a connect check, and others none.
 pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<HealthCheck> {
     let Some(node) = entry.get("healthCheck") else {
         return (protocol? == Protocol::Tcp).then_some(HealthCheck::TCP);
     };
     let path = entry.path_of("healthCheck");
-    let section = Section::new(node, path, &KEYS, entry.findings)?;
+    let section = Section::new(node, path, &KEYS, entry.diagnostics)?;
     let kind = section.text("type");
     let kind = kind.as_ref().map_or("tcp", |kind| kind.value.as_str());
     let probe = match kind {
@@ -46,7 +46,7 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
         "https" => Probe::Http(http(&section, Some(trust(&section)?))),
         "none" => return None,
         other => {
-            let message = format!("{} is not known; write tcp, http, https or none", quote(other));
+            let message = format!("{} is invalid: expected tcp, http, https or none", quote(other));
             section.problem("type", message);
             return None;
         }
@@ -60,45 +60,45 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
     let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());
     if timeout.is_some_and(|timeout| timeout > period) {
-        section.problem("timeout", "is longer than `period`; one check ends before the next");
+        section.problem("timeout", "must not exceed `period`");
     }
     Some(HealthCheck {
         probe,
         port: section.port("port"),
         period,
         timeout: timeout.unwrap_or(HealthCheck::TCP.timeout.min(period)),
-        fall: section.number("fall", 1, MOST_IN_A_ROW).unwrap_or(HealthCheck::TCP.fall),
-        rise: section.number("rise", 1, MOST_IN_A_ROW).unwrap_or(HealthCheck::TCP.rise),
+        fall: section.number("fall", 1, MAX_THRESHOLD).unwrap_or(HealthCheck::TCP.fall),
+        rise: section.number("rise", 1, MAX_THRESHOLD).unwrap_or(HealthCheck::TCP.rise),
         held: false,
     })
 }
 
 fn without_effect(section: &Section<'_>, keys: &[&str], kinds: &str) {
     for key in keys.iter().filter(|key| section.has(key)) {
-        section.problem(key, format!("belongs to type {kinds}; take it out, or set that type"));
+        section.problem(key, format!("only valid for type {kinds}; remove it or change the type"));
     }
 }
 
 fn http(section: &Section<'_>, tls: Option<Trust>) -> HttpProbe {
-    // What goes into the request's head as it is must not end a line of it.
-    let fit = |text: &str| text.len() <= LONGEST && text.chars().all(|c| c.is_ascii_graphic());
+    // These values go into the request verbatim, so prevent header injection.
+    let fit = |text: &str| text.len() <= MAX_LEN && text.chars().all(|c| c.is_ascii_graphic());
     let path = section.text("path").map_or("/".to_owned(), |path| path.value);
     if !path.starts_with('/') || !fit(&path) {
         let message = format!(
-            "{} is not a path; begin it with \"/\", up to {LONGEST} visible ASCII characters",
+            "{} is invalid: expected a path starting with \"/\", up to {MAX_LEN} visible ASCII characters",
             quote(&path)
         );
         section.problem("path", message);
     }
     let host = section.text("host").map(|host| host.value);
     if let Some(host) = host.as_ref().filter(|host| !fit(host)) {
-        let message = format!("{} is not a host name; write one like example.com", quote(host));
+        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(host));
         section.problem("host", message);
     }
-    HttpProbe { path, host, status: status(section).unwrap_or(GOOD), tls }
+    HttpProbe { path, host, status: status(section).unwrap_or(HEALTHY_STATUSES), tls }
 }
 
-/// One status, or the first and the last one.
+/// Parses a status code or a range such as `200-299`.
 fn status(section: &Section<'_>) -> Option<(u16, u16)> {
     let text = section.text("status")?.value;
     let (first, last) = text.split_once('-').unwrap_or((&text, &text));
@@ -107,7 +107,7 @@ fn status(section: &Section<'_>) -> Option<(u16, u16)> {
         (Some(first), Some(last)) if first <= last => Some((first, last)),
         _ => {
             let message = format!(
-                "{} is not an HTTP status; write one like 200, or the first and the last like \
+                "{} is invalid: expected an HTTP status or range, e.g. 200 or \
                  200-299",
                 quote(&text)
             );
@@ -117,8 +117,7 @@ fn status(section: &Section<'_>) -> Option<(u16, u16)> {
     }
 }
 
-/// Whom a server must be known to; said, because a check that trusts anybody proves less than it
-/// seems to.
+/// Requires either `caFile` or `insecureSkipVerify`, so that verification is never skipped implicitly.
 pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
     let file = section.text("caFile").map(|text| PathBuf::from(text.value));
     let anybody = section.boolean("insecureSkipVerify").unwrap_or(false);
@@ -126,14 +125,14 @@ pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
         (Some(file), false) if file.is_absolute() => return Some(Trust::CaFile(file)),
         (None, true) => return Some(Trust::Anybody),
         (Some(file), false) => {
-            ("caFile", format!("{} is no absolute path", quote(&file.display().to_string())))
+            ("caFile", format!("{} is invalid: expected an absolute path", quote(&file.display().to_string())))
         }
         (Some(_), true) => {
-            ("insecureSkipVerify", "is true, and there is a caFile; keep one of the two".into())
+            ("insecureSkipVerify", "conflicts with `caFile`; remove one of them".into())
         }
         (None, false) => (
             "caFile",
-            "missing; name the file with the certificates to trust, or write \
+            "missing; set the path of a CA bundle for HTTPS, or set \
              `insecureSkipVerify: true`"
                 .into(),
         ),

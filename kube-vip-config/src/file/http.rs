@@ -1,4 +1,4 @@
-//! Load balancers of type http: a proxy in this process, and backends by URL.
+//! Parses load balancers of type http and their backend URLs.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -6,14 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use http::Uri;
 use http::uri::{Authority, Scheme};
 
-use super::balancers::{BACKEND_KEYS, Defaults, MOST_WEIGHT, RAW_URL, all_down};
-use super::reader::{Findings, Located, Section, address};
+use super::balancers::{BACKEND_KEYS, Defaults, MAX_WEIGHT, RAW_URL, all_down};
+use super::reader::{Diagnostics, Located, Section, address};
 use super::{health, source_ranges};
 use crate::config::{HttpBackend, HttpBalancer, Protocol, Trust, rules};
 use crate::text::quote;
 
-/// They say something to what the kernel balances only.
-const OTHERS: [&str; 7] = [
+/// Keys that apply only to L4 load balancers.
+const L4_KEYS: [&str; 7] = [
     "tableSize",
     "sessionAffinity",
     "sessionAffinityTimeout",
@@ -23,15 +23,15 @@ const OTHERS: [&str; 7] = [
     "natSource",
 ];
 
-/// Reads one; nothing only with a problem on record.
+/// Parses one HTTP load balancer. Returns `None` only after recording an error.
 pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBalancer> {
-    for key in OTHERS.iter().filter(|key| entry.has(key)) {
-        entry.findings.notice(&entry.path_of(key), "has no effect with type http");
+    for key in L4_KEYS.iter().filter(|key| entry.has(key)) {
+        entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
     }
     source_ranges::refuse(entry);
     let port = entry.port("port");
     if !entry.has("port") {
-        entry.missing("port", "missing; write the port clients connect to");
+        entry.missing("port", "missing; set the port clients connect to");
     }
     let bind_to_vip = entry.boolean("bindToVip").unwrap_or(false);
     let all_down = all_down(entry);
@@ -41,22 +41,22 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
     let name = entry.name("name");
     let path = entry.path_of("backends");
     if backends.is_empty() {
-        entry.findings.notice(&path, "there are none; clients get 503 until there are");
+        entry.diagnostics.notice(&path, "no backends configured; requests will get 503");
     } else if backends.iter().all(|backend| backend.weight == 0) {
-        entry.findings.notice(&path, "all have weight 0; clients get 503 until one has more");
+        entry.diagnostics.notice(&path, "all backends have weight 0; requests will get 503");
     }
     let port = port?;
     let name = name.unwrap_or_else(|| format!("http-{port}"));
     Some(HttpBalancer { name, port, bind_to_vip, all_down, health_check, trust, backends })
 }
 
-/// Whom https backends must be known to. A proxy that trusts anybody is said to.
+/// Parses certificate verification, which must be explicit if any backend uses HTTPS.
 fn trust(entry: &Section<'_>, https: bool) -> Option<Trust> {
     if https {
         return health::trust(entry);
     }
     for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
-        entry.findings.notice(&entry.path_of(key), "has no effect without a backend at https://");
+        entry.diagnostics.notice(&entry.path_of(key), "has no effect without an HTTPS backend");
     }
     None
 }
@@ -65,7 +65,7 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for (node, path) in entry.list("backends") {
-        let Some(section) = Section::new(node, path, &BACKEND_KEYS, entry.findings) else {
+        let Some(section) = Section::new(node, path, &BACKEND_KEYS, entry.diagnostics) else {
             continue;
         };
         let Some(backend) = backend(&section, defaults) else { continue };
@@ -73,7 +73,7 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
             found.push(backend);
         } else {
             let shown = quote(&backend.url());
-            let message = format!("{shown} is in this list twice; keep one (`weight` gives more)");
+            let message = format!("{shown} is listed twice; remove one, and raise `weight`");
             section.problem("url", message);
         }
     }
@@ -81,17 +81,17 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
 }
 
 fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend> {
-    let way_out = "type http sends requests to a URL, like http://192.168.0.1:8080";
+    let remedy = "type http sends requests to a URL, like http://192.168.0.1:8080";
     let raw = section.is_blank("url") && !section.is_blank(RAW_URL);
-    let text = section.required_text(if raw { RAW_URL } else { "url" }, way_out)?;
+    let text = section.required_text(if raw { RAW_URL } else { "url" }, remedy)?;
     let place = section.text("address");
-    let url = Url::read(&text, section.findings)?;
+    let url = Url::read(&text, section.diagnostics)?;
     let ip = match (url.ip(), place) {
         (Some(ip), None) => ip,
         (written, Some(place)) => {
-            let ip = address(&place, section.findings)?.value;
+            let ip = address(&place, section.diagnostics)?.value;
             if written.is_some_and(|written| written != ip) {
-                let message = format!("{ip} is not the address in the url; keep one of the two");
+                let message = format!("{ip} is not the address in the url; remove one of them");
                 section.problem("address", message);
                 return None;
             }
@@ -110,7 +110,7 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
         section.problem("url", format!("{ip} {why}"));
         return None;
     }
-    let weight = section.number("weight", 0, MOST_WEIGHT).unwrap_or(1);
+    let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1);
     let weight = if section.boolean("drain") == Some(true) { 0 } else { weight };
     Some(HttpBackend {
         address: SocketAddr::new(ip, url.port()),
@@ -128,32 +128,32 @@ struct Url {
 }
 
 impl Url {
-    fn read(text: &Located<String>, findings: &Findings) -> Option<Self> {
+    fn read(text: &Located<String>, diagnostics: &Diagnostics) -> Option<Self> {
         let refuse = |why: &str| {
-            findings.problem(text.line, &text.path, format!("{} {why}", quote(&text.value)));
+            diagnostics.problem(text.line, &text.path, format!("{} {why}", quote(&text.value)));
             None
         };
-        let way_out = "is not a URL; write one like http://192.168.0.1:8080";
-        let Ok(uri) = text.value.parse::<Uri>() else { return refuse(way_out) };
+        let remedy = "is invalid: expected a URL, e.g. http://192.168.0.1:8080";
+        let Ok(uri) = text.value.parse::<Uri>() else { return refuse(remedy) };
         let parts = uri.into_parts();
         let tls = match parts.scheme.as_ref().map(Scheme::as_str) {
             Some("http") => false,
             Some("https") => true,
-            _ => return refuse(way_out),
+            _ => return refuse(remedy),
         };
         let Some(authority) = parts.authority.filter(|it| !it.host().is_empty()) else {
-            return refuse(way_out);
+            return refuse(remedy);
         };
         if authority.as_str().contains('@') {
-            return refuse("holds a user's name or password, which is not sent; take it out");
+            return refuse("contains credentials, which are not supported; remove them");
         }
         let written = authority.as_str().len() > authority.host().len();
         if written && authority.port_u16().is_none_or(|port| port == 0) {
-            return refuse("has a port that is none; ports are 1 to 65535");
+            return refuse("has an invalid port: expected 1 to 65535");
         }
         let path = parts.path_and_query;
         if path.as_ref().is_some_and(|path| path.query().is_some()) {
-            return refuse("has a query, but requests bring their own; take it out");
+            return refuse("has a query string, which is not supported; remove it");
         }
         let prefix = path.map_or(String::new(), |path| path.path().trim_end_matches('/').into());
         Some(Self { tls, authority, prefix })

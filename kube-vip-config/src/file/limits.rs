@@ -1,46 +1,45 @@
-//! Sizes of the maps: what the file says, and never less than what it needs.
+//! Parses `limits`, and raises them to fit the configured load balancers.
 
 use super::reader::Section;
 use crate::config::Limits;
-use crate::config::limits::{Needs, room_for};
+use crate::config::limits::{RequiredEntries, capacity_for};
 
-const KEYS: [&str; 5] = ["frontends", "backends", "flows", "halfOpen", "nat"];
+pub(super) const KEYS: [&str; 5] = ["frontends", "backends", "flows", "halfOpen", "nat"];
 
-/// The largest maps that are made.
-const MOST_FRONTENDS: u32 = 1 << 20;
-const MOST_BACKENDS: u32 = 1 << 22;
+const MAX_FRONTENDS: u32 = 1 << 20;
+const MAX_BACKENDS: u32 = 1 << 22;
 
 /// Reads `limits`.
-pub(super) fn read(section: &Section<'_>, needs: &Needs) -> Limits {
+pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
     let written = section
         .get("limits")
-        .and_then(|node| Section::new(node, section.path_of("limits"), &KEYS, section.findings));
+        .and_then(|node| Section::new(node, section.path_of("limits"), &KEYS, section.diagnostics));
     let defaults = Limits::default();
     let number = |key, default, most| match &written {
         Some(limits) => (limits.number(key, 1, most), default),
         None => (None, default),
     };
-    let frontends = number("frontends", defaults.frontends, MOST_FRONTENDS);
-    let backends = number("backends", defaults.backends, MOST_BACKENDS);
+    let frontends = number("frontends", defaults.frontends, MAX_FRONTENDS);
+    let backends = number("backends", defaults.backends, MAX_BACKENDS);
     let flows = number("flows", defaults.flows, 1 << 24);
     let half_open = number("halfOpen", defaults.half_open, 1 << 24);
     let nat = number("nat", defaults.nat, 1 << 23);
     let all = [
-        ("frontends", needs.frontends, MOST_FRONTENDS),
-        ("backends", needs.backends, MOST_BACKENDS),
+        ("frontends", needs.frontends, MAX_FRONTENDS),
+        ("backends", needs.backends, MAX_BACKENDS),
     ];
     for (what, needed, most) in all.into_iter().filter(|(_, needed, most)| *needed > *most as usize)
     {
         let message = format!(
-            "they make {needed} {what}, each counted once for every address; at most {most} work"
+            "too many {what}: {needed}, counted once per address (maximum {most})"
         );
         section.problem("loadBalancers", message);
     }
     let raise = |key: &str, (written, default): (Option<u32>, u32), needed: usize| {
-        let limit = written.unwrap_or(default).max(room_for(needed));
+        let limit = written.unwrap_or(default).max(capacity_for(needed));
         if written.is_some_and(|written| written < limit) {
-            let message = format!("raised to {limit}, twice what the file needs");
-            section.findings.notice(&format!("limits.{key}"), &message);
+            let message = format!("raised to {limit}, to fit twice the configured entries");
+            section.diagnostics.notice(&format!("limits.{key}"), &message);
         }
         limit
     };

@@ -1,4 +1,4 @@
-//! The file of a plain host: read and checked as a whole, so that all mistakes are named at once.
+//! The configuration file for hosts without Kubernetes. Parsing reports all errors at once.
 
 mod balancers;
 mod forwarding;

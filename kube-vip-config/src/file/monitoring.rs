@@ -1,9 +1,9 @@
-//! `prometheusServer` and `healthCheckPort`: where programs that watch this host may ask.
+//! Parses `prometheusServer` and `healthCheckPort`.
 
 use std::net::SocketAddr;
 
 use super::reader::Section;
-use crate::config::rules::LOWEST_PAGE_PORT;
+use crate::config::rules::MIN_HEALTH_PORT;
 use crate::text::hosts::listen_address;
 use crate::text::quote;
 
@@ -12,7 +12,7 @@ pub(super) fn prometheus_server(section: &Section<'_>) -> Option<SocketAddr> {
     let address = listen_address(&text);
     if address.is_none() {
         let message = format!(
-            "{} is not an address with a port; write one like :2112, 127.0.0.1:2112 or [fd00::1]:2112",
+            "{} is invalid: expected IP:PORT or :PORT, e.g. :2112, 127.0.0.1:2112 or [fd00::1]:2112",
             quote(&text)
         );
         section.problem("prometheusServer", message);
@@ -20,21 +20,21 @@ pub(super) fn prometheus_server(section: &Section<'_>) -> Option<SocketAddr> {
     address
 }
 
-/// A port on all addresses of this host; 0, as in the old program, for none.
+/// Parses `healthCheckPort`; 0 disables it, as in Go kube-vip.
 pub(super) fn health_check_port(
     section: &Section<'_>,
     prometheus: Option<SocketAddr>,
 ) -> Option<u16> {
     let port = section.number("healthCheckPort", 0, u16::MAX.into()).filter(|port| *port > 0)?;
-    if port < LOWEST_PAGE_PORT {
+    if port < MIN_HEALTH_PORT {
         section.problem(
             "healthCheckPort",
-            format!("{port} is too low; take one from {LOWEST_PAGE_PORT} on"),
+            format!("{port} is too low: the minimum is {MIN_HEALTH_PORT}"),
         );
     }
     if prometheus.is_some_and(|server| u32::from(server.port()) == port) {
-        let message = "is the port of prometheusServer, which has the same pages; take another one, \
-                       or leave it out";
+        let message = "conflicts with prometheusServer, which serves the same endpoints; change or \
+                       remove it";
         section.problem("healthCheckPort", message);
     }
     u16::try_from(port).ok()
@@ -68,15 +68,15 @@ mod tests {
         for (lines, said) in [
             (
                 "prometheusServer: 2112",
-                "\"2112\" is not an address with a port; write one like :2112",
+                "\"2112\" is invalid: expected IP:PORT or :PORT, e.g. :2112",
             ),
-            ("prometheusServer: ':0'", "\":0\" is not an address with a port"),
-            ("prometheusServer: 'localhost:2112'", "\"localhost:2112\" is not an address"),
-            ("healthCheckPort: 1023", "1023 is too low; take one from 1024 on"),
-            ("healthCheckPort: 65536", "is not a whole number from 0 to 65535"),
+            ("prometheusServer: ':0'", "\":0\" is invalid: expected IP:PORT or :PORT"),
+            ("prometheusServer: 'localhost:2112'", "\"localhost:2112\" is invalid"),
+            ("healthCheckPort: 1023", "1023 is too low: the minimum is 1024"),
+            ("healthCheckPort: 65536", "is invalid: expected an integer from 0 to 65535"),
             (
                 "healthCheckPort: 2112\nprometheusServer: ':2112'",
-                "healthCheckPort: is the port of prometheusServer",
+                "healthCheckPort: conflicts with prometheusServer",
             ),
         ] {
             let error = read(lines).unwrap_err();

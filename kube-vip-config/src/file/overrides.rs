@@ -1,69 +1,67 @@
-//! What the command line and the environment say, in the words of the old program: an edit of the
-//! file's content, so that one reader checks it all.
+//! Applies Go-compatible flags and environment variables to the file's YAML tree, so that one reader validates both.
 //!
-//! A word has no line. Its nodes carry a number that no line has, and what is found wrong with them
-//! is told under the word's name.
+//! Each override gets a synthetic line number, which maps its errors back to the flag or variable.
 
 use crate::config::Problem;
-use crate::text::hosts::{Named, address_and_port, unlike_peers};
+use crate::text::hosts::{PeerSpec, address_and_port, peer_list_error};
 use crate::text::yaml::{Entry, Node, Value};
 use crate::text::{quote, words};
 
-/// No file has so many lines.
-const FIRST: u64 = 1 << 40;
+/// The first synthetic line number, beyond any real file.
+const FIRST_SYNTHETIC_LINE: u64 = 1 << 40;
 
-/// What a word sets.
+/// The configuration key that a flag or variable overrides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Key {
-    /// A text, or a list with commas between.
+    /// A string or comma-separated list.
     Text(&'static str),
     /// The VIPs, whichever of `vip` and `address` the file has.
     Vip(&'static str),
-    /// In the words of Go's `ParseBool`.
+    /// A boolean in the syntax of Go's `ParseBool`.
     Flag(&'static str),
     /// `id:address:port`.
     LocalPeer,
-    /// Several of these.
+    /// Comma-separated `id:address:port` entries.
     RemotePeers,
-    /// A text of the first load balancer.
+    /// A string key of the first load balancer.
     Balancer(&'static str),
-    /// A boolean of it.
+    /// A boolean key of the first load balancer.
     BalancerFlag(&'static str),
-    /// Its backends: `address:port`, or a URL, with commas between.
+    /// The first load balancer's backends: comma-separated `address:port` or URLs.
     Backends,
-    /// VIPs are left to somebody else.
+    /// `--disableVIP`: removes the VIPs.
     NoVip,
-    /// It is understood and does nothing, for this reason.
+    /// Accepted but ignored, for the given reason.
     Nothing(&'static str),
 }
 
 /// A flag or variable that is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Word {
+struct Override {
     name: String,
     key: Key,
     text: String,
 }
 
-/// Flags and variables that are set, in the order in which they count.
+/// The flags and variables that override the file; later ones win.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Given {
-    words: Vec<Word>,
+    words: Vec<Override>,
 }
 
 impl Given {
-    /// Adds a word. An empty one is as if it were not set.
+    /// Adds an override, unless its value is empty.
     pub fn add(&mut self, name: &str, key: Key, text: &str) {
         if !text.is_empty() {
             let (name, text) = (name.to_owned(), text.to_owned());
-            self.words.push(Word { name, key, text });
+            self.words.push(Override { name, key, text });
         }
     }
 
-    /// Adds the variables of the environment that are known; `get` looks one up.
+    /// Adds the known environment variables, looked up with `get`.
     pub fn add_variables(&mut self, get: impl Fn(&str) -> Option<String>) {
         for (name, key) in VARIABLES {
-            // The old program reads the one only where the other is not set.
+            // As in Go kube-vip, `vip_address` takes precedence over `address`.
             let hidden = name == "address" && get("vip_address").is_some_and(|it| !it.is_empty());
             if let Some(text) = get(name).filter(|_| !hidden) {
                 self.add(name, key, &text);
@@ -71,16 +69,16 @@ impl Given {
         }
     }
 
-    /// Whether nothing is set that says what to do.
+    /// Whether no override supplies a configuration value.
     pub fn is_empty(&self) -> bool {
         self.words.iter().all(|word| matches!(word.key, Key::Nothing(_) | Key::NoVip))
     }
 
-    /// Writes the words over a file's content.
-    pub(super) fn write_over(&self, root: &mut Node) {
+    /// Applies the overrides to the YAML tree.
+    pub(super) fn apply_to(&self, root: &mut Node) {
         let Value::Map(top) = &mut root.value else { return };
-        // Flags come before variables, and those of one kind together make one list.
-        for (word, line) in self.words.iter().zip(FIRST..) {
+        // Variables come after flags, and so take precedence.
+        for (word, line) in self.words.iter().zip(FIRST_SYNTHETIC_LINE..) {
             let text = || Value::Text(word.text.trim().to_owned());
             match word.key {
                 Key::Text(key) => set(top, key, line, text()),
@@ -120,24 +118,24 @@ impl Given {
         }
     }
 
-    /// A line for each word that does nothing.
+    /// A notice for each ignored override.
     pub(super) fn notices(&self, root: &Node) -> Vec<String> {
         let balancers = match &root.value {
             Value::Map(top) => has_balancer(top),
             _ => false,
         };
-        let why = |word: &Word| match word.key {
+        let why = |word: &Override| match word.key {
             Key::Nothing(why) => Some(why),
             Key::Balancer(_) | Key::BalancerFlag(_) if !balancers => {
-                Some("there is no load balancer; name its backends too")
+                Some("ignored without a load balancer; also set its backends")
             }
             _ => None,
         };
-        let line = |word: &Word| why(word).map(|why| format!("{}: {why}", word.name));
+        let line = |word: &Override| why(word).map(|why| format!("{}: {why}", word.name));
         self.words.iter().filter_map(line).collect()
     }
 
-    /// What cannot be seen in the content any more.
+    /// Errors in overrides that cannot be detected from the merged tree.
     pub(super) fn problems(&self, single_node: bool) -> Vec<Problem> {
         let mut problems = Vec::new();
         for word in &self.words {
@@ -149,15 +147,14 @@ impl Given {
             };
             match word.key {
                 Key::NoVip if !matches!(boolean(&word.text), Value::Bool(_)) => {
-                    problems.push(problem(&format!("{} is not true or false", quote(&word.text))));
+                    problems.push(problem(&format!("{} is invalid: expected true or false", quote(&word.text))));
                 }
                 Key::NoVip if boolean(&word.text).is_true() && !single_node => {
-                    let message = "hosts that share a VIP need it; only with --singleNode it may \
-                                   be left to somebody else";
+                    let message = "requires --singleNode; multiple hosts need a VIP";
                     problems.push(problem(message));
                 }
                 Key::LocalPeer | Key::RemotePeers => {
-                    let message = unlike_peers(&word.text, word.key == Key::LocalPeer);
+                    let message = peer_list_error(&word.text, word.key == Key::LocalPeer);
                     problems.extend(message.as_deref().map(problem));
                 }
                 _ => {}
@@ -166,9 +163,9 @@ impl Given {
         problems
     }
 
-    /// Puts the name of a word in the place of its line.
+    /// Replaces a synthetic line number with the name of its flag or variable.
     pub(super) fn name(&self, mut problem: Problem) -> Problem {
-        let index = problem.line.and_then(|line| line.checked_sub(FIRST));
+        let index = problem.line.and_then(|line| line.checked_sub(FIRST_SYNTHETIC_LINE));
         let word = index.and_then(|index| self.words.get(usize::try_from(index).ok()?));
         if let Some(word) = word {
             problem.origin = Some(word.name.clone());
@@ -183,9 +180,9 @@ impl Given {
 }
 
 const NO_BGP: &str =
-    "only `kube-vip manager` speaks BGP; the VIP is announced by ARP and neighbour discovery";
+    "only `kube-vip manager` supports BGP; the VIP is announced by ARP and neighbour discovery";
 
-/// The variables of the old program's `start`.
+/// The environment variables of Go kube-vip's `start` command.
 const VARIABLES: [(&str, Key); 34] = [
     ("vip_interface", Key::Text("interface")),
     ("vip_address", Key::Vip("vip")),
@@ -220,7 +217,7 @@ const VARIABLES: [(&str, Key); 34] = [
     ("prometheus_details", Key::Flag("prometheusDetails")),
     ("health_check_port", Key::Text("healthCheckPort")),
     ("vip_configmap", Key::Nothing("only `kube-vip manager` uses Kubernetes")),
-    ("vip_loglevel", Key::Nothing("has no effect; write --log-level, or RUST_LOG")),
+    ("vip_loglevel", Key::Nothing("has no effect; use --log-level or RUST_LOG")),
 ];
 
 impl Value {
@@ -242,12 +239,11 @@ fn has_balancer(top: &[Entry]) -> bool {
     list.is_some_and(|entry| matches!(&entry.value.value, Value::List(list) if !list.is_empty()))
 }
 
-/// Sets a key of the first load balancer, which is made if there is none. What is no map is named by
-/// the reader.
+/// Sets a key of the first load balancer, creating it if needed. The reader reports a malformed entry later.
 fn set_balancer(top: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
     if !has_balancer(top) {
         let mut keys = Vec::new();
-        // As the old program's flag has it.
+        // The default of Go kube-vip's flag.
         set(&mut keys, "port", line, Value::Text("8080".to_owned()));
         let balancer = Node { line, value: Value::Map(keys) };
         set(top, "loadBalancers", line, Value::List(vec![balancer]));
@@ -260,15 +256,15 @@ fn set_balancer(top: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
     }
 }
 
-/// Anything that is no boolean is left for the reader to name.
+/// Parses a boolean. Invalid input stays a string, for the reader to report.
 fn boolean(text: &str) -> Value {
     words::boolean(text).map_or_else(|| Value::Text(text.trim().to_owned()), Value::Bool)
 }
 
-/// The hosts of a list. One that is there several times has several addresses.
+/// Parses a peer list, merging the addresses of entries with the same id.
 fn peers(text: &str, line: u64) -> Vec<Value> {
     let mut found: Vec<(&str, Option<&str>, Vec<&str>)> = Vec::new();
-    for Named { id, address, port } in words::list(text).filter_map(Named::parse) {
+    for PeerSpec { id, address, port } in words::list(text).filter_map(PeerSpec::parse) {
         match found.iter_mut().find(|(known, ..)| *known == id) {
             Some((_, _, addresses)) => addresses.push(address),
             None => found.push((id, port, vec![address])),
@@ -286,7 +282,7 @@ fn peers(text: &str, line: u64) -> Vec<Value> {
     found.into_iter().map(value).collect()
 }
 
-/// A backend of a list; the reader names one that is none.
+/// Converts a backend argument to YAML; the reader validates it.
 fn backend(word: &str, line: u64) -> Value {
     let mut keys = Vec::new();
     let mut put = |key, text: &str| set(&mut keys, key, line, Value::Text(text.to_owned()));

@@ -1,4 +1,4 @@
-//! Flags and variables of the old program.
+//! Tests of Go-compatible flags and variables.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,7 +51,7 @@ fn variables_alone_are_enough() {
         format!("{} {} {}", peer.id, addresses.join(","), peer.port)
     };
     let peers: Vec<_> = config.peers().map(shown).collect();
-    // Numbers are decimal; the old program read these in base 8.
+    // Ports are decimal; Go kube-vip parsed them as octal.
     assert_eq!(peers, ["a 10.0.0.1,fd00::a 10000", "b 10.0.0.2 10", "c fd00::c 10000"]);
     assert_eq!((config.interface.as_str(), config.vips.len()), ("eth1", 2));
     assert!(config.start_as_leader && !config.gratuitous_arp);
@@ -60,7 +60,7 @@ fn variables_alone_are_enough() {
     assert_eq!(lb.port, 443);
     assert_eq!(backends, [("10.0.0.8".to_owned(), 81), ("fd00::8".to_owned(), 82)]);
     let [notice] = &config.notices[..] else { panic!("{:?}", config.notices) };
-    assert!(notice.starts_with("loadBalancers: none is at the virtual IP"), "{notice}");
+    assert!(notice.starts_with("loadBalancers: none is bound to the VIP"), "{notice}");
 }
 
 #[test]
@@ -91,18 +91,18 @@ fn variables_override_a_file() {
 #[test]
 fn a_mistake_is_told_by_the_name_of_its_variable() {
     for (name, text, said) in [
-        ("vip_address", "10.0.0", r#"vip_address: vip: "10.0.0" is not an IP address"#),
-        ("vip_arp", "maybe", r#"vip_arp: gratuitousARP: "maybe" is not true or false"#),
-        ("vip_interface", "eth/0", r#"vip_interface: interface: "eth/0" is not the name"#),
-        ("vip_localpeer", "a", r#"vip_localpeer: "a" is not a host; write id:address:port"#),
-        ("vip_localpeer", "a:fd00::1:1", r#"vip_localpeer: "a:fd00::1:1" is not a host"#),
+        ("vip_address", "10.0.0", r#"vip_address: vip: "10.0.0" is invalid: expected an IP address"#),
+        ("vip_arp", "maybe", r#"vip_arp: gratuitousARP: "maybe" is invalid: expected true or false"#),
+        ("vip_interface", "eth/0", r#"vip_interface: interface: "eth/0" is invalid"#),
+        ("vip_localpeer", "a", r#"vip_localpeer: "a" is invalid: expected id:address:port"#),
+        ("vip_localpeer", "a:fd00::1:1", r#"vip_localpeer: "a:fd00::1:1" is invalid"#),
         ("vip_localpeer", "a:10.0.0.1,b:10.0.0.2", "vip_localpeer: names several hosts"),
-        ("vip_localpeer", "a:10.0.0.1:0", "vip_localpeer: localPeer.port: \"0\" is not a port"),
+        ("vip_localpeer", "a:10.0.0.1:0", "vip_localpeer: localPeer.port: \"0\" is invalid: expected a port"),
         ("vip_peers", "b:10.0.0.2:1,b:[fd00::2]:2", r#"vip_peers: "b" has two ports"#),
-        ("vip_peers", "b:10.0.0.1", "vip_peers: remotePeers[0].address: 10.0.0.1 is an address of"),
-        ("lb_port", "http", "lb_port: loadBalancers[0].port: \"http\" is not a port"),
+        ("vip_peers", "b:10.0.0.1", "vip_peers: remotePeers[0].address: 10.0.0.1 is already used by"),
+        ("lb_port", "http", "lb_port: loadBalancers[0].port: \"http\" is invalid: expected a port"),
         ("lb_backends", "web:80", "lb_backends: loadBalancers[0].backends[0].address: \"web\" is"),
-        ("lb_type", "dccp", "lb_type: loadBalancers[0].type: \"dccp\" is not a type"),
+        ("lb_type", "dccp", "lb_type: loadBalancers[0].type: \"dccp\" is invalid: expected tcp"),
     ] {
         let error = parse(FILE, &variables(&[(name, text)])).unwrap_err();
         assert!(error.starts_with(said), "{error}\n{said}");
@@ -124,7 +124,7 @@ fn what_belongs_to_kubernetes_and_others_is_named() {
     assert_eq!(names, ["enableLeaderElection", "bgp_as", "vip_configmap"]);
     let lone = "localPeer: {id: a, address: 10.0.0.1}\nvip: 10.0.0.100\ninterface: eth0\n";
     let notices = parse(lone, &variables(&[("lb_port", "6443")])).unwrap().notices;
-    assert_eq!(notices, ["lb_port: there is no load balancer; name its backends too"]);
+    assert_eq!(notices, ["lb_port: ignored without a load balancer; also set its backends"]);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn virtual_ips_are_left_to_somebody_else_by_a_single_node_only() {
     assert!(error.contains("bindToVip"), "{error}");
     let balanced = FILE.replace("bindToVip: true", "bindToVip: false");
     let error = parse(&balanced, &off).unwrap_err();
-    assert!(error.starts_with("--disableVIP: hosts that share a VIP need it"), "{error}");
+    assert!(error.starts_with("--disableVIP: requires --singleNode"), "{error}");
     let config = parse(&(balanced + "singleNode: true\n"), &off).unwrap();
     assert!(config.vips.is_empty());
 }

@@ -1,32 +1,23 @@
-//! From the content of a file to a configuration.
+//! Entry points for parsing a configuration file.
 
 use super::{Given, top_level};
 use crate::config::{Config, ConfigError};
 use crate::text::MAX_FILE_BYTES;
-use crate::text::encoding::{self, NotText};
+use crate::text::encoding::{self, DecodeError};
 
 impl Config {
-    /// Reads and checks the text of a file. `source` names the file in messages; `host` is this
-    /// host's name, for a single node that names no peers.
-    ///
-    /// # Errors
-    /// Everything that is wrong with the text, in one error.
+    /// Parses and validates a file, reporting all errors. `source` names the file in messages; `host` is the default
+    /// peer id with `singleNode`.
     pub fn parse(text: &str, source: &str, host: &str) -> Result<Self, ConfigError> {
         top_level::read(text, source, host, &Given::default())
     }
 
-    /// As [`Config::parse`], for content that may be anything.
-    ///
-    /// # Errors
-    /// As [`Config::parse`], and where the bytes are no text or too many.
+    /// Like [`Config::parse`], but first checks the size and encoding.
     pub fn parse_bytes(bytes: &[u8], source: &str, host: &str) -> Result<Self, ConfigError> {
         Self::parse_given(bytes, source, host, &Given::default())
     }
 
-    /// As [`Config::parse_bytes`], with what counts besides the file.
-    ///
-    /// # Errors
-    /// As [`Config::parse_bytes`].
+    /// Like [`Config::parse_bytes`], with overrides from flags and variables.
     pub fn parse_given(
         bytes: &[u8],
         source: &str,
@@ -39,7 +30,7 @@ impl Config {
         }
         match encoding::text(bytes) {
             Ok(text) => top_level::read(&text, source, host, given),
-            Err(NotText { line, message }) => Err(ConfigError::whole(source, Some(line), message)),
+            Err(DecodeError { line, message }) => Err(ConfigError::whole(source, Some(line), message)),
         }
     }
 }

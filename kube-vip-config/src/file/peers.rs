@@ -1,4 +1,4 @@
-//! `localPeer` and `remotePeers`: the hosts that take part.
+//! Parses `localPeer` and `remotePeers`.
 
 use std::net::IpAddr;
 
@@ -9,15 +9,14 @@ use crate::config::Peer;
 use crate::config::rules::{self, DistinctPeers};
 use crate::text::quote;
 
-const KEYS: [&str; 4] = ["id", "address", "port", "podCIDR"];
+pub(super) const KEYS: [&str; 4] = ["id", "address", "port", "podCIDR"];
 
-/// This host and the others.
 pub(super) struct Peers {
     pub(super) local: Peer,
     pub(super) remote: Vec<Peer>,
 }
 
-/// Reads the peers; `host` is this host's name, for a single node that names no peers.
+/// Parses the peers; `host` is the default peer id with `singleNode`.
 pub(super) fn read(
     section: &Section<'_>,
     vips: &[IpAddr],
@@ -26,14 +25,14 @@ pub(super) fn read(
 ) -> Option<Peers> {
     let reader = Reader { vips, single_node };
     let local = match section.get("localPeer") {
-        Some(node) => Section::new(node, section.path_of("localPeer"), &KEYS, section.findings)
+        Some(node) => Section::new(node, section.path_of("localPeer"), &KEYS, section.diagnostics)
             .and_then(|local| reader.peer(&local)),
         None if single_node => {
             let (id, addresses, pods) = (host.to_owned(), Vec::new(), Vec::new());
             Some(Peer { id, addresses, port: Peer::DEFAULT_PORT, pods })
         }
         None => {
-            let message = "missing; write this host's id and address \
+            let message = "missing; set this host's id and address \
                            (or `singleNode: true` if there are no other hosts)";
             section.missing("localPeer", message);
             None
@@ -55,7 +54,7 @@ pub(super) fn read(
     let mut remote = Vec::new();
     let mut complete = true;
     for (node, path) in others {
-        let Some(entry) = Section::new(node, path, &KEYS, section.findings) else {
+        let Some(entry) = Section::new(node, path, &KEYS, section.diagnostics) else {
             complete = false;
             continue;
         };
@@ -63,7 +62,7 @@ pub(super) fn read(
             complete = false;
             continue;
         };
-        // One list for all hosts is usual; the old program skips its own entry too.
+        // Hosts often share one list, so skip the local entry, as Go kube-vip does.
         let same = |local: &Peer| {
             (&local.id, &local.addresses, local.port) == (&peer.id, &peer.addresses, peer.port)
         };
@@ -93,45 +92,45 @@ impl Reader<'_> {
         Some(Peer { id: id?, addresses: addresses?, port: port?, pods: pods? })
     }
 
-    /// `podCIDR`.
+    /// Parses `podCIDR`.
     fn pods(&self, entry: &Section<'_>) -> Option<Vec<IpNet>> {
         let words = entry.words("podCIDR");
         let mut pods: Vec<IpNet> = Vec::new();
         for Located { value, line, path } in &words {
             let shown = quote(value);
             let refusal = match value.parse::<IpNet>() {
-                Err(_) => "is not a range of addresses; write one like 10.244.1.0/24".to_owned(),
-                Ok(net) if net != net.trunc() => format!("begins at {0}; write {0}", net.trunc()),
-                Ok(net) if net.prefix_len() == 0 => "is every address there is".to_owned(),
+                Err(_) => "is invalid: expected a CIDR, e.g. 10.244.1.0/24".to_owned(),
+                Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
+                Ok(net) if net.prefix_len() == 0 => "is invalid: a Pod CIDR cannot be /0".to_owned(),
                 Ok(net) if self.vips.iter().any(|vip| net.contains(vip)) => {
-                    "contains a VIP, which is no Pod's".to_owned()
+                    "must not contain a VIP".to_owned()
                 }
                 Ok(net) if pods.iter().any(|p| p.addr().is_ipv4() == net.addr().is_ipv4()) => {
-                    "is the second range of its family; a host has one of each".to_owned()
+                    "exceeds the limit of one Pod CIDR per IP family".to_owned()
                 }
                 Ok(net) => {
                     pods.push(net);
                     continue;
                 }
             };
-            entry.findings.problem(*line, path, format!("{shown} {refusal}"));
+            entry.diagnostics.problem(*line, path, format!("{shown} {refusal}"));
         }
         (pods.len() == words.len()).then_some(pods)
     }
 
     fn addresses(&self, entry: &Section<'_>) -> Option<Vec<IpAddr>> {
         if entry.is_blank("address") {
-            entry.missing("address", "missing; write the host's own IP address");
+            entry.missing("address", "missing; set the host's own IP address");
             return None;
         }
         let words = entry.words("address");
         let found: Vec<Located<IpAddr>> =
-            words.iter().filter_map(|word| address(word, entry.findings)).collect();
+            words.iter().filter_map(|word| address(word, entry.diagnostics)).collect();
         let mut addresses = Vec::new();
         for address in &found {
             let ip = address.value;
             match rules::peer_address(ip, &addresses, self.vips, self.single_node) {
-                Some(refusal) => entry.findings.problem(address.line, &address.path, refusal),
+                Some(refusal) => entry.diagnostics.problem(address.line, &address.path, refusal),
                 None => addresses.push(ip),
             }
         }
@@ -140,7 +139,7 @@ impl Reader<'_> {
 }
 
 fn id(entry: &Section<'_>) -> Option<String> {
-    let id = entry.required_text("id", "write a name, different for each host")?;
+    let id = entry.required_text("id", "set a unique name for each host")?;
     if let Some(refusal) = rules::peer_id(&id.value) {
         entry.problem("id", refusal);
         return None;

@@ -1,4 +1,4 @@
-//! What holds for every file: no panic, and a valid configuration survives being written and read.
+//! Property tests: no input panics, and valid configurations round-trip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -17,7 +17,7 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(text, "f", "host")
 }
 
-/// Whatever comes out, it says something on one line.
+/// Asserts that any error is a single, non-empty line of bounded length.
 fn says_something(result: &Result<Config, ConfigError>) {
     if let Err(error) = result {
         let text = error.to_string();
@@ -27,7 +27,7 @@ fn says_something(result: &Result<Config, ConfigError>) {
     }
 }
 
-/// Pieces of YAML and of our own keys, for text that gets past the first character.
+/// Random YAML tokens and keys, which get deeper into the parser than random bytes.
 fn fragments() -> impl Strategy<Value = String> {
     let pieces = select(vec![
         "vip",
@@ -271,7 +271,7 @@ egress: std::sync::Arc::default(), mirror: None,
     }
 }
 
-/// A file that says what the configuration is.
+/// Serialises a configuration as YAML.
 fn render(config: &Config) -> String {
     let join = |ips: &[IpAddr]| ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let peer = |peer: &Peer| {
@@ -347,7 +347,7 @@ fn render(config: &Config) -> String {
     text
 }
 
-/// The beginning of a load balancer.
+/// Renders a load balancer's policies and health check, which start its list entry.
 fn render_check(lb: &LoadBalancer) -> String {
     let mut text = format!(
         "- allDown: {}\n  noBackend: {}\n  healthCheck:\n",

@@ -1,4 +1,4 @@
-//! How the hosts agree among themselves who owns what; `election: file` does without.
+//! Parses `election`, `quorum` and the shared secret.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,22 +15,22 @@ use crate::config::{Election, Owner, Quorum, SecretSource, Vip, Vips, rules};
 use crate::text::quote;
 use crate::text::yaml::Value;
 
-const KEYS: [&str; 7] =
+pub(super) const KEYS: [&str; 7] =
     ["stateDir", "weight", "prefer", "heartbeat", "lease", "deadAfter", "election"];
 
-/// Where an agent keeps what it must not forget.
+/// The default directory for Raft state.
 const STATE_DIR: &str = "/var/lib/kube-vip";
 
-/// What the file says of it all.
+/// The election settings parsed from the file.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct ParsedElection {
     pub(super) election: Election,
-    /// Ids of the hosts that a VIP goes to first.
+    /// Preferred host ids, by VIP.
     preferences: BTreeMap<IpAddr, Vec<String>>,
 }
 
-impl Written {
-    /// The records of these addresses.
+impl ParsedElection {
+    /// Builds the VIP records, with their ownership.
     pub(super) fn vips(&self, addresses: &[IpAddr]) -> Vips {
         let owner = |address| match self.preferences.get(address) {
             Some(prefer) => Owner::Hosts { prefer: prefer.clone() },
@@ -40,22 +40,21 @@ impl Written {
     }
 }
 
-/// Reads `election` and what belongs to it. Hosts that have peers agree among themselves unless the
-/// file says otherwise.
+/// Parses `election` and related keys. The default is a quorum if there are peers.
 pub(super) fn read(
     section: &Section<'_>,
     single_node: bool,
     peers: Option<&Peers>,
     vips: &[IpAddr],
-) -> Written {
+) -> ParsedElection {
     let alone = single_node || peers.is_some_and(|peers| peers.remote.is_empty());
     let way = section.text("election");
     let (quorum, preferences) = quorum(section, peers, vips);
     let many = peers.map_or(1, |peers| peers.remote.len() + 1);
-    let by_quorum = Written { election: Election::Quorum(Box::new(quorum)), preferences };
+    let by_quorum = ParsedElection { election: Election::Quorum(Box::new(quorum)), preferences };
     let agreed = || {
         if let Some(warning) = even_number(many) {
-            section.findings.notice("remotePeers", &warning);
+            section.diagnostics.notice("remotePeers", &warning);
         }
         by_quorum
     };
@@ -68,22 +67,22 @@ pub(super) fn read(
                         Some(_) => "has no effect with `election: file`",
                         None => "has no effect without other hosts",
                     };
-                    section.findings.notice(key, why);
+                    section.diagnostics.notice(key, why);
                 }
             }
-            Written::default()
+            ParsedElection::default()
         }
         Some("quorum") if alone => {
-            let message = "quorum takes other hosts: write them under remotePeers, or leave the \
-                           key out";
+            let message = "quorum requires peers: list them under remotePeers, or remove this \
+                           key";
             section.problem("election", message);
-            Written::default()
+            ParsedElection::default()
         }
         Some("quorum") => agreed(),
         Some(other) => {
-            let message = format!("{} is no election; write quorum or file", quote(other));
+            let message = format!("{} is invalid: expected quorum or file", quote(other));
             section.problem("election", message);
-            Written::default()
+            ParsedElection::default()
         }
     }
 }
@@ -96,7 +95,7 @@ fn quorum(
     let timing = Timing::default();
     let written = section
         .get("quorum")
-        .and_then(|node| Section::new(node, section.path_of("quorum"), &KEYS, section.findings));
+        .and_then(|node| Section::new(node, section.path_of("quorum"), &KEYS, section.diagnostics));
     let mut quorum = Quorum {
         secret: secret(section),
         state_dir: PathBuf::from(STATE_DIR),
@@ -124,7 +123,7 @@ fn quorum(
     (quorum, preferences)
 }
 
-/// `prefer`: ids for all VIPs, or for each VIP its own.
+/// Parses `prefer`: one list of host ids, or a list per VIP.
 fn preferences(
     written: &Section<'_>,
     peers: Option<&Peers>,
@@ -138,10 +137,10 @@ fn preferences(
             let known = peers.is_none_or(|peers| {
                 peers.remote.iter().chain([&peers.local]).any(|peer| peer.id == *value)
             });
-            // It may join later.
+            // Not an error, because the host may join later.
             if !known {
                 let shown = quote(value);
-                section.findings.notice(path, &format!("{shown} is none of this file's hosts"));
+                section.diagnostics.notice(path, &format!("{shown} is not a configured peer"));
             }
         }
         words.into_iter().map(|word| word.value).collect()
@@ -152,16 +151,16 @@ fn preferences(
     };
     let keys: Vec<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
     let path = written.path_of("prefer");
-    let Some(section) = Section::new(node, path, &keys, written.findings) else { return found };
+    let Some(section) = Section::new(node, path, &keys, written.diagnostics) else { return found };
     for entry in entries {
         let (line, path) = (entry.line, section.path_of(&entry.key));
         let vip = Located { value: entry.key.clone(), line, path };
-        let Some(vip) = address(&vip, written.findings) else { continue };
+        let Some(vip) = address(&vip, written.diagnostics) else { continue };
         if vips.contains(&vip.value) {
             found.insert(vip.value, ids(&section, &entry.key));
         } else {
-            let message = format!("{} is none of the file's VIPs", vip.value);
-            written.findings.problem(line, &vip.path, message);
+            let message = format!("{} is not one of the configured VIPs", vip.value);
+            written.diagnostics.problem(line, &vip.path, message);
         }
     }
     found
@@ -173,11 +172,11 @@ fn secret(section: &Section<'_>) -> SecretSource {
     let text = text.filter(|text| !text.value.is_empty());
     match (text, file) {
         (Some(_), Some(_)) => {
-            section.problem("secretFile", "there is a `secret` too; keep one of the two");
+            section.problem("secretFile", "conflicts with `secret`; remove one of them");
             SecretSource::Insecure
         }
         (Some(_), None) | (None, Some(_)) if insecure => {
-            let message = "there is a secret too, which would not be used; keep one of the two";
+            let message = "conflicts with `secret` and `secretFile`; remove one of them";
             section.problem("insecurePeers", message);
             SecretSource::Insecure
         }
@@ -201,6 +200,6 @@ fn path(section: &Section<'_>, key: &str) -> Option<PathBuf> {
     if rules::is_absolute_path(&text) {
         return Some(PathBuf::from(text));
     }
-    section.problem(key, format!("{} is not an absolute path", quote(&text)));
+    section.problem(key, format!("{} is invalid: expected an absolute path", quote(&text)));
     None
 }

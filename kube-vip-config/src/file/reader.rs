@@ -1,4 +1,4 @@
-//! Typed access to a map of the file: each getter names what it does not like and goes on.
+//! Typed getters for YAML maps. They record errors and continue, so that all are reported at once.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -9,14 +9,14 @@ use crate::config::{Problem, rules};
 use crate::text::yaml::{Entry, Node, Value};
 use crate::text::{nearest, quote, shorten, words};
 
-/// Collects what is wrong, and what is understood without having an effect.
+/// Collects errors and notices during parsing.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(super) struct Diagnostics {
     problems: RefCell<Vec<Problem>>,
     notices: RefCell<Vec<String>>,
 }
 
-impl Findings {
+impl Diagnostics {
     pub(super) fn problem(&self, line: u64, path: &str, message: impl Into<String>) {
         let line = Some(line).filter(|line| *line > 0);
         let problem =
@@ -33,7 +33,7 @@ impl Findings {
     }
 }
 
-/// A value of the file with the place to name when it is wrong.
+/// A value with its line and key path, for error messages.
 #[derive(Clone, Debug)]
 pub(super) struct Located<T> {
     pub(super) value: T,
@@ -41,59 +41,59 @@ pub(super) struct Located<T> {
     pub(super) path: String,
 }
 
-/// A map of the file.
+/// A YAML map and its location in the file.
 pub(super) struct Section<'a> {
     entries: &'a [Entry],
     pub(super) line: u64,
     pub(super) path: String,
-    pub(super) findings: &'a Findings,
-    /// Known keys that an unknown one was meant to be.
+    pub(super) diagnostics: &'a Diagnostics,
+    /// Keys already suggested for a typo, which are not also reported as missing.
     mistyped: Vec<String>,
 }
 
 impl<'a> Section<'a> {
-    /// Reads a map and names each key that is not known.
+    /// Wraps a map, and reports its unknown and duplicate keys.
     pub(super) fn new(
         node: &'a Node,
         path: String,
         known: &[&str],
-        findings: &'a Findings,
+        diagnostics: &'a Diagnostics,
     ) -> Option<Self> {
         let Value::Map(entries) = &node.value else {
             let found = describe(&node.value);
             let like = known.first().copied().unwrap_or("key");
-            let message = format!("{found} stands where keys belong, like `{like}: …`");
-            findings.problem(node.line, &path, message);
+            let message = format!("{found} is invalid: expected a map, e.g. `{like}: …`");
+            diagnostics.problem(node.line, &path, message);
             return None;
         };
-        let mut section = Self { entries, line: node.line, path, findings, mistyped: Vec::new() };
+        let mut section = Self { entries, line: node.line, path, diagnostics, mistyped: Vec::new() };
         for (index, entry) in entries.iter().enumerate() {
-            // The old program read keys in any case, and wrote them as its own fields are called.
+            // Keys are case-insensitive, as in Go kube-vip, which writes them capitalised.
             if let Some(first) = entries[..index].iter().find(|first| first.is(&entry.key)) {
                 let message = format!(
-                    "stands on line {} too, as {}; keep one of the two",
+                    "duplicate key, first set on line {} as {}; remove one of them",
                     first.line,
                     quote(&first.key)
                 );
-                findings.problem(entry.line, &section.path_of(&entry.key), message);
+                diagnostics.problem(entry.line, &section.path_of(&entry.key), message);
             }
             if !known.iter().any(|known| entry.is(known)) {
-                let way_out = match nearest(&entry.key, known) {
+                let remedy = match nearest(&entry.key, known) {
                     Some(near) => {
                         section.mistyped.push(near.to_owned());
                         format!("did you mean {near:?}?")
                     }
-                    None => format!("known here: {}", known.join(", ")),
+                    None => "see docs/hosts.md for the valid keys".to_owned(),
                 };
                 let key = shorten(&entry.key);
-                let message = format!("unknown key {}; {way_out}", quote(&entry.key));
-                findings.problem(entry.line, &section.path_of(&key), message);
+                let message = format!("unknown key {}; {remedy}", quote(&entry.key));
+                diagnostics.problem(entry.line, &section.path_of(&key), message);
             }
         }
         Some(section)
     }
 
-    /// The path of one of its keys.
+    /// The full path of `key`, for messages.
     pub(super) fn path_of(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
@@ -102,13 +102,13 @@ impl<'a> Section<'a> {
         self.get(key).is_some()
     }
 
-    /// A value that is not null.
+    /// The value of `key`; `None` if absent or null.
     pub(super) fn get(&self, key: &str) -> Option<&'a Node> {
         let entry = self.entries.iter().find(|entry| entry.is(key))?;
         Some(&entry.value).filter(|node| !matches!(node.value, Value::Null))
     }
 
-    /// Nothing is written there.
+    /// Whether `key` is absent, null or empty.
     pub(super) fn is_blank(&self, key: &str) -> bool {
         self.get(key).is_none_or(|node| match &node.value {
             Value::Text(text) => text.trim().is_empty(),
@@ -117,7 +117,7 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// A text that must be there; `missing` says what to write.
+    /// Reads a required string; `missing` is the remedy to report if it is absent.
     pub(super) fn required_text(&self, key: &str, missing: &str) -> Option<Located<String>> {
         if self.is_blank(key) {
             self.missing(key, &format!("missing; {missing}"));
@@ -126,27 +126,27 @@ impl<'a> Section<'a> {
         self.text(key)
     }
 
-    /// The line a key stands on, else the section's.
+    /// The line of `key`, or of the section if the key is absent.
     pub(super) fn line_of(&self, key: &str) -> u64 {
         self.entries.iter().find(|entry| entry.is(key)).map_or(self.line, |entry| entry.line)
     }
 
     pub(super) fn problem(&self, key: &str, message: impl Into<String>) {
-        self.findings.problem(self.line_of(key), &self.path_of(key), message);
+        self.diagnostics.problem(self.line_of(key), &self.path_of(key), message);
     }
 
-    /// A key that must be there is not; said unless it is there with a slip of the pen.
+    /// Reports a missing key, unless a misspelling of it was already reported.
     pub(super) fn missing(&self, key: &str, message: &str) {
         if !self.mistyped.iter().any(|meant| meant == key) {
-            // The top of the file has no line of its own.
+            // The top-level map has no line number.
             let line = if self.path.is_empty() { 0 } else { self.line_of(key) };
-            self.findings.problem(line, &self.path_of(key), message);
+            self.diagnostics.problem(line, &self.path_of(key), message);
         }
     }
 
     fn wrong<T>(&self, key: &str, node: &Node, wanted: &str) -> Option<T> {
         let found = describe(&node.value);
-        self.findings.problem(node.line, &self.path_of(key), format!("{found} is not {wanted}"));
+        self.diagnostics.problem(node.line, &self.path_of(key), format!("{found} is invalid: expected {wanted}"));
         None
     }
 
@@ -165,30 +165,30 @@ impl<'a> Section<'a> {
             Value::Text(text) => text.trim().to_owned(),
             Value::Int(number) => number.to_string(),
             Value::Bool(_) | Value::Float(_) => {
-                return self.wrong(key, node, "read as text; put it in quotes");
+                return self.wrong(key, node, "a string; put it in quotes");
             }
-            _ => return self.wrong(key, node, "a text"),
+            _ => return self.wrong(key, node, "a string"),
         };
         Some(Located { value, line: node.line, path: self.path_of(key) })
             .filter(|text| !text.value.is_empty())
     }
 
-    /// A name that people read on a line with others.
+    /// Reads a display name, truncating it and replacing control characters.
     pub(super) fn name(&self, key: &str) -> Option<String> {
-        /// As in Kubernetes.
-        const LONGEST: usize = 253;
+        /// The name length limit of Kubernetes.
+        const MAX_LEN: usize = 253;
         let text = self.text(key)?;
-        let short: String = text.value.chars().take(LONGEST).collect();
+        let short: String = text.value.chars().take(MAX_LEN).collect();
         let short = words::printable(&short).into_owned();
         if short != text.value {
-            self.findings
-                .notice(&text.path, &format!("it is called {} from here on", quote(&short)));
+            self.diagnostics
+                .notice(&text.path, &format!("too long or not printable; using {}", quote(&short)));
         }
         Some(short)
     }
 
-    /// A whole number within bounds.
-    pub(super) fn number(&self, key: &str, least: u32, most: u32) -> Option<u32> {
+    /// Reads an integer within inclusive bounds.
+    pub(super) fn number(&self, key: &str, min: u32, max: u32) -> Option<u32> {
         let node = self.get(key)?;
         let number = match &node.value {
             Value::Int(number) => u32::try_from(*number).ok(),
@@ -197,17 +197,17 @@ impl<'a> Section<'a> {
             _ => None,
         };
         match number {
-            Some(number) if (least..=most).contains(&number) => Some(number),
-            _ => self.wrong(key, node, &format!("a whole number from {least} to {most}")),
+            Some(number) if (min..=max).contains(&number) => Some(number),
+            _ => self.wrong(key, node, &format!("an integer from {min} to {max}")),
         }
     }
 
-    /// A time like `3s` or `500ms`, within bounds.
+    /// Reads a duration such as `3s` or `500ms`, within bounds.
     pub(super) fn duration(&self, key: &str, bounds: RangeInclusive<Duration>) -> Option<Duration> {
         let text = self.text(key)?;
         let found = duration(&text.value).filter(|duration| bounds.contains(duration));
         if found.is_none() {
-            self.problem(key, rules::no_time_within(&text.value, &bounds));
+            self.problem(key, rules::invalid_duration(&text.value, &bounds));
         }
         found
     }
@@ -222,11 +222,11 @@ impl<'a> Section<'a> {
         };
         match number {
             Some(number) if number > 0 => Some(number),
-            _ => self.wrong(key, node, "a port; ports are 1 to 65535"),
+            _ => self.wrong(key, node, "a port from 1 to 65535"),
         }
     }
 
-    /// The number 0, which the old program writes for "not set".
+    /// Whether the value is 0, which Go kube-vip writes for "not set".
     pub(super) fn number_is_zero(&self, key: &str) -> bool {
         self.get(key).is_some_and(|node| matches!(node.value, Value::Int(0)))
     }
@@ -246,7 +246,7 @@ impl<'a> Section<'a> {
         }
     }
 
-    /// Words from a list, or from one text with commas between them.
+    /// Reads a YAML list or a comma-separated string.
     pub(super) fn words(&self, key: &str) -> Vec<Located<String>> {
         let Some(node) = self.get(key) else { return Vec::new() };
         if !matches!(node.value, Value::List(_)) {
@@ -259,8 +259,8 @@ impl<'a> Section<'a> {
                     words.extend(split(&Located { value: text.clone(), line: node.line, path }));
                 }
                 other => {
-                    let message = format!("{} is not a text; put it in quotes", describe(other));
-                    self.findings.problem(node.line, &path, message);
+                    let message = format!("{} is invalid: expected a string; put it in quotes", describe(other));
+                    self.diagnostics.problem(node.line, &path, message);
                 }
             }
         }
@@ -268,7 +268,7 @@ impl<'a> Section<'a> {
     }
 }
 
-/// `1m30s`, `500ms`: whole numbers, each with its unit.
+/// Parses a duration such as `1m30s` or `500ms`, without fractions.
 fn duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = Duration::ZERO;
@@ -297,10 +297,10 @@ fn split(text: &Located<String>) -> Vec<Located<String>> {
         .collect()
 }
 
-/// Reads an address and says what is wrong with it as an address of anything.
-pub(super) fn address(text: &Located<String>, findings: &Findings) -> Option<Located<IpAddr>> {
+/// Parses a unicast IP address, and records an error if it is invalid.
+pub(super) fn address(text: &Located<String>, diagnostics: &Diagnostics) -> Option<Located<IpAddr>> {
     let refuse = |message: String| {
-        findings.problem(text.line, &text.path, message);
+        diagnostics.problem(text.line, &text.path, message);
         None
     };
     let shown = quote(&text.value);
@@ -309,10 +309,10 @@ pub(super) fn address(text: &Located<String>, findings: &Findings) -> Option<Loc
         Err(_) => {
             let bare = text.value.split(['/', '%']).next().unwrap_or_default();
             if bare != text.value && bare.parse::<IpAddr>().is_ok() {
-                return refuse(format!("{shown} is more than an address; write {bare}"));
+                return refuse(format!("{shown} must not have a prefix length or zone; use {bare}"));
             }
             return refuse(format!(
-                "{shown} is not an IP address; write one like 192.168.0.10 or fd00::10"
+                "{shown} is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"
             ));
         }
     };
@@ -322,16 +322,16 @@ pub(super) fn address(text: &Located<String>, findings: &Findings) -> Option<Loc
     Some(Located { value: address, line: text.line, path: text.path.clone() })
 }
 
-/// `80.0` is 80, as programs write it that know no whole numbers.
+/// Accepts `80.0` as 80, since some generators emit only floats.
 fn whole(number: f64) -> Option<u32> {
     let is_whole = number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(&number);
     is_whole.then_some(number as u32)
 }
 
-/// A value as it is shown in a message.
+/// Formats a value for an error message.
 pub(super) fn describe(value: &Value) -> String {
     match value {
-        Value::Null => "nothing".into(),
+        Value::Null => "null".into(),
         Value::Bool(value) => value.to_string(),
         Value::Int(value) => value.to_string(),
         Value::Float(value) => value.to_string(),

@@ -1,4 +1,4 @@
-//! A file made from flags, for `kube-vip sample config`.
+//! Generates a configuration file from flags, for `kube-vip sample config`.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -11,24 +11,21 @@ use crate::text::yaml::{Entry, Node, Value};
 
 const HEAD: &str = "\
 # Start it with: kube-vip start -c /etc/kube-vip/config.yaml
-# What every key means: `kube-vip sample config` without flags.
+# For an annotated example, run `kube-vip sample config` without flags.
 ";
 
-/// The secret is nothing to be printed into a file that is shown around.
+/// Refers to a secret file, because generated configurations get shared.
 const SECRET: &str = "\
-# The same on all hosts: `kube-vip secret /etc/kube-vip/secret` on one, then copy it.
+# Run `kube-vip secret /etc/kube-vip/secret` on one host, then copy the file to the others.
 secretFile: /etc/kube-vip/secret
 ";
 
 impl Given {
-    /// A file that says what the flags do.
-    ///
-    /// # Errors
-    /// What is wrong with them.
+    /// Validates the flags and renders the equivalent configuration file.
     pub fn render(&self) -> Result<String, ConfigError> {
         let config = top_level::read("", "the command line", &host_name(), self)?;
         let mut root = Node { line: 0, value: Value::Map(Vec::new()) };
-        self.write_over(&mut root);
+        self.apply_to(&mut root);
         let mut text = HEAD.to_owned();
         if let Value::Map(entries) = &root.value {
             keys(&mut text, entries, 0);
@@ -42,7 +39,7 @@ impl Given {
 
 fn keys(text: &mut String, entries: &[Entry], depth: usize) {
     for (index, Entry { key, value, .. }) in entries.iter().enumerate() {
-        // The first one of a list's element stands behind its dash.
+        // A list item's first key follows its dash.
         let dashed = text.ends_with("- ");
         let indent = if index == 0 && dashed { 0 } else { depth };
         let _ = write!(text, "{:indent$}{key}:", "", indent = 2 * indent);
@@ -66,7 +63,7 @@ fn keys(text: &mut String, entries: &[Entry], depth: usize) {
     }
 }
 
-/// Plain where YAML reads it as it is meant, else in quotes; JSON's are YAML's too.
+/// Renders a scalar, with JSON quoting (valid in YAML) if it would be ambiguous.
 fn scalar(value: &Value) -> String {
     match value {
         Value::Bool(value) => value.to_string(),

@@ -1,45 +1,44 @@
-//! Keys of the old program that are understood and have no effect here, now or ever.
+//! Go kube-vip file keys that are accepted but ignored.
 
 use super::reader::Section;
 use crate::text::yaml::{Node, Value};
 
-const LATER_LEASE: &str = "Lease election needs `kube-vip manager`; plain hosts use a quorum";
+const NO_LEASE: &str = "Lease election needs `kube-vip manager`; plain hosts use a quorum";
 const NO_BGP: &str =
-    "only `kube-vip manager` speaks BGP; the VIP is announced by ARP and neighbour discovery";
-const NEVER_PACKET: &str = "Equinix Metal is gone and its API with it; the key can be removed";
+    "only `kube-vip manager` supports BGP; the VIP is announced by ARP and neighbour discovery";
+const NO_EQUINIX: &str = "ignored, because Equinix Metal has shut down; remove this key";
 
-/// Key and the line that says why it has no effect.
+/// Each ignored key with its notice.
 const KEYS: [(&str, &str); 13] = [
-    ("addPeersAsBackends", "peers are not backends by themselves; write them under `backends`"),
-    ("vipCidr", "comes with BGP; the VIP is held as /32 or /128"),
-    ("enableLeaderElection", LATER_LEASE),
-    ("leaseDuration", LATER_LEASE),
-    ("renewDeadline", LATER_LEASE),
-    ("retryPeriod", LATER_LEASE),
-    ("enableLoadBalancer", "not needed; what stands under `loadBalancers` is balanced"),
+    ("addPeersAsBackends", "ignored; list the peers under `backends`"),
+    ("vipCidr", "ignored; the VIP is always assigned as /32 or /128"),
+    ("enableLeaderElection", NO_LEASE),
+    ("leaseDuration", NO_LEASE),
+    ("renewDeadline", NO_LEASE),
+    ("retryPeriod", NO_LEASE),
+    ("enableLoadBalancer", "ignored; entries under `loadBalancers` are always enabled"),
     ("enableBGP", NO_BGP),
     ("bgpConfig", NO_BGP),
     ("bgpPeerConfig", NO_BGP),
-    ("enablePacket", NEVER_PACKET),
-    ("packetAPIKey", NEVER_PACKET),
-    ("packetProject", NEVER_PACKET),
+    ("enablePacket", NO_EQUINIX),
+    ("packetAPIKey", NO_EQUINIX),
+    ("packetProject", NO_EQUINIX),
 ];
 
-/// The names of the keys.
 pub(super) fn keys() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|(key, _)| *key)
 }
 
-/// One line for each that is set to something. Values are not shown: some are secrets.
+/// Adds a notice for each ignored key that is set. Values are omitted, because some are secrets.
 pub(super) fn notices(section: &Section<'_>) {
     for (key, why) in &KEYS {
         if section.get(key).is_some_and(|node| !is_zero(node)) {
-            section.findings.notice(&section.path_of(key), why);
+            section.diagnostics.notice(&section.path_of(key), why);
         }
     }
 }
 
-/// The old program's `sample config` writes every key with Go's zero value.
+/// Whether a node is a Go zero value, which Go kube-vip's `sample config` writes for unset keys.
 fn is_zero(node: &Node) -> bool {
     match &node.value {
         Value::Null => true,

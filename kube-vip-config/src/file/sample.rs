@@ -1,8 +1,8 @@
-//! Files to begin with.
+//! The sample configuration and manifest.
 
-/// What `kube-vip sample config` prints.
+/// The output of `kube-vip sample config`.
 pub const SAMPLE: &str = include_str!("sample.yaml");
 
-/// What `kube-vip sample manifest` prints.
+/// The output of `kube-vip sample manifest`.
 pub const MANIFEST: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../manifests/static-pod.yaml"));

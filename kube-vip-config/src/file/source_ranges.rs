@@ -10,14 +10,14 @@ use crate::text::quote;
 
 const KEY: &str = "sourceRanges";
 
-/// Reads them; nothing where everybody may use it.
+/// Parses `sourceRanges`; `None` allows all clients.
 pub(super) fn read(entry: &Section<'_>, forwarding: Forwarding) -> Option<Vec<IpNet>> {
     let mut ranges = Vec::new();
     for Located { value, line, path } in entry.words(KEY) {
         let single = |_| value.parse::<IpAddr>().map(IpNet::from);
         let refusal = match value.parse::<IpNet>().or_else(single) {
-            Err(_) => "is not a range of addresses; write one like 192.168.1.0/24".to_owned(),
-            Ok(net) if net != net.trunc() => format!("begins at {0}; write {0}", net.trunc()),
+            Err(_) => "is invalid: expected a CIDR, e.g. 192.168.1.0/24".to_owned(),
+            Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
             Ok(net) => {
                 if !ranges.contains(&net) {
                     ranges.push(net);
@@ -25,23 +25,23 @@ pub(super) fn read(entry: &Section<'_>, forwarding: Forwarding) -> Option<Vec<Ip
                 continue;
             }
         };
-        entry.findings.problem(line, &path, format!("{} {refusal}", quote(&value)));
+        entry.diagnostics.problem(line, &path, format!("{} {refusal}", quote(&value)));
     }
     if ranges.is_empty() {
         return None;
     }
     if forwarding == Forwarding::Bypass {
-        let message = "nobody would be kept out with `forwardingMethod: bypass`, which leaves packets \
-                       to the kernel; take one of the two out";
+        let message = "cannot be enforced with `forwardingMethod: bypass`, which leaves packets \
+                       to the kernel; remove one of them";
         entry.problem(KEY, message);
     }
     Some(ranges)
 }
 
-/// Refuses them where the agent itself takes connections.
+/// Rejects `sourceRanges` for HTTP load balancers, which cannot enforce it.
 pub(super) fn refuse(entry: &Section<'_>) {
     if !entry.is_blank(KEY) {
-        let message = "nobody would be kept out with type http; use type tcp, or a packet filter";
+        let message = "cannot be enforced with type http; use type tcp, or a firewall";
         entry.problem(KEY, message);
     }
 }

@@ -1,4 +1,4 @@
-//! Files and what is said of them.
+//! Tests of file parsing and its error messages.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,16 +20,16 @@ fn parse(text: &str) -> Result<Config, String> {
     Config::parse(text, "f", "host").map_err(|error| error.to_string())
 }
 
-/// What is read, without the warning that two hosts are few.
+/// Parses a valid file, and drops the warning about two-host quorums.
 fn good(text: &str) -> Config {
     let mut config = parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-    config.notices.retain(|line| !line.starts_with(FEW));
+    config.notices.retain(|line| !line.starts_with(TWO_HOSTS_WARNING));
     config
 }
 
-const FEW: &str = "remotePeers: two hosts: when one is lost";
+const TWO_HOSTS_WARNING: &str = "remotePeers: two hosts: ";
 
-/// The head of a file with one line exchanged.
+/// `HEAD` with one substring replaced.
 fn head(from: &str, to: &str) -> String {
     assert!(HEAD.contains(from), "{from}");
     HEAD.replace(from, to)
@@ -80,7 +80,7 @@ fn the_sample_is_what_it_says() {
     );
 }
 
-/// `kube-vip sample config` of v0.1.8, as that program prints it.
+/// Parses the output of `kube-vip sample config` from Go kube-vip v0.1.8.
 #[test]
 fn the_old_programs_own_sample_is_understood() {
     let text = "\
@@ -130,7 +130,7 @@ loadBalancers:
 ";
     let config = good(text);
     let [notice] = &config.notices[..] else { panic!("{:?}", config.notices) };
-    assert!(notice.starts_with("loadBalancers: none is at the virtual IP"), "{notice}");
+    assert!(notice.starts_with("loadBalancers: none is bound to the VIP"), "{notice}");
     assert!(!config.load_balancers[0].bind_to_vip);
     assert_eq!(config.load_balancers[0].backends[0].port, 6444);
 }
@@ -212,7 +212,7 @@ fn limits_grow_with_the_file() {
             ipv6: true
         }
     );
-    assert_eq!(config.notices, ["limits.frontends: raised to 128, twice what the file needs"]);
+    assert_eq!(config.notices, ["limits.frontends: raised to 128, to fit twice the configured entries"]);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn hosts_with_peers_agree_among_themselves_unless_told_otherwise() {
 fn hosts_that_are_too_few_are_told_what_they_lose() {
     let notices = |text: &str| parse(text).expect(text).notices;
     let two = notices(HEAD);
-    assert!(matches!(&two[..], [line] if line.starts_with(FEW)), "{two:?}");
+    assert!(matches!(&two[..], [line] if line.starts_with(TWO_HOSTS_WARNING)), "{two:?}");
     let third = head("- {id: b", "- {id: c, address: 10.0.0.3}\n- {id: b");
     assert_eq!(notices(&third), Vec::<String>::new());
     assert_eq!(notices(&with("election: file")), Vec::<String>::new());
@@ -275,7 +275,7 @@ fn vips_prefer_hosts_in_the_order_that_is_written() {
     let config = two("quorum: {prefer: {'fd00::100': 'b,a'}}\n");
     assert_eq!(owners(&config), [(v4, list(&[])), (v6, list(&["b", "a"]))]);
     let config = two("quorum: {prefer: [c]}\n");
-    assert_eq!(config.notices, [r#"quorum.prefer[0]: "c" is none of this file's hosts"#]);
+    assert_eq!(config.notices, [r#"quorum.prefer[0]: "c" is not a configured peer"#]);
     assert!(
         two("election: file\nquorum: {prefer: [b]}\n")
             .vips
@@ -326,110 +326,110 @@ fn every_mistake_is_named_with_its_value_and_the_way_out() {
     let cases: Vec<(String, String)> = vec![
         // Keys.
         (with("vpi: 10.0.0.101"), r#"f, line 6: vpi: unknown key "vpi"; did you mean "vip"?"#.into()),
-        (with("Interface: eth1"), r#"f, line 6: Interface: stands on line 5 too, as "interface"; keep one of the two"#.into()),
+        (with("Interface: eth1"), r#"f, line 6: Interface: duplicate key, first set on line 5 as "interface"; remove one of them"#.into()),
         (balancer("prot: 1"), format!(r#"f, line 7: {web}.prot: unknown key "prot"; did you mean "port"?"#)),
-        (head("id: b,", "id: b, colour: red,"), r#"f, line 3: remotePeers[0].colour: unknown key "colour"; known here: id, address, port, podCIDR"#.into()),
-        // The hosts' own election.
-        (with("quorum: {prefer: {10.0.0.9: [a]}}"), "f, line 6: quorum.prefer.10.0.0.9: 10.0.0.9 is none of the file's VIPs".into()),
-        (with("quorum: {prefer: {x: [a]}}"), r#"f, line 6: quorum.prefer.x: "x" is not an IP address; write one like 192.168.0.10 or fd00::10"#.into()),
-        (with("election: raft"), r#"f, line 6: election: "raft" is no election; write quorum or file"#.into()),
-        (head("remotePeers:\n- {id: b, address: 10.0.0.2}\n", "") + "election: quorum\n", "f, line 4: election: quorum takes other hosts: write them under remotePeers, or leave the key out".into()),
-        (with("secret: hunter2"), "f, line 6: secret: 7 characters are not 32 bytes (43 or 44 characters of base64, or 64 hexadecimal digits); write what `kube-vip secret` prints, not a password".into()),
-        (with("secretFile: secret"), r#"f, line 6: secretFile: "secret" is not an absolute path"#.into()),
-        (with("secret: abc\nsecretFile: /x"), "f, line 7: secretFile: there is a `secret` too; keep one of the two".into()),
-        (with("secretFile: /x\ninsecurePeers: true"), "f, line 7: insecurePeers: there is a secret too, which would not be used; keep one of the two".into()),
-        (with("quorum: {lease: 100ms}"), "f, line 6: quorum.lease: 100ms would end between two heartbeats of 40ms; take 120ms or more, or a shorter heartbeat".into()),
-        (with("quorum: {stateDir: var}"), r#"f, line 6: quorum.stateDir: "var" is not an absolute path"#.into()),
+        (head("id: b,", "id: b, colour: red,"), r#"f, line 3: remotePeers[0].colour: unknown key "colour"; see docs/hosts.md for the valid keys"#.into()),
+        // Quorum.
+        (with("quorum: {prefer: {10.0.0.9: [a]}}"), "f, line 6: quorum.prefer.10.0.0.9: 10.0.0.9 is not one of the configured VIPs".into()),
+        (with("quorum: {prefer: {x: [a]}}"), r#"f, line 6: quorum.prefer.x: "x" is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"#.into()),
+        (with("election: raft"), r#"f, line 6: election: "raft" is invalid: expected quorum or file"#.into()),
+        (head("remotePeers:\n- {id: b, address: 10.0.0.2}\n", "") + "election: quorum\n", "f, line 4: election: quorum requires peers: list them under remotePeers, or remove this key".into()),
+        (with("secret: hunter2"), "f, line 6: secret: 7 characters do not encode 32 bytes (43 or 44 characters of base64, or 64 hexadecimal digits); use the output of `kube-vip secret`, not a password".into()),
+        (with("secretFile: secret"), r#"f, line 6: secretFile: "secret" is invalid: expected an absolute path"#.into()),
+        (with("secret: abc\nsecretFile: /x"), "f, line 7: secretFile: conflicts with `secret`; remove one of them".into()),
+        (with("secretFile: /x\ninsecurePeers: true"), "f, line 7: insecurePeers: conflicts with `secret` and `secretFile`; remove one of them".into()),
+        (with("quorum: {lease: 100ms}"), "f, line 6: quorum.lease: 100ms is shorter than three heartbeats of 40ms; use 120ms or more, or a shorter heartbeat".into()),
+        (with("quorum: {stateDir: var}"), r#"f, line 6: quorum.stateDir: "var" is invalid: expected an absolute path"#.into()),
         // VIPs.
-        (head("10.0.0.100", "300.1.1.1"), r#"f, line 4: vip: "300.1.1.1" is not an IP address; write one like 192.168.0.10 or fd00::10"#.into()),
-        (head("10.0.0.100", "10.0.0.100/24"), r#"f, line 4: vip: "10.0.0.100/24" is more than an address; write 10.0.0.100"#.into()),
-        (head("10.0.0.100", "0.0.0.0"), r#"f, line 4: vip: "0.0.0.0" is the unspecified address; write the address of one host"#.into()),
-        (head("10.0.0.100", "224.0.0.1"), r#"f, line 4: vip: "224.0.0.1" is a multicast address; write the address of one host"#.into()),
-        (head("10.0.0.100", "127.0.0.1"), "f, line 4: vip: 127.0.0.1 is a loopback address; a virtual IP is a free address of the hosts' network".into()),
-        (head("10.0.0.100", "fe80::1"), "f, line 4: vip: fe80::1 is a link-local address; a virtual IP is a free address of the hosts' network".into()),
-        (head("10.0.0.100", "::ffff:10.0.0.9"), r#"f, line 4: vip: "::ffff:10.0.0.9" is an IPv4 address in IPv6 clothes; write 10.0.0.9"#.into()),
-        (head("10.0.0.100", "10.0.0.100,10.0.0.100"), "f, line 4: vip: 10.0.0.100 is there twice; write it once".into()),
-        (head("10.0.0.100", "{a: b}"), "f, line 4: vip: a map is not a text".into()),
+        (head("10.0.0.100", "300.1.1.1"), r#"f, line 4: vip: "300.1.1.1" is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"#.into()),
+        (head("10.0.0.100", "10.0.0.100/24"), r#"f, line 4: vip: "10.0.0.100/24" must not have a prefix length or zone; use 10.0.0.100"#.into()),
+        (head("10.0.0.100", "0.0.0.0"), r#"f, line 4: vip: "0.0.0.0" is the unspecified address; expected a unicast address"#.into()),
+        (head("10.0.0.100", "224.0.0.1"), r#"f, line 4: vip: "224.0.0.1" is a multicast address; expected a unicast address"#.into()),
+        (head("10.0.0.100", "127.0.0.1"), "f, line 4: vip: 127.0.0.1 is a loopback address; use an unused address in the hosts' subnet".into()),
+        (head("10.0.0.100", "fe80::1"), "f, line 4: vip: fe80::1 is a link-local address; use an unused address in the hosts' subnet".into()),
+        (head("10.0.0.100", "::ffff:10.0.0.9"), r#"f, line 4: vip: "::ffff:10.0.0.9" is an IPv4-mapped IPv6 address; use 10.0.0.9"#.into()),
+        (head("10.0.0.100", "10.0.0.100,10.0.0.100"), "f, line 4: vip: 10.0.0.100 is listed twice; remove one".into()),
+        (head("10.0.0.100", "{a: b}"), "f, line 4: vip: a map is invalid: expected a string".into()),
         (head("vip: 10.0.0.100", "address: kube.example"), r#"f, line 4: address: "kube.example" is a DNS name, which only `kube-vip manager` resolves; set `vip`"#.into()),
-        (head("10.0.0.100", "10.0.0.2"), "f, line 3: remotePeers[0].address: 10.0.0.2 is a VIP; write the host's own address, the VIP moves between hosts".into()),
-        (head("vip: 10.0.0.100\n", ""), "f: vip: missing, and there are no loadBalancers; write the virtual IP".into()),
+        (head("10.0.0.100", "10.0.0.2"), "f, line 3: remotePeers[0].address: 10.0.0.2 is a VIP; use the host's own address".into()),
+        (head("vip: 10.0.0.100\n", ""), "f: vip: missing, and there are no loadBalancers; set the VIP".into()),
         (
             balancer("backends: []").replace("vip: 10.0.0.100\n", ""),
-            r#"f: vip: missing, but load balancer "web" has `bindToVip: true`; write the virtual IP, or `bindToVip: false` to balance a port of the hosts' own addresses"#.into(),
+            r#"f: vip: missing, but load balancer "web" has `bindToVip: true`; set the VIP, or `bindToVip: false` to balance a port of the hosts' own addresses"#.into(),
         ),
         // Interface.
-        (head("eth0", "''"), "f: interface: missing; write the name of the network interface for the virtual IP, like eth0".into()),
+        (head("eth0", "''"), "f: interface: missing; set the network interface for the VIP, e.g. eth0".into()),
         (head("eth0", &"a".repeat(128)), format!(r#"f, line 5: interface: "{}…" has 128 bytes; interface names have at most 127"#, "a".repeat(60))),
-        (head("eth0", "'eth 0'"), r#"f, line 5: interface: "eth 0" is not the name of an interface; `ip link` lists them"#.into()),
-        (head("eth0", "','"), "f: interface: missing; write the name of the network interface for the virtual IP, like eth0".into()),
-        (head("eth0", "eth0,eth0"), "f, line 5: interface: eth0 is there twice; write it once".into()),
-        (with("uplinks: [eth1, eth0]"), "f, line 6: uplinks[1]: eth0 is there twice; write it once".into()),
-        (with("uplinks: eth/1"), r#"f, line 6: uplinks: "eth/1" is not the name of an interface; `ip link` lists them"#.into()),
-        (with("replyDevices: vxlan 1"), r#"f, line 6: replyDevices: "vxlan 1" is neither the name of an interface nor a pattern like vxlan*, nor auto"#.into()),
+        (head("eth0", "'eth 0'"), r#"f, line 5: interface: "eth 0" is invalid: expected an interface name; see `ip link`"#.into()),
+        (head("eth0", "','"), "f: interface: missing; set the network interface for the VIP, e.g. eth0".into()),
+        (head("eth0", "eth0,eth0"), "f, line 5: interface: eth0 is listed twice; remove one".into()),
+        (with("uplinks: [eth1, eth0]"), "f, line 6: uplinks[1]: eth0 is listed twice; remove one".into()),
+        (with("uplinks: eth/1"), r#"f, line 6: uplinks: "eth/1" is invalid: expected an interface name; see `ip link`"#.into()),
+        (with("replyDevices: vxlan 1"), r#"f, line 6: replyDevices: "vxlan 1" is invalid: expected an interface name, a pattern like vxlan*, or auto"#.into()),
         // Peers.
-        (head("localPeer: {id: a, address: 10.0.0.1}\n", ""), "f: localPeer: missing; write this host's id and address (or `singleNode: true` if there are no other hosts)".into()),
-        (head("id: b", "id: a"), r#"f, line 3: remotePeers[0].id: "a" is the id of localPeer too; give each host its own"#.into()),
-        (head("10.0.0.2", "10.0.0.1"), "f, line 3: remotePeers[0].address: 10.0.0.1 is an address of localPeer too; each host has its own".into()),
-        (head("id: b, ", ""), "f, line 3: remotePeers[0].id: missing; write a name, different for each host".into()),
-        (head(", address: 10.0.0.2", ""), "f, line 3: remotePeers[0].address: missing; write the host's own IP address".into()),
-        (head("address: 10.0.0.2", "address: 10.0.0.2, port: 0"), "f, line 3: remotePeers[0].port: 0 is not a port; ports are 1 to 65535".into()),
-        (head("address: 10.0.0.2", "address: 127.0.0.1"), "f, line 3: remotePeers[0].address: 127.0.0.1 is a loopback address; write the one other hosts reach this host at".into()),
-        (head("id: b", "id: 1.10"), "f, line 3: remotePeers[0].id: 1.1 is not read as text; put it in quotes".into()),
+        (head("localPeer: {id: a, address: 10.0.0.1}\n", ""), "f: localPeer: missing; set this host's id and address (or `singleNode: true` if there are no other hosts)".into()),
+        (head("id: b", "id: a"), r#"f, line 3: remotePeers[0].id: "a" is already the id of localPeer; peer ids must be unique"#.into()),
+        (head("10.0.0.2", "10.0.0.1"), "f, line 3: remotePeers[0].address: 10.0.0.1 is already used by localPeer; peer addresses must be unique".into()),
+        (head("id: b, ", ""), "f, line 3: remotePeers[0].id: missing; set a unique name for each host".into()),
+        (head(", address: 10.0.0.2", ""), "f, line 3: remotePeers[0].address: missing; set the host's own IP address".into()),
+        (head("address: 10.0.0.2", "address: 10.0.0.2, port: 0"), "f, line 3: remotePeers[0].port: 0 is invalid: expected a port from 1 to 65535".into()),
+        (head("address: 10.0.0.2", "address: 127.0.0.1"), "f, line 3: remotePeers[0].address: 127.0.0.1 is a loopback address; use an address that peers can reach".into()),
+        (head("id: b", "id: 1.10"), "f, line 3: remotePeers[0].id: 1.1 is invalid: expected a string; put it in quotes".into()),
         (with("singleNode: true"), "f, line 2: remotePeers: 1 other hosts, but `singleNode: true` says there are none; remove one of the two keys".into()),
-        (head("\n- {id: b, address: 10.0.0.2}", " x"), r#"f, line 2: remotePeers: "x" is not a list; begin each element with "- ""#.into()),
-        (head("{id: b, address: 10.0.0.2}", "10.0.0.2"), r#"f, line 3: remotePeers[0]: "10.0.0.2" stands where keys belong, like `id: …`"#.into()),
-        (head("id: b,", "id: b, podCIDR: 10.244.1.0,"), r#"f, line 3: remotePeers[0].podCIDR: "10.244.1.0" is not a range of addresses; write one like 10.244.1.0/24"#.into()),
-        (head("id: b,", "id: b, podCIDR: 10.244.1.7/24,"), r#"f, line 3: remotePeers[0].podCIDR: "10.244.1.7/24" begins at 10.244.1.0/24; write 10.244.1.0/24"#.into()),
-        (head("id: b,", "id: b, podCIDR: 0.0.0.0/0,"), r#"f, line 3: remotePeers[0].podCIDR: "0.0.0.0/0" is every address there is"#.into()),
-        (head("id: b,", "id: b, podCIDR: 10.0.0.0/24,"), r#"f, line 3: remotePeers[0].podCIDR: "10.0.0.0/24" contains a VIP, which is no Pod's"#.into()),
-        (head("id: b,", "id: b, podCIDR: '10.1.0.0/24,10.2.0.0/24',"), r#"f, line 3: remotePeers[0].podCIDR: "10.2.0.0/24" is the second range of its family; a host has one of each"#.into()),
+        (head("\n- {id: b, address: 10.0.0.2}", " x"), r#"f, line 2: remotePeers: "x" is invalid: expected a list; begin each element with "- ""#.into()),
+        (head("{id: b, address: 10.0.0.2}", "10.0.0.2"), r#"f, line 3: remotePeers[0]: "10.0.0.2" is invalid: expected a map, e.g. `id: …`"#.into()),
+        (head("id: b,", "id: b, podCIDR: 10.244.1.0,"), r#"f, line 3: remotePeers[0].podCIDR: "10.244.1.0" is invalid: expected a CIDR, e.g. 10.244.1.0/24"#.into()),
+        (head("id: b,", "id: b, podCIDR: 10.244.1.7/24,"), r#"f, line 3: remotePeers[0].podCIDR: "10.244.1.7/24" has host bits set; use 10.244.1.0/24"#.into()),
+        (head("id: b,", "id: b, podCIDR: 0.0.0.0/0,"), r#"f, line 3: remotePeers[0].podCIDR: "0.0.0.0/0" is invalid: a Pod CIDR cannot be /0"#.into()),
+        (head("id: b,", "id: b, podCIDR: 10.0.0.0/24,"), r#"f, line 3: remotePeers[0].podCIDR: "10.0.0.0/24" must not contain a VIP"#.into()),
+        (head("id: b,", "id: b, podCIDR: '10.1.0.0/24,10.2.0.0/24',"), r#"f, line 3: remotePeers[0].podCIDR: "10.2.0.0/24" exceeds the limit of one Pod CIDR per IP family"#.into()),
         // Load balancers.
-        (balancer("port: 0").replace("port: 80, ", ""), format!("f, line 7: {web}.port: 0 is not a port; ports are 1 to 65535")),
-        (balancer("").replace("port: 80", "port: 65536"), format!("f, line 7: {web}.port: 65536 is not a port; ports are 1 to 65535")),
-        (balancer("").replace("port: 80", "port: 99999999999999999999999999999999999999999999"), format!("f, line 7: {web}.port: 100000000000000000000000000000000000000000000 is not a port; ports are 1 to 65535")),
-        (balancer("").replace("port: 80, ", ""), format!("f, line 7: {web}.port: missing; write the port clients connect to")),
-        (balancer("").replace("tcp", "dccp"), format!(r#"f, line 7: {web}.type: "dccp" is not a type; write tcp, udp, sctp or http"#)),
-        (balancer("").replace("true", "maybe"), format!(r#"f, line 7: {web}.bindToVip: "maybe" is not true or false"#)),
-        (balancer("tableSize: 1000"), format!("f, line 7: {web}.tableSize: 1000 is not one of the sizes: 251, 953, 1021, 4093, 16381, 65537")),
-        (balancer("sessionAffinity: clientip"), format!(r#"f, line 7: {web}.sessionAffinity: "clientip" is not an affinity; write None or ClientIP"#)),
-        (balancer("") + "- {port: 80, bindToVip: true, name: x}\n", "f, line 8: loadBalancers[1].port: tcp port 80 of the VIP is taken by loadBalancers[0]; take another port, or put the backends of both into one load balancer".into()),
-        (balancer("") + "- {port: 81, name: web}\n", r#"f, line 8: loadBalancers[1].name: "web" is the name of loadBalancers[0] too; give each its own"#.into()),
-        (balancer("caFile: /x"), format!("f, line 7: {web}.caFile: belongs to type http, and under healthCheck; take it out")),
+        (balancer("port: 0").replace("port: 80, ", ""), format!("f, line 7: {web}.port: 0 is invalid: expected a port from 1 to 65535")),
+        (balancer("").replace("port: 80", "port: 65536"), format!("f, line 7: {web}.port: 65536 is invalid: expected a port from 1 to 65535")),
+        (balancer("").replace("port: 80", "port: 99999999999999999999999999999999999999999999"), format!("f, line 7: {web}.port: 100000000000000000000000000000000000000000000 is invalid: expected a port from 1 to 65535")),
+        (balancer("").replace("port: 80, ", ""), format!("f, line 7: {web}.port: missing; set the port clients connect to")),
+        (balancer("").replace("tcp", "dccp"), format!(r#"f, line 7: {web}.type: "dccp" is invalid: expected tcp, udp, sctp or http"#)),
+        (balancer("").replace("true", "maybe"), format!(r#"f, line 7: {web}.bindToVip: "maybe" is invalid: expected true or false"#)),
+        (balancer("tableSize: 1000"), format!("f, line 7: {web}.tableSize: 1000 is invalid: expected one of 251, 953, 1021, 4093, 16381, 65537")),
+        (balancer("sessionAffinity: clientip"), format!(r#"f, line 7: {web}.sessionAffinity: "clientip" is invalid: expected None or ClientIP"#)),
+        (balancer("") + "- {port: 80, bindToVip: true, name: x}\n", "f, line 8: loadBalancers[1].port: tcp port 80 of the VIP is already used by loadBalancers[0]; choose another port, or merge the two load balancers".into()),
+        (balancer("") + "- {port: 81, name: web}\n", r#"f, line 8: loadBalancers[1].name: "web" is already the name of loadBalancers[0]; names must be unique"#.into()),
+        (balancer("caFile: /x"), format!("f, line 7: {web}.caFile: only valid for type http or under healthCheck; remove it")),
         // Type http.
         (http("{address: 10.0.0.3}"), format!("f, line 7: {web}.backends[0].url: missing; type http sends requests to a URL, like http://192.168.0.1:8080")),
-        (http("{url: 10.0.0.3}"), format!(r#"f, line 7: {web}.backends[0].url: "10.0.0.3" is not a URL; write one like http://192.168.0.1:8080"#)),
-        (http("{url: 'ftp://10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[0].url: "ftp://10.0.0.3" is not a URL; write one like http://192.168.0.1:8080"#)),
-        (http("{url: 'http://10.0.0.3:0'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3:0" has a port that is none; ports are 1 to 65535"#)),
-        (http("{url: 'http://10.0.0.3:99999'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3:99999" has a port that is none; ports are 1 to 65535"#)),
-        (http("{url: 'http://a:b@10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://a:b@10.0.0.3" holds a user's name or password, which is not sent; take it out"#)),
-        (http("{url: 'http://10.0.0.3/?a'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3/?a" has a query, but requests bring their own; take it out"#)),
+        (http("{url: 10.0.0.3}"), format!(r#"f, line 7: {web}.backends[0].url: "10.0.0.3" is invalid: expected a URL, e.g. http://192.168.0.1:8080"#)),
+        (http("{url: 'ftp://10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[0].url: "ftp://10.0.0.3" is invalid: expected a URL, e.g. http://192.168.0.1:8080"#)),
+        (http("{url: 'http://10.0.0.3:0'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3:0" has an invalid port: expected 1 to 65535"#)),
+        (http("{url: 'http://10.0.0.3:99999'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3:99999" has an invalid port: expected 1 to 65535"#)),
+        (http("{url: 'http://a:b@10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://a:b@10.0.0.3" contains credentials, which are not supported; remove them"#)),
+        (http("{url: 'http://10.0.0.3/?a'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://10.0.0.3/?a" has a query string, which is not supported; remove it"#)),
         (http("{url: 'http://x.example'}"), format!(r#"f, line 7: {web}.backends[0].url: "http://x.example" has a host name, which is not resolved; also set `address`"#)),
-        (http("{url: 'http://10.0.0.3', address: 10.0.0.4}"), format!("f, line 7: {web}.backends[0].address: 10.0.0.4 is not the address in the url; keep one of the two")),
-        (http("{url: 'http://10.0.0.100'}"), format!("f, line 7: {web}.backends[0].url: 10.0.0.100 is a VIP; write the address of the host that serves")),
-        (http("{url: 'https://10.0.0.3'}"), format!("f, line 7: {web}.caFile: missing; name the file with the certificates to trust, or write `insecureSkipVerify: true`")),
-        (http("{url: 'http://10.0.0.3/'}, {url: 'http://10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[1].url: "http://10.0.0.3" is in this list twice; keep one (`weight` gives more)"#)),
+        (http("{url: 'http://10.0.0.3', address: 10.0.0.4}"), format!("f, line 7: {web}.backends[0].address: 10.0.0.4 is not the address in the url; remove one of them")),
+        (http("{url: 'http://10.0.0.100'}"), format!("f, line 7: {web}.backends[0].url: 10.0.0.100 is a VIP; use the backend's own address")),
+        (http("{url: 'https://10.0.0.3'}"), format!("f, line 7: {web}.caFile: missing; set the path of a CA bundle for HTTPS, or set `insecureSkipVerify: true`")),
+        (http("{url: 'http://10.0.0.3/'}, {url: 'http://10.0.0.3'}"), format!(r#"f, line 7: {web}.backends[1].url: "http://10.0.0.3" is listed twice; remove one, and raise `weight`"#)),
         // Backends.
-        (balancer("backends: [{address: 10.0.0.3}, {address: 10.0.0.3, port: 80}]"), format!("f, line 7: {web}.backends[1].address: 10.0.0.3 port 80 is in this list twice; keep one (`weight` gives a larger share)")),
-        (balancer("backends: [{address: 10.0.0.100}]"), format!("f, line 7: {web}.backends[0].address: 10.0.0.100 is a VIP; write the address of the host that serves")),
-        (balancer("backends: [{address: 127.0.0.1}]"), format!("f, line 7: {web}.backends[0].address: 127.0.0.1 is a loopback address, which no packet from outside may go to; write the host's own")),
-        (balancer("backends: [{address: web.example}]"), format!(r#"f, line 7: {web}.backends[0].address: "web.example" is not an IP address; write one like 192.168.0.10 or fd00::10"#)),
-        (balancer("backends: [{port: 80}]"), format!("f, line 7: {web}.backends[0].address: missing; write the backend's IP address")),
-        (balancer("backends: [{address: 10.0.0.3, port: 0}]"), format!("f, line 7: {web}.backends[0].port: 0 is not a port; ports are 1 to 65535")),
-        (balancer("backends: [{address: 10.0.0.3, weight: 257}]"), format!("f, line 7: {web}.backends[0].weight: 257 is not a whole number from 0 to 256")),
-        (balancer("backends: [{address: 10.0.0.3, weight: -1}]"), format!("f, line 7: {web}.backends[0].weight: -1 is not a whole number from 0 to 256")),
-        // Our own keys.
-        (with("instance: Web_1"), r#"f, line 6: instance: "Web_1" is not the name of an instance; take 1 to 32 of a-z, 0-9 and "-""#.into()),
-        (with("announceInterval: 3"), r#"f, line 6: announceInterval: "3" is not a time from 100ms to 1h; write one like 3s or 500ms"#.into()),
-        (with("tableSize: big"), r#"f, line 6: tableSize: "big" is not a whole number from 1 to 4294967295"#.into()),
-        (with("limits: {flows: 0}"), "f, line 6: limits.flows: 0 is not a whole number from 1 to 16777216".into()),
+        (balancer("backends: [{address: 10.0.0.3}, {address: 10.0.0.3, port: 80}]"), format!("f, line 7: {web}.backends[1].address: 10.0.0.3 port 80 is listed twice; remove one, and use `weight` for a larger share")),
+        (balancer("backends: [{address: 10.0.0.100}]"), format!("f, line 7: {web}.backends[0].address: 10.0.0.100 is a VIP; use the backend's own address")),
+        (balancer("backends: [{address: 127.0.0.1}]"), format!("f, line 7: {web}.backends[0].address: 127.0.0.1 is a loopback address, unreachable for external traffic; use the host's address")),
+        (balancer("backends: [{address: web.example}]"), format!(r#"f, line 7: {web}.backends[0].address: "web.example" is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"#)),
+        (balancer("backends: [{port: 80}]"), format!("f, line 7: {web}.backends[0].address: missing; set the backend's IP address")),
+        (balancer("backends: [{address: 10.0.0.3, port: 0}]"), format!("f, line 7: {web}.backends[0].port: 0 is invalid: expected a port from 1 to 65535")),
+        (balancer("backends: [{address: 10.0.0.3, weight: 257}]"), format!("f, line 7: {web}.backends[0].weight: 257 is invalid: expected an integer from 0 to 256")),
+        (balancer("backends: [{address: 10.0.0.3, weight: -1}]"), format!("f, line 7: {web}.backends[0].weight: -1 is invalid: expected an integer from 0 to 256")),
+        // Keys that Go kube-vip lacks.
+        (with("instance: Web_1"), r#"f, line 6: instance: "Web_1" is invalid: expected 1 to 32 characters of a-z, 0-9 and "-""#.into()),
+        (with("announceInterval: 3"), r#"f, line 6: announceInterval: "3" is invalid: expected a duration from 100ms to 1h, e.g. 3s or 500ms"#.into()),
+        (with("tableSize: big"), r#"f, line 6: tableSize: "big" is invalid: expected an integer from 1 to 4294967295"#.into()),
+        (with("limits: {flows: 0}"), "f, line 6: limits.flows: 0 is invalid: expected an integer from 1 to 16777216".into()),
         (with("limits: {flow: 1}"), r#"f, line 6: limits.flow: unknown key "flow"; did you mean "flows"?"#.into()),
         // The file as a whole.
-        (String::new(), "f: the file is empty; `kube-vip sample config` prints one to begin with".into()),
-        ("- a\n".into(), "f, line 1: a list stands where keys belong, like `vip: …`".into()),
-        (with("vip: 10.0.0.101"), r#"f, line 6: the key "vip" appears twice here; keep one of the two"#.into()),
-        // Several at once.
-        (with("a: 1\nb: 2\nlogDataPlane: 3"), r#"f, line 6: a: unknown key "a"; known here:"#.into()),
-        (head("eth0", "a/b") + "logDataPlane: 3\n", r#"f, line 5: interface: "a/b" is not the name of an interface; `ip link` lists them (and 1 more)"#.into()),
+        (String::new(), "f: the file is empty; `kube-vip sample config` prints an example".into()),
+        ("- a\n".into(), "f, line 1: a list is invalid: expected a map, e.g. `vip: …`".into()),
+        (with("vip: 10.0.0.101"), r#"f, line 6: the key "vip" appears twice; remove one of them"#.into()),
+        // Multiple errors.
+        (with("a: 1\nb: 2\nlogDataPlane: 3"), r#"f, line 6: a: unknown key "a"; see docs/hosts.md for the valid keys (and 2 more)"#.into()),
+        (head("eth0", "a/b") + "logDataPlane: 3\n", r#"f, line 5: interface: "a/b" is invalid: expected an interface name; see `ip link` (and 1 more)"#.into()),
     ];
     for (text, expected) in cases {
         let error = parse(&text).expect_err(&text);
@@ -480,7 +480,7 @@ fn a_balancers_name_fits_a_line() {
     let name = &config.load_balancers[0].name;
     assert!(name.starts_with("a\u{fffd}bc") && name.chars().count() == 253, "{name}");
     assert!(
-        config.notices.iter().any(|line| line.starts_with("loadBalancers[0].name: it is called"))
+        config.notices.iter().any(|line| line.starts_with("loadBalancers[0].name: too long"))
     );
 }
 
@@ -495,8 +495,8 @@ fn more_frontends_than_the_largest_map_has_are_refused() {
         .collect();
     let text = head("10.0.0.100", &vips) + "loadBalancers:\n" + &balancers.join("\n");
     let error = parse(&text).expect_err("too many");
-    let expected = "f, line 6: loadBalancers: they make 1049600 frontends, each counted once for \
-                    every address; at most 1048576 work";
+    let expected = "f, line 6: loadBalancers: too many frontends: 1049600, counted once per \
+                    address (maximum 1048576)";
     assert_eq!(error, expected);
 }
 
@@ -616,20 +616,20 @@ fn backends_are_checked_unless_told_otherwise() {
 #[test]
 fn what_is_wrong_with_a_check_is_named() {
     for (check, expected) in [
-        ("{type: icmp}", "type: \"icmp\" is not known; write tcp, http, https or none"),
-        ("{path: /x}", "path: belongs to type http and https"),
-        ("{type: http, caFile: /x}", "caFile: belongs to type https"),
-        ("{type: https}", "caFile: missing; name the file"),
-        ("{type: https, caFile: x}", "caFile: \"x\" is no absolute path"),
-        ("{type: https, caFile: /x, insecureSkipVerify: true}", "keep one of the two"),
-        ("{type: http, path: x}", "path: \"x\" is not a path"),
-        ("{type: http, path: \"/a b\"}", "is not a path"),
-        ("{type: http, host: \"a\\r\\nb\"}", "is not a host name"),
-        ("{type: http, status: 299-200}", "status: \"299-200\" is not an HTTP status"),
-        ("{type: http, status: 99}", "status: \"99\" is not an HTTP status"),
-        ("{period: 1s, timeout: 2s}", "timeout: is longer than `period`"),
-        ("{period: 1ms}", "period: \"1ms\" is not a time from 100ms to 1h"),
-        ("{fall: 0}", "fall: 0 is not a whole number from 1 to 100"),
+        ("{type: icmp}", "type: \"icmp\" is invalid: expected tcp, http, https or none"),
+        ("{path: /x}", "path: only valid for type http and https"),
+        ("{type: http, caFile: /x}", "caFile: only valid for type https"),
+        ("{type: https}", "caFile: missing; set the path"),
+        ("{type: https, caFile: x}", "caFile: \"x\" is invalid: expected an absolute path"),
+        ("{type: https, caFile: /x, insecureSkipVerify: true}", "remove one of them"),
+        ("{type: http, path: x}", "path: \"x\" is invalid: expected a path"),
+        ("{type: http, path: \"/a b\"}", "is invalid: expected a path"),
+        ("{type: http, host: \"a\\r\\nb\"}", "is invalid: expected a hostname"),
+        ("{type: http, status: 299-200}", "status: \"299-200\" is invalid: expected an HTTP status"),
+        ("{type: http, status: 99}", "status: \"99\" is invalid: expected an HTTP status"),
+        ("{period: 1s, timeout: 2s}", "timeout: must not exceed `period`"),
+        ("{period: 1ms}", "period: \"1ms\" is invalid: expected a duration from 100ms to 1h"),
+        ("{fall: 0}", "fall: 0 is invalid: expected an integer from 1 to 100"),
         ("{prot: tcp}", "unknown key \"prot\""),
     ] {
         let error = parse(&balancer(&format!("healthCheck: {check}"))).expect_err(check);
@@ -637,8 +637,8 @@ fn what_is_wrong_with_a_check_is_named() {
         assert!(error.contains("loadBalancers[0].healthCheck"), "{check}: {error}");
     }
     for (inner, expected) in [
-        ("allDown: stop", "allDown: \"stop\" is not known; write keep or refuse"),
-        ("noBackend: stop", "noBackend: \"stop\" is not known; write refuse or drop"),
+        ("allDown: stop", "allDown: \"stop\" is invalid: expected keep or refuse"),
+        ("noBackend: stop", "noBackend: \"stop\" is invalid: expected refuse or drop"),
     ] {
         assert!(parse(&balancer(inner)).expect_err(inner).contains(expected), "{inner}");
     }
@@ -657,18 +657,18 @@ fn who_may_use_a_load_balancer_is_a_list_of_networks() {
     assert_eq!(of(ranges).as_deref(), Some("10.0.0.0/8 fd00::/8 192.0.2.1/32"));
     assert_eq!(of("'10.0.0.0/8, ::/0'").as_deref(), Some("10.0.0.0/8 ::/0"));
     for (inner, expected) in [
-        ("sourceRanges: [home]", "sourceRanges[0]: \"home\" is not a range of addresses"),
-        ("sourceRanges: 10.0.0.1/8", "sourceRanges: \"10.0.0.1/8\" begins at 10.0.0.0/8"),
+        ("sourceRanges: [home]", "sourceRanges[0]: \"home\" is invalid: expected a CIDR"),
+        ("sourceRanges: 10.0.0.1/8", "sourceRanges: \"10.0.0.1/8\" has host bits set; use 10.0.0.0/8"),
         (
             "sourceRanges: 10.0.0.0/8, forwardingMethod: bypass",
-            "sourceRanges: nobody would be kept out",
+            "sourceRanges: cannot be enforced",
         ),
     ] {
         assert!(parse(&balancer(inner)).expect_err(inner).contains(expected), "{inner}");
     }
     let http =
         http("{url: 'http://10.0.0.9'}").replace("port: 80", "port: 80, sourceRanges: 10.0.0.0/8");
-    assert!(parse(&http).expect_err("a proxy").contains("nobody would be kept out with type http"));
+    assert!(parse(&http).expect_err("a proxy").contains("cannot be enforced with type http"));
 }
 
 #[test]
@@ -681,9 +681,9 @@ fn whose_sockets_are_led_is_a_word_and_a_path() {
     let config = good(&with("cgroupRoot: /host/cgroup"));
     assert_eq!(config.cgroup_root.as_deref(), Some(Path::new("/host/cgroup")));
     for (line, expected) in [
-        ("localClients: pods", "localClients: \"pods\" is not known; write host, all or none"),
-        ("cgroupRoot: sys", "cgroupRoot: \"sys\" is not an absolute path"),
-        ("cgroupRoot: \"/a\\u0007\"", "is not an absolute path"),
+        ("localClients: pods", "localClients: \"pods\" is invalid: expected host, all or none"),
+        ("cgroupRoot: sys", "cgroupRoot: \"sys\" is invalid: expected an absolute path"),
+        ("cgroupRoot: \"/a\\u0007\"", "is invalid: expected an absolute path"),
     ] {
         let error = parse(&with(line)).unwrap_err();
         assert!(error.contains(expected), "{error}");
@@ -705,7 +705,7 @@ fn segments_are_limited_in_words_or_bytes() {
     for text in ["535", "65496", "-1", "99999999999", "some"] {
         let error = clamp(text).expect_err(text);
         let named =
-            format!("mssClamp: \"{text}\" is no segment size; write auto, off, or a number");
+            format!("mssClamp: \"{text}\" is invalid: expected auto, off, or a number");
         assert!(error.contains(&named), "{error}");
     }
 }
@@ -747,7 +747,27 @@ fn a_vip_without_any_balanced_port_gets_a_notice() {
         let balancer =
             format!("{{port: 8443, bindToVip: {bind}, backends: [{{address: 10.0.0.2}}]}}");
         let notices = good(&format!("{HEAD}loadBalancers: [{balancer}]\n")).notices;
-        let found = notices.iter().any(|it| it.contains("none is at the virtual IP"));
+        let found = notices.iter().any(|it| it.contains("none is bound to the VIP"));
         assert_eq!(found, expected, "{notices:?}");
+    }
+}
+
+#[test]
+fn every_key_is_documented() {
+    use super::{balancers, health, limits, peers, quorum, retired, top_level};
+
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/hosts.md");
+    let page = std::fs::read_to_string(path).expect("docs/hosts.md");
+    let sections = [
+        &top_level::KEYS[..],
+        &peers::KEYS,
+        &limits::KEYS,
+        &quorum::KEYS,
+        &balancers::KEYS,
+        &balancers::BACKEND_KEYS,
+        &health::KEYS,
+    ];
+    for key in sections.concat().into_iter().chain(retired::keys()) {
+        assert!(["`", "."].iter().any(|before| page.contains(&format!("{before}{key}`"))), "{key}");
     }
 }

@@ -1,4 +1,4 @@
-//! The file's top level: which keys there are and what they mean together.
+//! Parses and cross-checks the file's top-level keys.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,15 +8,15 @@ use std::time::Duration;
 use super::balancers::{self, Balancers, Defaults};
 use super::overrides::Given;
 use super::peers::{self, Peers};
-use super::reader::{Findings, Located, Section, address};
+use super::reader::{Diagnostics, Located, Section, address};
 use super::{forwarding, limits, monitoring, quorum, retired, uplinks};
-use crate::config::limits::Needs;
+use crate::config::limits::RequiredEntries;
 use crate::config::{Config, ConfigError, Limits, LoadBalancer, LocalClients, TableSize, rules};
 use crate::text::yaml::{self, Value};
 use crate::text::{looks_like_a_name, quote};
 
 /// Keys that have an effect; [`retired::KEYS`] are known too.
-const KEYS: [&str; 34] = [
+pub(super) const KEYS: [&str; 34] = [
     "vip",
     "interface",
     "uplinks",
@@ -53,7 +53,7 @@ const KEYS: [&str; 34] = [
     "healthCheckPort",
 ];
 
-/// Reads and checks a whole file, and what is given besides.
+/// Parses and validates a file with its overrides applied.
 pub(super) fn read(
     text: &str,
     source: &str,
@@ -64,22 +64,22 @@ pub(super) fn read(
         yaml::parse(text).map_err(|error| ConfigError::whole(source, error.line, error.message))?;
     if matches!(root.value, Value::Null) {
         if given.is_empty() {
-            let message = "the file is empty; `kube-vip sample config` prints one to begin with";
+            let message = "the file is empty; `kube-vip sample config` prints an example";
             return Err(ConfigError::whole(source, None, message));
         }
         root.value = Value::Map(Vec::new());
     }
-    given.write_over(&mut root);
-    let findings = Findings::default();
+    given.apply_to(&mut root);
+    let diagnostics = Diagnostics::default();
     let known: Vec<&str> = KEYS.into_iter().chain(retired::keys()).collect();
-    let config = Section::new(&root, String::new(), &known, &findings)
+    let config = Section::new(&root, String::new(), &known, &diagnostics)
         .and_then(|section| Some((config(&section, host)?, section)));
     let complete = config.map(|(config, section)| {
         retired::notices(&section);
         config
     });
     let single_node = complete.as_ref().is_none_or(|config| config.single_node);
-    let (found, mut notices) = findings.into_parts();
+    let (found, mut notices) = diagnostics.into_parts();
     let mut problems = given.problems(single_node);
     problems.extend(found.into_iter().map(|problem| given.name(problem)));
     match complete {
@@ -92,7 +92,7 @@ pub(super) fn read(
     }
 }
 
-/// Reads everything, so that everything wrong is named; `None` only with a problem on record.
+/// Reads every key before failing, to report all errors. Returns `None` only after recording one.
 fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let single_node = section.boolean("singleNode").unwrap_or(false);
     let vips = vips(section);
@@ -101,7 +101,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let nat_ports = forwarding::ports(section);
     let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
     let balancers = balancers::read(section, &defaults);
-    enough_to_do(section, &vips, &balancers);
+    require_vip_or_balancer(section, &vips, &balancers);
     let Balancers { balanced: load_balancers, proxied: http_balancers } = balancers;
 
     let flag = |key, default| section.boolean(key).unwrap_or(default);
@@ -128,10 +128,10 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let limits = limits(section, &vips, peers.as_ref(), &load_balancers);
     let is_open = |it: &LoadBalancer| it.bind_to_vip;
     if !vips.is_empty() && !load_balancers.is_empty() && !load_balancers.iter().any(is_open) {
-        section.findings.notice(
+        section.diagnostics.notice(
             "loadBalancers",
-            "none is at the virtual IP, as with `bindToVip: false`, which other versions have read \
-             as all addresses; write `bindToVip: true` for those whose clients use it",
+            "none is bound to the VIP: unlike in Go kube-vip, `bindToVip: false` covers only the \
+             hosts' own addresses; set `bindToVip: true` to serve the VIP",
         );
     }
     let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
@@ -174,7 +174,7 @@ fn vips(section: &Section<'_>) -> Vec<IpAddr> {
     let words = section.words("vip");
     let from_address = section.text("address");
     let mut found: Vec<Located<IpAddr>> =
-        words.iter().filter_map(|word| address(word, section.findings)).collect();
+        words.iter().filter_map(|word| address(word, section.diagnostics)).collect();
     if let Some(text) = from_address {
         if words.is_empty() {
             if looks_like_a_name(&text.value) {
@@ -184,24 +184,24 @@ fn vips(section: &Section<'_>) -> Vec<IpAddr> {
                 );
                 section.problem("address", message);
             } else {
-                found.extend(address(&text, section.findings));
+                found.extend(address(&text, section.diagnostics));
             }
         } else if looks_like_a_name(&text.value) {
-            section.findings.notice(
+            section.diagnostics.notice(
                 "address",
                 "DNS names are not resolved; the addresses under `vip` are used",
             );
         } else if !words.iter().any(|word| word.value == text.value) {
-            section.findings.notice("address", "has no effect beside `vip`");
+            section.diagnostics.notice("address", "ignored because `vip` is set");
         }
     }
     let mut vips = Vec::new();
     for vip in found {
         if let Some(message) = rules::vip(vip.value) {
-            section.findings.problem(vip.line, &vip.path, message);
+            section.diagnostics.problem(vip.line, &vip.path, message);
         } else if vips.contains(&vip.value) {
-            let message = format!("{} is there twice; write it once", vip.value);
-            section.findings.problem(vip.line, &vip.path, message);
+            let message = format!("{} is listed twice; remove one", vip.value);
+            section.diagnostics.problem(vip.line, &vip.path, message);
         } else {
             vips.push(vip.value);
         }
@@ -212,22 +212,22 @@ fn vips(section: &Section<'_>) -> Vec<IpAddr> {
     vips
 }
 
-fn enough_to_do(section: &Section<'_>, vips: &[IpAddr], balancers: &Balancers) {
-    // A VIP that is written, but wrong, has been named already.
+fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &Balancers) {
+    // An invalid VIP has already been reported.
     if !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address") {
         return;
     }
     match balancers.on_vip() {
         Some(name) => {
             let message = format!(
-                "missing, but load balancer {} has `bindToVip: true`; write the virtual IP, \
+                "missing, but load balancer {} has `bindToVip: true`; set the VIP, \
                  or `bindToVip: false` to balance a port of the hosts' own addresses",
                 quote(name)
             );
             section.missing("vip", &message);
         }
         None if section.is_blank("loadBalancers") => {
-            section.missing("vip", "missing, and there are no loadBalancers; write the virtual IP");
+            section.missing("vip", "missing, and there are no loadBalancers; set the VIP");
         }
         None => {}
     }
@@ -240,20 +240,20 @@ fn instance(section: &Section<'_>) -> Option<String> {
         return Some(name.value);
     }
     let message = format!(
-        "{} is not the name of an instance; take 1 to 32 of a-z, 0-9 and \"-\"",
+        "{} is invalid: expected 1 to 32 characters of a-z, 0-9 and \"-\"",
         quote(&name.value)
     );
     section.problem("instance", message);
     None
 }
 
-/// `tableSize`, at the top or of one load balancer.
+/// Parses a global or per-load-balancer `tableSize`.
 pub(super) fn table_size(section: &Section<'_>) -> Option<TableSize> {
     let wanted = section.number("tableSize", 1, u32::MAX)?;
     let size = TableSize::from_slots(wanted);
     if size.is_none() {
         let sizes = TableSize::ALL.map(|size| size.slots().to_string()).join(", ");
-        section.problem("tableSize", format!("{wanted} is not one of the sizes: {sizes}"));
+        section.problem("tableSize", format!("{wanted} is invalid: expected one of {sizes}"));
     }
     size
 }
@@ -265,7 +265,7 @@ fn local_clients(section: &Section<'_>) -> LocalClients {
         "all" => LocalClients::All,
         "none" => LocalClients::None,
         other => {
-            let message = format!("{} is not known; write host, all or none", quote(other));
+            let message = format!("{} is invalid: expected host, all or none", quote(other));
             section.problem("localClients", message);
             LocalClients::default()
         }
@@ -287,5 +287,5 @@ fn limits(
 ) -> Limits {
     let hosts = peers.into_iter().flat_map(|peers| peers.remote.iter().chain([&peers.local]));
     let known: BTreeSet<IpAddr> = hosts.flat_map(|host| host.addresses.iter().copied()).collect();
-    limits::read(section, &Needs::of(vips.len(), known.len(), load_balancers))
+    limits::read(section, &RequiredEntries::of(vips.len(), known.len(), load_balancers))
 }

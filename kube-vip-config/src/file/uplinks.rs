@@ -1,30 +1,29 @@
-//! The interfaces: where VIPs are and packets arrive, and where replies leave besides.
+//! Parses `interface`, `uplinks`, `replyDevices` and `xdpMode`.
 
 use super::reader::{Located, Section};
 use crate::config::{ReplyDevices, XdpMode};
 use crate::text::quote;
 
-/// The word of `replyDevices` that stands for the usual kinds.
+/// The `replyDevices` entry that selects overlay devices by link type.
 const BY_KIND: &str = "auto";
-/// A pattern that is longer would take all the rest of its line.
-const LONGEST_PATTERN: usize = 64;
+const MAX_PATTERN_LEN: usize = 64;
 
-/// `interface`, then `uplinks`: the first is the one VIPs are on.
+/// Returns the primary interface and the additional uplinks.
 pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
     let first = section.words("interface");
     if first.is_empty() {
-        let way_out = "write the name of the network interface for the virtual IP, like eth0";
-        section.missing("interface", &format!("missing; {way_out}"));
+        let remedy = "set the network interface for the VIP, e.g. eth0";
+        section.missing("interface", &format!("missing; {remedy}"));
         return None;
     }
     let words = [first, section.words("uplinks")].concat();
     let mut names: Vec<String> = Vec::new();
     for word in &words {
         if let Some(message) = unfit(&word.value) {
-            section.findings.problem(word.line, &word.path, message);
+            section.diagnostics.problem(word.line, &word.path, message);
         } else if names.contains(&word.value) {
-            let message = format!("{} is there twice; write it once", word.value);
-            section.findings.problem(word.line, &word.path, message);
+            let message = format!("{} is listed twice; remove one", word.value);
+            section.diagnostics.problem(word.line, &word.path, message);
         } else {
             names.push(word.value.clone());
         }
@@ -34,7 +33,7 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
 }
 
 fn unfit(name: &str) -> Option<String> {
-    // `ALTIFNAMSIZ` (include/uapi/linux/if.h) with its end: the first name is shorter, others need not be.
+    // Alternative names may fill `ALTIFNAMSIZ` (include/uapi/linux/if.h), less the NUL.
     if name.len() > 127 {
         let length = name.len();
         return Some(format!(
@@ -44,7 +43,7 @@ fn unfit(name: &str) -> Option<String> {
     }
     let refused = name.contains(is_bad) || name == "." || name == "..";
     let message =
-        || format!("{} is not the name of an interface; `ip link` lists them", quote(name));
+        || format!("{} is invalid: expected an interface name; see `ip link`", quote(name));
     refused.then(message)
 }
 
@@ -52,7 +51,7 @@ fn is_bad(c: char) -> bool {
     c.is_whitespace() || c.is_control() || matches!(c, '/' | ':')
 }
 
-/// `replyDevices`: names with `*` for any characters, and `auto`.
+/// Parses `replyDevices`: names with `*` wildcards, and `auto`.
 pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
     if !section.has("replyDevices") {
         return ReplyDevices::default();
@@ -61,12 +60,12 @@ pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
     for Located { value, line, path } in section.words("replyDevices") {
         if value == BY_KIND {
             devices.by_kind = true;
-        } else if value.len() > LONGEST_PATTERN || value.contains(is_bad) {
+        } else if value.len() > MAX_PATTERN_LEN || value.contains(is_bad) {
             let message = format!(
-                "{} is neither the name of an interface nor a pattern like vxlan*, nor {BY_KIND}",
+                "{} is invalid: expected an interface name, a pattern like vxlan*, or {BY_KIND}",
                 quote(&value)
             );
-            section.findings.problem(line, &path, message);
+            section.diagnostics.problem(line, &path, message);
         } else {
             devices.names.push(value);
         }
@@ -83,6 +82,6 @@ pub(super) fn xdp_mode(section: &Section<'_>) -> XdpMode {
     }
     let names = XdpMode::ALL.map(|(name, _)| name).join(", ");
     section
-        .problem("xdpMode", format!("{} is not a mode; write one of {names}", quote(&text.value)));
+        .problem("xdpMode", format!("{} is invalid: expected one of {names}", quote(&text.value)));
     XdpMode::default()
 }

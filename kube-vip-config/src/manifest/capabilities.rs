@@ -1,7 +1,7 @@
-//! The capabilities that a container is given.
+//! Linux capabilities of the container.
 
-/// What the agent cannot do without.
+/// Capabilities that the agent always needs.
 pub(super) const ALWAYS: &[&str] = &["NET_ADMIN", "NET_RAW"];
 
-/// What kernel programs need besides.
+/// Additional capabilities for loading eBPF programs.
 pub const FOR_PROGRAMS: &[&str] = &["BPF", "PERFMON"];

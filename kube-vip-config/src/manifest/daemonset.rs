@@ -1,4 +1,4 @@
-//! A DaemonSet of such Pods.
+//! Generates the DaemonSet manifest.
 
 use serde_json::{Value, json};
 
@@ -6,10 +6,10 @@ use super::namespace;
 use super::pod::{Options, annotate, spec};
 use crate::settings::Settings;
 
-/// The DaemonSet; with `taint` only on control plane nodes, whatever they are tainted with.
+/// Builds the DaemonSet. With `taint`, it runs only on control plane nodes and tolerates their taints.
 ///
 /// # Errors
-/// The image's name is none.
+/// The image name is invalid.
 pub fn daemonset(settings: &Settings, options: &Options, taint: bool) -> anyhow::Result<Value> {
     const NAME: &str = "kube-vip-ds";
     let labels = json!({
@@ -18,7 +18,7 @@ pub fn daemonset(settings: &Settings, options: &Options, taint: bool) -> anyhow:
     });
     let mut spec = spec(settings, options)?;
     if options.bpf {
-        // A node that is short of something ends others first. Kubelets treat static Pods so by themselves.
+        // Avoids eviction under node pressure. Static Pods are critical by default.
         spec["priorityClassName"] = json!("system-node-critical");
     }
     if taint {

@@ -1,4 +1,4 @@
-//! The container's variables. Which are there, and in which order, is as in the old program.
+//! Generates the container's environment, with Go kube-vip's selection and order of variables.
 
 use serde_json::{Value, json};
 
@@ -6,11 +6,10 @@ use super::{Options, is_raft, namespace};
 use crate::settings::{Origin, Settings};
 use crate::text::words;
 
-/// Where an agent for Services alone tells metrics unless told otherwise: one for the control plane is
-/// usual beside it on the host, and has the usual port.
+/// Default metrics address of a Services-only agent. A control plane agent on the same host often uses 2112.
 const METRICS_OF_SERVICES: &str = ":2113";
 
-/// The variables that say what the settings say; without `bpf` those that the old program would write.
+/// Converts the settings to variables. Without `bpf`, the result matches Go kube-vip's.
 pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> {
     let of_old = !options.bpf;
     let mut list = List { settings, variables: Vec::new() };
@@ -78,8 +77,8 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     let address = if settings.text("address").is_empty() { "vip_address" } else { "address" };
     list.always(&[address]);
     let alone = settings.is_on("svc_enable") && !settings.is_on("cp_enable");
-    let is_said = settings.value("prometheus_server").origin != Origin::Default;
-    if alone && !of_old && !is_said {
+    let is_explicit = settings.value("prometheus_server").origin != Origin::Default;
+    if alone && !of_old && !is_explicit {
         list.push("prometheus_server", METRICS_OF_SERVICES);
     } else {
         list.always(&["prometheus_server"]);
@@ -97,8 +96,8 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     list.variables
 }
 
-/// The Secret that the kubelet can take the nodes' secret from: one in the Pod's own namespace. Static Pods may name
-/// none, so there the agent asks the API server itself.
+/// The Raft Secret's name, if it is in the Pod's namespace and so usable in `secretKeyRef`. Static Pods cannot
+/// reference Secrets; their agent reads it from the API server.
 fn secret_object(settings: &Settings) -> Option<&str> {
     let name = settings.text("vip_secretname");
     let name = match name.split_once('/') {
@@ -115,7 +114,7 @@ struct List<'a> {
 
 impl List<'_> {
     fn push(&mut self, name: &str, text: &str) {
-        // Kubernetes leaves out what is empty.
+        // Kubernetes omits empty values.
         self.variables.push(match text {
             "" => json!({ "name": name }),
             text => json!({ "name": name, "value": text }),
@@ -128,7 +127,7 @@ impl List<'_> {
         }
     }
 
-    /// Those that say something else than what holds without them.
+    /// Adds the settings that differ from their defaults.
     fn changed(&mut self, names: &[&str]) {
         for name in names {
             if self.settings.value(name).is_changed() {
@@ -165,8 +164,7 @@ impl List<'_> {
     }
 }
 
-/// What is said, else the lengths of whole addresses: `32`, `128` or `32,128`. Those of a name are
-/// found where it is looked up.
+/// `vip_subnet` if set, otherwise `32`, `128` or `32,128` by the VIPs' families. `None` for a DNS name.
 fn prefix_lengths(settings: &Settings) -> Option<String> {
     let said = settings.text("vip_subnet");
     if !said.is_empty() {

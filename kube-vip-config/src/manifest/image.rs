@@ -1,13 +1,13 @@
-//! Names of container images.
+//! Normalises container image references.
 
-/// What a manifest names unless told otherwise: an image as manifests/README.md makes it.
+/// The default image, built as described in manifests/README.md.
 pub const DEFAULT_IMAGE: &str = concat!("kube-vip:", env!("CARGO_PKG_VERSION"));
 
-/// An image's name with its registry, and with this program's version where it has no tag, as the
-/// old program wrote it: `foo/bar` is `index.docker.io/foo/bar:0.1.0`.
+/// Adds the default registry and this version's tag if missing, like Go kube-vip: `foo/bar` becomes
+/// `index.docker.io/foo/bar:0.1.0`.
 ///
 /// # Errors
-/// It is no name of an image.
+/// The image name is invalid.
 pub fn image(name: &str) -> anyhow::Result<String> {
     if name == DEFAULT_IMAGE {
         return Ok(name.to_owned());
@@ -15,9 +15,9 @@ pub fn image(name: &str) -> anyhow::Result<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "./:_-@".contains(c);
     anyhow::ensure!(
         !name.is_empty() && name.chars().all(fits) && !name.split('/').any(str::is_empty),
-        "--image: {name:?} is not the name of an image; write one like registry.local/kube-vip:v1"
+        "--image: {name:?} is invalid: expected an image, e.g. registry.local/kube-vip:v1"
     );
-    // A registry is told from a part of the path by a dot or a port.
+    // The first component is a registry if it has a dot or a port.
     let (registry, path) = match name.split_once('/') {
         Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
         _ => ("index.docker.io", name),

@@ -1,4 +1,4 @@
-//! Kubernetes manifests made from settings, in the shape that the old program gave them.
+//! Generates Kubernetes manifests from settings, in Go kube-vip's layout.
 
 pub mod capabilities;
 mod daemonset;
@@ -17,12 +17,11 @@ pub use yaml::to_yaml;
 
 use crate::settings::Settings;
 
-/// Whether nodes elect among themselves.
 fn is_raft(settings: &Settings) -> bool {
     settings.text("vip_leaderelectiontype") == "raft"
 }
 
-/// The namespace that everything is put into: where Services are served, if that is one.
+/// The namespace of generated objects: `svc_namespace`, or `kube-system`.
 fn namespace(settings: &Settings) -> &str {
     match settings.text("svc_namespace") {
         "" => "kube-system",

@@ -1,5 +1,4 @@
-//! Which requests the agent makes of the Kubernetes API, as rules that allow them and nothing else. A test compares them
-//! with what an API server has seen.
+//! Least-privilege RBAC rules for the agent. A test compares them with the requests that an API server receives.
 
 use std::collections::BTreeMap;
 
@@ -11,35 +10,35 @@ use super::rbac::Feature;
 use super::{is_raft, namespace};
 use crate::settings::Settings;
 
-/// The Lease of whoever gives addresses out of pools.
+/// The Lease of the address pool allocator.
 const POOLS_LEASE: &str = "kube-system/kube-vip-cloud-controller";
 
-/// What an agent with these settings does. Without a word about what it is for it may be anything.
-struct Duties {
+/// The agent's functions that need RBAC permissions. Without `cp_enable` or `svc_enable`, both uses are assumed.
+struct Requirements {
     services: bool,
-    /// Nodes are told apart from others, and tell how they are reached.
+    /// The agent discovers peers from Nodes, and annotates its own.
     balances: bool,
     labels: bool,
-    /// The node's own object says whether it is drained, and which routers it has.
+    /// The agent reads its drain state and BGP peers from its Node.
     routes: bool,
     /// Services have Leases of their own, in their namespaces.
     elects_each: bool,
 }
 
-impl Duties {
+impl Requirements {
     fn of(settings: &Settings) -> Self {
         let is_on = |name| settings.is_on(name);
-        let is_said = is_on("cp_enable") || is_on("svc_enable");
+        let is_explicit = is_on("cp_enable") || is_on("svc_enable");
         Self {
-            services: !is_said || is_on("svc_enable"),
-            balances: !is_said
+            services: !is_explicit || is_on("svc_enable"),
+            balances: !is_explicit
                 || is_on("svc_enable")
                 || is_on("lb_enable")
                 || is_on("vip_wireguard")
                 || is_raft(settings),
             routes: is_on("bgp_enable") || is_on("vip_routingtable"),
-            labels: !is_said || is_on("enable_node_labeling"),
-            elects_each: !is_said
+            labels: !is_explicit || is_on("enable_node_labeling"),
+            elects_each: !is_explicit
                 || is_on("svc_election")
                 || is_on("svc_enable") && is_on("vip_wireguard")
                 || is_on("per_service_election_on_demand"),
@@ -47,9 +46,9 @@ impl Duties {
     }
 }
 
-/// What is allowed everywhere; `role`: in one namespace, where what belongs to none cannot be granted.
+/// The main role's rules. With `role` (a namespaced Role), cluster-scoped resources are omitted.
 pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
-    let duties = Duties::of(settings);
+    let duties = Requirements::of(settings);
     let mut rules = Vec::new();
     if duties.services {
         rules.extend([
@@ -85,7 +84,7 @@ pub(super) fn rules(settings: &Settings, role: bool) -> Vec<Value> {
     rules
 }
 
-/// What further features need.
+/// Additional rules for optional features.
 pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Value> {
     let mut rules = Vec::new();
     for feature in features {
@@ -99,7 +98,7 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
                 read["resourceNames"] = json!([settings.text("KUBEVIP_CONFIG_MAP")]);
                 rules.extend([read, rule(&[""], &["services"], &["patch"])]);
             }
-            // In a Role of its own.
+            // Granted by a separate Role.
             Feature::Raft => {}
         }
     }
@@ -108,10 +107,10 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
 
 const LEASES: &[&str] = &["coordination.k8s.io"];
 
-/// The rules for Leases by namespace, where an agent needs a few and no others: whoever may write them all can take the
-/// controllers' and the nodes' too.
+/// Rules by namespace that allow updating only the named Leases. Write access to all Leases would include those of
+/// controllers and nodes.
 pub(super) fn leases(settings: &Settings, features: &[Feature]) -> BTreeMap<String, Vec<Value>> {
-    let duties = Duties::of(settings);
+    let duties = Requirements::of(settings);
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     if duties.elects_each {
         return BTreeMap::new();
@@ -151,7 +150,7 @@ pub(super) fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> Value
     json!({ "apiGroups": groups, "resources": resources, "verbs": verbs })
 }
 
-/// What the Go program asks for, most of which nothing here uses.
+/// Go kube-vip's RBAC rules, most of which this agent does not need.
 pub(super) fn of_old(role: bool) -> Vec<Value> {
     let change = ["list", "get", "watch", "update"];
     let mut rules = vec![
@@ -163,7 +162,7 @@ pub(super) fn of_old(role: bool) -> Vec<Value> {
         rule(&[""], &["pods"], &["list"]),
     ];
     if !role {
-        // They belong to no namespace.
+        // `ServiceCIDR` objects are cluster-scoped.
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "get", "watch"]));
     }
     rules

@@ -1,4 +1,4 @@
-//! A Pod, for the kubelet's directory of static Pods or inside of a DaemonSet.
+//! Generates the static Pod manifest and the DaemonSet's Pod template.
 
 use serde_json::{Value, json};
 
@@ -7,25 +7,24 @@ use super::{capabilities, image, is_raft, namespace};
 use crate::instance;
 use crate::settings::{Origin, Settings};
 
-/// Where kubeadm keeps its files, and the one among them that the agent takes unless told otherwise.
+/// kubeadm's configuration directory.
 const KUBERNETES: &str = "/etc/kubernetes";
 const KUBECONFIG: &str = "/etc/kubernetes/admin.conf";
 
-/// What a manifest says besides the settings.
+/// Manifest options that are not agent settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The container's image.
     pub image: String,
     /// The Pod uses its service account, not a kubeconfig of the host.
     pub in_cluster: bool,
-    /// It may load kernel programs, and keeps them on the host.
+    /// Allow the Pod to load eBPF programs and pin them on the host.
     pub bpf: bool,
 }
 
-/// The Pod.
+/// Builds the static Pod manifest.
 ///
 /// # Errors
-/// The image's name is none.
+/// The image name is invalid.
 pub fn pod(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
     let mut metadata = json!({ "name": NAME, "namespace": namespace(settings) });
     annotate(&mut metadata, options);
@@ -41,7 +40,7 @@ pub fn pod(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
 /// The Pod's name, and its container's.
 const NAME: &str = "kube-vip";
 
-/// What Kubernetes before 1.30 reads instead of the container's `appArmorProfile`.
+/// Adds the annotation that Kubernetes before 1.30 reads instead of `appArmorProfile`.
 pub(super) fn annotate(metadata: &mut Value, options: &Options) {
     if options.bpf {
         let profile = format!("container.apparmor.security.beta.kubernetes.io/{NAME}");
@@ -54,7 +53,7 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
     let mut variables = environment(settings, options);
     let keeps = settings.value("vip_keeponexit");
     if options.bpf || keeps.is_changed() {
-        // What stays on the host is for the next container, unless somebody says otherwise.
+        // By default, keep the data plane across container restarts.
         let text = if keeps.origin == Origin::Default { "true" } else { &keeps.text };
         variables.push(json!({ "name": "vip_keeponexit", "value": text }));
     }
@@ -75,7 +74,7 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
     if options.in_cluster {
         spec["serviceAccountName"] = json!("kube-vip");
     } else {
-        // The API server's certificate names it so.
+        // The API server's certificate is valid for this name.
         spec["hostAliases"] = json!([{ "hostnames": ["kubernetes"], "ip": "127.0.0.1" }]);
     }
     if !volumes.is_empty() {
@@ -86,16 +85,15 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
     Ok(spec)
 }
 
-/// Most of the memory are maps, which have their size from the beginning. An update may need them twice
-/// for a moment. No limit for the processor: an owner that is held up loses its addresses.
+/// Memory is mostly preallocated eBPF maps, which an upgrade may briefly double. There is no CPU limit, because a
+/// throttled owner loses its VIPs.
 fn resources(settings: &Settings) -> Value {
     let (usual, most) =
         if settings.is_on("svc_enable") { ("128Mi", "1Gi") } else { ("64Mi", "256Mi") };
     json!({ "limits": { "memory": most }, "requests": { "cpu": "100m", "memory": usual } })
 }
 
-/// Asks the agent itself, at its socket: a port of the host may be another program's, and whoever
-/// reaches it could have the agent restarted.
+/// Probes the agent's Unix socket. A host port might belong to another process, or be flooded to force a restart.
 fn liveness(settings: &Settings) -> Value {
     let instance = instance::file_name(settings.instance());
     json!({
@@ -106,12 +104,12 @@ fn liveness(settings: &Settings) -> Value {
     })
 }
 
-/// A path of the host in the container.
+/// A `hostPath` volume and its mount.
 struct Volume<'a> {
     name: &'a str,
     host: &'a str,
     path: &'a str,
-    /// What has to be there; nothing is looked at unless said.
+    /// The `hostPath` type; `None` skips the kubelet's check.
     kind: Option<&'a str>,
     read_only: bool,
 }
@@ -139,8 +137,8 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     let volume = |name, host, path| Volume { name, host, path, kind: None, read_only: false };
     if !options.in_cluster {
         volumes.push(match settings.text("k8s_config_file") {
-            // A file that kubeadm has yet to make would be made a directory by the container's runtime,
-            // and the one that is there may be replaced.
+            // Mount the directory: the runtime would create a missing file as a directory, and kubeadm may replace
+            // the file.
             KUBECONFIG => {
                 Volume { read_only: true, ..volume("kubeconfig", KUBERNETES, KUBERNETES) }
             }
@@ -148,17 +146,16 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
         });
     }
     if options.bpf {
-        // Programs and maps are pinned in the one, so that they outlive the container. By the other
-        // one processes on the host reach virtual IPs.
+        // Pins in bpffs outlive the container. The cgroup mount enables socket load balancing for host processes.
         volumes.push(volume("bpffs", "/sys/fs/bpf", "/sys/fs/bpf"));
         let cgroup = volume("cgroup", "/sys/fs/cgroup", "/host/cgroup");
         volumes.push(Volume { read_only: true, ..cgroup });
-        // Locks against other agents on the host, and what `kube-vip status` asks there.
+        // Holds the host-wide instance locks and the status socket.
         let kind = Some("DirectoryOrCreate");
         volumes.push(Volume { kind, ..volume("run", "/run/kube-vip", "/run/kube-vip") });
     }
     if is_raft(settings) {
-        // What a node has promised outlives its container, or another could be promised the same.
+        // Raft state must outlive the container, or a node could vote twice.
         let path = settings.text("vip_statedir");
         let kind = Some("DirectoryOrCreate");
         volumes.push(Volume { kind, ..volume("state", path, path) });
@@ -167,7 +164,7 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
 }
 
 fn security(settings: &Settings, bpf: bool) -> Value {
-    // The Go program writes kernel parameters for it.
+    // Go kube-vip sets sysctls in masquerade mode.
     if !bpf && settings.text("lb_fwdmethod") == "masquerade" {
         return json!({ "privileged": true });
     }
@@ -175,8 +172,8 @@ fn security(settings: &Settings, bpf: bool) -> Value {
     let add: Vec<&str> = capabilities::ALWAYS.iter().chain(more).copied().collect();
     let mut security = json!({ "capabilities": { "add": add, "drop": ["ALL"] } });
     if bpf {
-        // The usual profiles of either forbid to pin anything in bpffs, SELinux's to load programs too.
-        // Where a host has none of them these lines do nothing.
+        // Default AppArmor and SELinux profiles forbid pinning in bpffs; SELinux also forbids loading programs. Hosts
+        // without them ignore these fields.
         security["appArmorProfile"] = json!({ "type": "Unconfined" });
         security["seLinuxOptions"] = json!({ "level": "s0", "type": "spc_t" });
         security["readOnlyRootFilesystem"] = json!(true);

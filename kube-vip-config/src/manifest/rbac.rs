@@ -1,4 +1,4 @@
-//! What the Pods may do at the Kubernetes API.
+//! Generates the RBAC manifests.
 
 use serde_json::{Value, json};
 
@@ -8,33 +8,32 @@ use crate::settings::Settings;
 
 const API: &str = "rbac.authorization.k8s.io";
 
-/// What the rights are for, and how far they reach.
+/// The scope and features of the generated RBAC objects.
 #[derive(Clone, Debug, Default)]
 pub struct Rbac {
     /// A Role, for one namespace, instead of a ClusterRole.
     pub role: bool,
     /// A RoleBinding, for one namespace, instead of a ClusterRoleBinding.
     pub role_binding: bool,
-    /// What the old program did not do and needs more rights for.
     pub features: Vec<Feature>,
-    /// The rights that the old program needs.
+    /// Grant the permissions that Go kube-vip needs.
     pub of_old: bool,
 }
 
-/// Something the old program did not do.
+/// An optional feature that needs additional RBAC permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Feature {
     /// Write events about Services and virtual IPs
     Events,
-    /// Give Services addresses from pools
+    /// Allocate Service IPs from pools
     Pools,
     /// Read Pods, for Services with kube-vip.io/egress
     Egress,
-    /// Take the secret of nodes that elect among themselves from a Kubernetes Secret
+    /// Read the Raft shared secret from a Kubernetes Secret
     Raft,
 }
 
-/// The service account, the role and what ties them together, and what single features need besides.
+/// Builds the service account, its role and binding, and additional Roles for Leases and Secrets.
 pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
     let namespace = namespace(settings);
     let account = json!({
@@ -105,7 +104,7 @@ fn secret(settings: &Settings, role: &str, text: &str, verbs: &[&str]) -> [Value
     granted(settings, role, place, &[read])
 }
 
-/// A Role for one namespace, and what gives it to the Pods.
+/// Builds a Role in namespace `place` and binds it to the service account.
 fn granted(settings: &Settings, name: &str, place: &str, rules: &[Value]) -> [Value; 2] {
     let api = format!("{API}/v1");
     let metadata = json!({ "name": name, "namespace": place });

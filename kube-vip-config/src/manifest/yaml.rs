@@ -1,5 +1,4 @@
-//! YAML as `kubectl` and the old program write it: keys in alphabetical order, lists not indented,
-//! quotes only where a text would be read as something else.
+//! Emits YAML like `kubectl` and Go kube-vip: sorted keys, unindented lists and minimal quoting.
 
 use std::fmt::Write as _;
 use std::net::Ipv6Addr;
@@ -32,9 +31,9 @@ fn write(text: &mut String, value: &Value, depth: usize) {
     }
 }
 
-/// The first key stands where the text ends, the others below it.
+/// Writes a map, starting on the current line.
 fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
-    // By name, also where some crate has serde_json keep the order of insertion.
+    // Sort explicitly, in case a dependency enables `serde_json`'s `preserve_order`.
     let mut keys: Vec<_> = map.iter().collect();
     keys.sort_by_key(|(key, _)| *key);
     for (index, (key, value)) in keys.into_iter().enumerate() {
@@ -60,12 +59,12 @@ fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
 fn scalar(value: &Value) -> String {
     match value {
         Value::String(text) => word(text),
-        // What is left is written as in JSON: numbers, words, and what is empty.
+        // Numbers, booleans, null and empty collections are the same as in JSON.
         other => other.to_string(),
     }
 }
 
-/// Plain if it is read as the same text, else in JSON's quotes, which are YAML's too.
+/// Renders a string, with JSON quoting (valid in YAML) if it would be ambiguous.
 fn word(text: &str) -> String {
     if is_plain(text) {
         return text.to_owned();
@@ -81,7 +80,7 @@ fn word(text: &str) -> String {
     quoted
 }
 
-/// What YAML does not take as it is (YAML 1.2, 5.1), or takes as the end of a line.
+/// Whether a character is non-printable (YAML 1.2 §5.1) or a line break.
 fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
@@ -95,15 +94,15 @@ fn is_plain(text: &str) -> bool {
         '-' | '?' | ':' => chars.next().is_some_and(|c| !c.is_whitespace()),
         _ => !first.is_whitespace() && !",[]{}#&*!|>'\"%@`=".contains(first),
     };
-    // Numbers in any base, times and dates. What has two dots is none of these, but an IPv4 address
-    // or a version; an IPv6 address has to be told from them.
+    // Quote strings that resemble numbers, times or dates. IPv6 addresses, and strings with two dots such as IPv4
+    // addresses and versions, are safe.
     let address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
     let number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
         && text.chars().all(|c| c.is_ascii_hexdigit() || "+-._: xoXOtTzZiInN".contains(c))
         && text.matches('.').count() < 2;
     begins
         && (address || !number)
-        // These begin and end documents.
+        // YAML document markers.
         && !text.starts_with("---")
         && !text.starts_with("...")
         && !text.ends_with([' ', ':'])

@@ -1,7 +1,7 @@
-//! The flags of the table as arguments of a command, with help by purpose.
+//! Builds clap arguments and grouped help from the settings table.
 //!
-//! clap only splits the line into words. What they mean is for [`super::resolve`], which names all
-//! mistakes at once and knows what variables and the file say.
+//! clap only tokenises. [`super::resolve`] validates the values, so that it can merge in variables and the file and
+//! report all errors at once.
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -9,7 +9,7 @@ use super::resolve::Words;
 use super::setting::{Kind, Setting};
 use super::table::{self, GROUPS, NameKind, OLD};
 
-/// The flags that were written.
+/// The flags given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Flags(pub Words);
 
@@ -49,8 +49,7 @@ impl clap::FromArgMatches for Flags {
     }
 }
 
-/// Whether a word of the command line is one of the table's flags, and if so, whether its value is
-/// the next word.
+/// Whether the flag `word` takes the next argument as its value; `None` if it is not in the settings table.
 pub fn takes_next(word: &str) -> Option<bool> {
     let name = word.strip_prefix("--");
     let (name, value) = match name.and_then(|name| name.split_once('=')) {
@@ -65,7 +64,7 @@ pub fn takes_next(word: &str) -> Option<bool> {
 fn flag(name: &'static str, kind: Kind) -> Arg {
     let flag = Arg::new(name).long(name).action(ArgAction::Append);
     match kind {
-        // Go's: --arp or --arp=true, never with a space.
+        // As in Go: `--arp` or `--arp=true`, never `--arp true`.
         Kind::Bool => flag
             .num_args(0..=1)
             .require_equals(true)
@@ -87,7 +86,7 @@ fn argument(setting: &Setting) -> Option<Arg> {
     })
 }
 
-/// What it does, what holds without it, and its variable.
+/// A setting's help text: description, default and environment variable.
 fn meaning(setting: &Setting) -> String {
     let mut text = setting.does.to_owned();
     if !matches!(setting.default, "" | "false") {
@@ -99,7 +98,7 @@ fn meaning(setting: &Setting) -> String {
     text
 }
 
-/// What stands below the flags in the help of a command: its examples, and what has no flag.
+/// The text after the flags in `--help`: examples, precedence rules and variables without a flag.
 pub fn help(examples: &str) -> String {
     let mut text = format!("{examples}\n\n{RULES}");
     for setting in table::all().filter(|setting| setting.flag.is_none()) {
@@ -109,9 +108,9 @@ pub fn help(examples: &str) -> String {
 }
 
 const RULES: &str = "\
-Each flag's variable stands in brackets. A variable counts more than its flag, a flag more than
-the file (--config-file); an empty variable is as if it were not there. Switches are written --arp
-or --arp=true. `kube-vip check` shows what holds and who says so.
+Environment variables are shown in brackets. Variables override flags, and flags override the
+file (--config-file); empty variables are ignored. Boolean flags are --arp or --arp=true.
+`kube-vip check` prints the effective settings and their sources.
 
 Variables without a flag:
 ";

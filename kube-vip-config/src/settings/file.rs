@@ -1,16 +1,15 @@
-//! The configuration file of `kube-vip manager`: YAML or JSON with the keys of the table, in any
-//! case.
+//! Parses the YAML or JSON file of `kube-vip manager`. Keys come from the settings table and are case-insensitive.
 
 use std::path::Path;
 
 use super::resolve::{Origin, Problem};
 use super::setting::{Empty, Kind, Setting};
 use super::table::{self, NameKind, OLD};
-use crate::text::encoding::{self, NotText};
+use crate::text::encoding::{self, DecodeError};
 use crate::text::yaml::{self, Entry, Node, Value};
 use crate::text::{MAX_FILE_BYTES, nearest, quote, read_file, words};
 
-/// What a file says.
+/// A parsed settings file.
 #[derive(Clone, Debug, Default)]
 pub struct File {
     values: Vec<Line>,
@@ -26,22 +25,22 @@ struct Line {
 }
 
 impl File {
-    /// Reads a file. What is wrong with it comes out with everything else that is wrong.
+    /// Reads a file. Errors are stored, and reported with those of flags and variables.
     pub fn read(path: &Path) -> Self {
         let name = path.display().to_string();
         let extension = path.extension().and_then(|it| it.to_str()).unwrap_or_default();
         if !["json", "yaml", "yml"].contains(&extension.to_ascii_lowercase().as_str()) {
-            return Self::refused(name, "its name must end in .yaml, .yml or .json");
+            return Self::refused(name, "the file name must end in .yaml, .yml or .json");
         }
         match read_file(path) {
-            Ok(bytes) if bytes.len() > MAX_FILE_BYTES => Self::refused(name, "it is too large"),
+            Ok(bytes) if bytes.len() > MAX_FILE_BYTES => Self::refused(name, "file too large"),
             Ok(bytes) => match encoding::text(&bytes) {
                 Ok(text) => Self::parse(&name, &text),
-                Err(NotText { line, message }) => {
+                Err(DecodeError { line, message }) => {
                     Self::refused(format!("{name}, line {line}"), &message)
                 }
             },
-            Err(error) => Self::refused(name, &format!("cannot be read: {error}")),
+            Err(error) => Self::refused(name, &format!("failed to read: {error}")),
         }
     }
 
@@ -59,7 +58,7 @@ impl File {
             Value::Null => {}
             Value::Map(entries) => file.take(name, "", entries),
             _ => {
-                return Self::refused(name.to_owned(), "there are no keys, like `enableARP: true`");
+                return Self::refused(name.to_owned(), "expected a map, e.g. `enableARP: true`");
             }
         }
         file
@@ -77,7 +76,7 @@ impl File {
             let is = |known: &str| known.eq_ignore_ascii_case(&path);
             let inside = format!("{path}.").to_ascii_lowercase();
             let by_key = table::all().find(|it| it.key.is_some_and(is));
-            // People who come from a manifest know a setting by its variable.
+            // Also accept variable names, which users know from manifests.
             let setting = by_key.or_else(|| table::all().find(|it| it.variable.is_some_and(is)));
             if let Some(setting) = setting {
                 match text(setting.kind, value) {
@@ -97,7 +96,7 @@ impl File {
                 let meant = nearest(&path, &known).map(|near| format!("; did you mean {near}?"));
                 let meant = meant.unwrap_or_default();
                 let shown = quote(&path);
-                self.notices.push(format!("{name}, line {line}: there is no key {shown}{meant}"));
+                self.notices.push(format!("{name}, line {line}: unknown key {shown}{meant}"));
             }
         }
     }
@@ -121,7 +120,7 @@ fn keys() -> impl Iterator<Item = &'static str> {
     table::all().filter_map(|setting| setting.key)
 }
 
-/// A value in the form in which a flag would say it; nothing if it is null.
+/// Converts a YAML value to flag syntax; `None` for null.
 fn text(kind: Kind, node: &Node) -> Result<Option<String>, String> {
     Ok(Some(match &node.value {
         Value::Null => return Ok(None),
@@ -150,18 +149,21 @@ fn word(node: &Node) -> Result<String, String> {
         Value::Float(value) => Ok(value.to_string()),
         Value::Text(text) => Ok(text.clone()),
         Value::Map(entries) => router(entries),
-        Value::List(_) => Err("a list stands where a single value belongs".to_owned()),
+        Value::List(_) => Err("expected a single value, found a list".to_owned()),
     }
 }
 
-/// A map is a BGP router; as a word it is `address:as:password:multihop:port`.
+/// Converts a BGP peer map to `address:as:password:multihop:port`.
 fn router(entries: &[Entry]) -> Result<String, String> {
     const KEYS: [&str; 5] = ["address", "as", "password", "multiHop", "port"];
     let mut words = vec![String::new(); KEYS.len()];
     for Entry { key, value, .. } in entries {
         let Some(index) = KEYS.iter().position(|known| known.eq_ignore_ascii_case(key)) else {
-            let known = KEYS.join(", ");
-            return Err(format!("there is no key {} here; known: {known}", quote(key)));
+            let hint = nearest(key, &KEYS).map_or_else(
+                || format!("expected one of {}", KEYS.join(", ")),
+                |near| format!("did you mean {near}?"),
+            );
+            return Err(format!("unknown key {}; {hint}", quote(key)));
         };
         words[index] = word(value)?;
     }

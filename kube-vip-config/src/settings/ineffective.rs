@@ -1,4 +1,4 @@
-//! Settings that have no effect, and retired ones that prevent the start.
+//! Reports ignored settings, and unsupported ones that prevent startup.
 
 use super::read::forwarding;
 use super::resolve::{Problem, Settings, Value};
@@ -6,7 +6,7 @@ use super::setting::State;
 use crate::text::{looks_like_a_name, quote, words};
 
 impl Settings {
-    /// A line for each setting that was asked for and has no effect.
+    /// A warning for each setting that is set but has no effect.
     pub fn without_effect(&self) -> Vec<String> {
         let changed = self.values().iter().filter(|value| value.is_changed());
         let line = |value: &Value| match value.setting.state {
@@ -18,27 +18,26 @@ impl Settings {
         if self.is_on("lb_enable") && forwarding(&method.text).is_none() {
             let (place, shown) = (method.place(), quote(&method.text));
             lines.push(format!(
-                "{place}: {shown} is no way known here; the best to each node is taken"
+                "{place}: {shown} is not a known forwarding method; using auto"
             ));
         }
         if self.is_on("lb_enable") && self.text("vip_leaderelectiontype") == "etcd" {
             let place = self.value("lb_enable").place();
-            let why = "has no effect where nodes agree in etcd, which does not know them";
+            let why = "has no effect with etcd election, which provides no node list";
             lines.push(format!("{place}: {why}"));
         }
         let agreement = self.text("vip_leaderelectiontype");
         if self.is_on("svc_enable") && self.is_on("cp_enable") && agreement != "kubernetes" {
             let place = self.value("svc_enable").place();
             lines.push(format!(
-                "{place}: has no effect where nodes agree by {agreement}; serve Services by an agent of \
-                 their own"
+                "{place}: has no effect with {agreement} election; run a separate agent for Services"
             ));
         }
         let address = self.value("address");
         if self.is_on("svc_enable") && !self.is_on("cp_enable") && !address.text.is_empty() {
             let place = address.place();
             lines.push(format!(
-                "{place}: is the control plane's, and has no effect without cp_enable (--controlplane)"
+                "{place}: has no effect without cp_enable (--controlplane)"
             ));
         }
         let mut vips = words::list(&address.text).chain(words::list(self.text("vip_address")));
@@ -53,12 +52,12 @@ impl Settings {
             word.trim_start_matches('/').parse().is_ok_and(|it: u8| ![32, 128].contains(&it))
         };
         if !self.is_on("svc_enable") && words::list(&subnet.text).any(part) {
-            lines.push(format!("{}: a virtual IP is always held as /32 or /128", subnet.place()));
+            lines.push(format!("{}: VIPs are always assigned as /32 or /128", subnet.place()));
         }
         lines
     }
 
-    /// The retired settings that prevent the start.
+    /// An error for each unsupported setting that is enabled.
     pub fn unfinished(&self) -> Vec<Problem> {
         let changed = self.values().iter().filter(|value| value.is_changed());
         let problem = |value: &Value| match value.setting.state {

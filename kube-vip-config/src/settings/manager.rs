@@ -1,4 +1,4 @@
-//! What the settings tell the agent to do, in types: the view that `kube-vip manager` works with.
+//! The typed, validated settings of `kube-vip manager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,14 +15,13 @@ use crate::config::{
     VipInterface, XdpMode,
 };
 
-/// What `kube-vip manager` is to do.
+/// The validated settings of `kube-vip manager`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manager {
-    /// This node's name, in small letters: what a Lease says of its holder.
+    /// The lowercase node name, used as the Lease holder identity.
     pub node: String,
-    /// Tells several agents on one host apart.
+    /// Separates agents on one host.
     pub instance: String,
-    /// How the network learns of virtual IPs.
     pub mode: Mode,
     /// The routers of [`Mode::Bgp`].
     pub bgp: Option<Bgp>,
@@ -30,68 +29,62 @@ pub struct Manager {
     pub table: Option<RoutingTable>,
     /// The namespace of the Secret of [`Mode::WireGuard`].
     pub wireguard_namespace: Option<String>,
-    /// Virtual IPs that routers learn of are addresses of the interface too.
+    /// Also assign BGP-announced VIPs to the interface.
     pub attaches: bool,
     /// Virtual IPs on `lo` have global scope.
     pub global_scope: bool,
-    /// Where virtual IPs live; the default route's if nobody says.
+    /// The interface for VIPs; defaults to that of the default route.
     pub interface: Option<String>,
-    /// What becomes of ownership while it is down.
+    /// Ownership policy while the interface is down.
     pub unlinked: Unlinked,
-    /// Which addresses count of names that stand for virtual IPs.
     pub dns_mode: DnsMode,
-    /// How addresses are leased.
     pub dhcp: Dhcp,
-    /// A virtual IP stays on it until another node is known to own it.
+    /// Keep a lost VIP on the interface until a new owner is known.
     pub keeps_address: bool,
     /// SIGTERM leaves the data plane to the next agent.
     pub keeps_data_plane: bool,
-    /// What somebody else has is not taken.
+    /// Do not take a VIP that another device already uses.
     pub conflict_detection: bool,
-    /// The cgroup2 directory whose processes are led to backends, where it is not to be looked for.
+    /// The cgroup2 directory for socket load balancing; detected if `None`.
     pub cgroup_root: Option<PathBuf>,
-    /// The hook for arriving packets.
     pub xdp_mode: XdpMode,
-    /// The owner's Node has a label.
+    /// Label the Node with the VIPs that it serves.
     pub label_node: bool,
     /// Time between two announcements after the first burst.
     pub announce_interval: Duration,
-    /// The way to the API.
     pub kubernetes: Kubernetes,
-    /// The port at which agents speak to each other.
+    /// Port for traffic between agents.
     pub peer_port: u16,
-    /// Where metrics and health are told over HTTP.
+    /// Listen address of the metrics and health endpoints.
     pub prometheus_server: Option<SocketAddr>,
-    /// Others than this node are told more there than the Go program's metrics.
+    /// Expose all metrics to remote clients, not only those of Go kube-vip.
     pub prometheus_details: bool,
-    /// Port of the pages about health alone.
+    /// Port that serves only the health endpoints.
     pub health_check_port: Option<u16>,
-    /// The virtual IP in front of the API servers, if there is to be one.
+    /// `None` without `cp_enable`.
     pub control_plane: Option<ControlPlane>,
-    /// Which Services are to be served, if any are.
+    /// `None` if this agent serves no Services.
     pub services: Option<Services>,
 }
 
-/// How the network learns of virtual IPs.
+/// How VIPs are announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// The owner answers and announces, by ARP and neighbour discovery.
     Arp,
-    /// Hosts tell routers.
     Bgp,
-    /// Hosts put routes into a table.
+    /// Routes in a kernel table, for a routing daemon.
     RoutingTable,
-    /// By tunnels.
     WireGuard,
 }
 
 impl Mode {
-    /// Whether routers lead packets to the nodes.
+    /// Whether VIPs are announced as routes.
     pub fn is_routed(self) -> bool {
         matches!(self, Self::Bgp | Self::RoutingTable)
     }
 
-    /// How the network learns of each virtual IP.
+    /// The per-VIP announcement method for this mode.
     pub fn announce(self) -> Announce {
         match self {
             Self::Arp => Announce::Link,
@@ -102,16 +95,15 @@ impl Mode {
     }
 }
 
-/// This node as a BGP speaker, and where its routers are named.
+/// The local BGP speaker and the sources of its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bgp {
-    /// This node.
     pub speaker: Speaker,
     /// The interface whose first IPv4 address is the router ID, unless the speaker has one.
     pub router_interface: Option<String>,
-    /// The routers that the settings name.
+    /// The peers from `bgp_peers` and `bgp_peeraddress`.
     pub routers: Vec<Router>,
-    /// The next hops for routers that are named elsewhere.
+    /// Default MP-BGP next hops for peers from annotations or the Secret.
     pub other_family: OtherFamily,
     /// The prefix of the Node's annotations that name further routers.
     pub annotations: Option<String>,
@@ -128,12 +120,12 @@ pub struct Dhcp {
     pub attempts: u32,
 }
 
-/// The way to the Kubernetes API.
+/// Kubernetes API client settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kubernetes {
-    /// The kubeconfig; where there is none, the Pod's service account is used.
+    /// Kubeconfig path; if the file is missing, the Pod's service account is used.
     pub config: PathBuf,
-    /// Where the API is, instead of what the kubeconfig says.
+    /// Overrides the kubeconfig's API server address.
     pub address: Option<String>,
     /// Look for the API server of this node by the addresses in its certificate.
     pub detect: bool,
@@ -142,71 +134,64 @@ pub struct Kubernetes {
 /// The virtual IP of the control plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlPlane {
-    /// How the network learns of its addresses.
     pub announce: Announce,
-    /// One node at a time answers for them, instead of all.
+    /// Only an elected node announces the VIPs, rather than all nodes.
     pub elected: bool,
-    /// Its addresses.
     pub vips: Vec<IpAddr>,
-    /// DNS names that lead to further ones.
+    /// DNS names that resolve to additional VIPs.
     pub names: Vec<String>,
     /// The addresses of `names` are leased by DHCP.
     pub ddns: bool,
     /// Port of the API servers.
     pub port: u16,
-    /// Who owns it.
     pub lease: Lease,
-    /// Where the nodes agree on that.
+    /// The election backend.
     pub agreement: Agreement,
-    /// What its connections are spread over, if they are to be.
     pub balancer: Option<Balancer>,
-    /// How this node's API server is looked at where all nodes announce the virtual IP.
+    /// Health check of the local API server, used when all nodes announce the VIP.
     pub health: Option<HealthCheck>,
 }
 
-/// The Lease by which hosts agree on an owner.
+/// The name and timers of a leader election Lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its namespace, where its name says one.
+    /// Set if the name was given as `NAMESPACE/NAME`.
     pub namespace: Option<String>,
-    /// The namespace where neither its name nor the Pod says one.
+    /// Used if neither the name nor the Pod provides a namespace.
     pub fallback_namespace: String,
-    /// Its name.
     pub name: String,
-    /// Others take over from an owner that has been silent for this long.
+    /// Time without renewal after which another node takes over.
     pub duration: Duration,
     /// An owner that cannot renew for this long gives up.
     pub renew_deadline: Duration,
-    /// Time between two attempts to get or renew it.
+    /// Interval between attempts to acquire or renew the Lease.
     pub retry_period: Duration,
-    /// Annotations it is to have.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Where nodes agree on an owner.
+/// The leader election backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Agreement {
-    /// In the Lease.
+    /// A Kubernetes Lease.
     Lease,
-    /// Among themselves.
+    /// Raft among the agents.
     Raft(Raft),
-    /// In etcd, under the Lease's names and with its times.
+    /// etcd, with the configured Lease name and timers.
     Etcd(Endpoints),
 }
 
-/// How the nodes of the control plane agree among themselves.
+/// Raft settings for control plane nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Raft {
     /// This is the first node of a new cluster.
     pub first: bool,
-    /// Other nodes, besides those that the API names.
+    /// Static peers, in addition to discovered Nodes.
     pub peers: Vec<Peer>,
-    /// What protects what nodes say to each other.
+    /// The shared secret that protects peer traffic.
     pub secret: SecretSource,
-    /// The Kubernetes Secret that the secret's file is made of where there is none: its namespace, if
-    /// one is said, and its name.
+    /// The optional namespace and the name of the Secret that initialises a missing secret file.
     pub secret_object: Option<(Option<String>, String)>,
-    /// Where a node keeps what it has promised.
+    /// Directory for persistent Raft state.
     pub state_dir: PathBuf,
 }
 
@@ -215,86 +200,80 @@ pub struct Raft {
 pub struct Balancer {
     /// Port of the virtual IP.
     pub port: u16,
-    /// Ways to other nodes.
     pub forwarding: Forwarding,
-    /// Time between two looks at an API server.
+    /// API server health check interval.
     pub interval: Duration,
 }
 
-/// How this node's API server is looked at.
+/// Health check of the local API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
-    /// Answers with status 200 while it is well.
+    /// Must return status 200.
     pub url: String,
     /// Time between two checks.
     pub period: Duration,
-    /// A check without answer has failed after this time.
     pub timeout: Duration,
-    /// So many failures in a row are too many.
+    /// Consecutive failures that mark the server down.
     pub failures: u32,
-    /// Certificates that are trusted besides the system's.
+    /// CA bundle to trust in addition to the system's.
     pub ca: Option<PathBuf>,
 }
 
 /// Which Services are served, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Services {
-    /// How the network learns of their addresses.
     pub announce: Announce,
     /// The holder of `lease` answers for addresses without a Lease of their own. Otherwise all nodes do, and the holder
     /// only writes the statuses.
     pub elected: bool,
-    /// Who owns the addresses of all of them; each has its own Lease besides if `elect_each`.
+    /// The Lease shared by all Services. With `elect_each`, each also has its own.
     pub lease: Lease,
-    /// How many Leases the addresses are spread over, with that one.
+    /// The number of Leases that VIPs are sharded over, including `lease`.
     pub leases: u32,
-    /// Each Service has an owner of its own.
+    /// Run a separate election for each Service.
     pub elect_each: bool,
-    /// Those have one that ask for it by an annotation.
+    /// Run a separate election for Services that request it by annotation.
     pub elect_on_demand: bool,
-    /// Only those of this namespace.
+    /// Serve only this namespace.
     pub namespace: Option<String>,
-    /// Where the addresses of those are that do not say it, if not with the others.
+    /// The default interface for Service VIPs; `None` is the primary uplink.
     pub interface: Option<VipInterface>,
-    /// They have addresses of these networks only, unless their Namespace names others; nothing: of any.
+    /// Networks allowed for Service VIPs, unless a Namespace overrides them; `None` allows any.
     pub networks: Option<Vec<IpNet>>,
-    /// They may name these interfaces only; nothing is said.
+    /// Interfaces that Services may request; `None` if not configured.
     pub interfaces: Option<Vec<String>>,
-    /// Nobody reaches a node by their addresses, but at their ports.
+    /// Drop traffic to Service VIPs except on Service ports.
     pub guards: bool,
     /// Balancing is left to the service proxy, unless a Service's annotation says otherwise.
     pub announce_only: bool,
-    /// Their status and an annotation say where they are found.
+    /// Update Service statuses and annotations.
     pub writes: bool,
-    /// Their class.
     pub class: Class,
-    /// The ConfigMap with the pools that they get addresses from, if this is to give them any.
+    /// The address pool ConfigMap; `None` disables allocation.
     pub pools: Option<Name>,
-    /// The most DHCP leases of one namespace.
+    /// Maximum DHCP leases per namespace.
     pub dhcp_limit: usize,
     /// Services may have the gateway forward their ports.
     pub upnp: bool,
-    /// How their Pods connect from their addresses.
     pub egress: EgressSettings,
-    /// The interface that gets a copy of their interface's traffic.
+    /// The interface to mirror the Service interface's traffic to.
     pub mirror: Option<String>,
     /// The prefix lengths of IPv4 and IPv6 subnets on VLAN links.
     pub prefixes: [Option<u8>; 2],
 }
 
-/// Which classes of Services are served.
+/// Selects Services by `loadBalancerClass`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Class {
-    /// The class's name.
     pub name: String,
-    /// Not those without a class.
+    /// Ignore Services without a class.
     pub required: bool,
-    /// Those without a class are served, as before there were classes.
+    /// Serve Services without a class, unless `required` is set.
     pub legacy: bool,
 }
 
 impl Class {
-    /// Whether Services of a class are served, or those without one.
+    /// Whether a Service with this `loadBalancerClass` is served.
     pub fn serves(&self, class: Option<&str>) -> bool {
         match class {
             Some(name) => name == self.name,
@@ -305,7 +284,6 @@ impl Class {
 }
 
 impl ControlPlane {
-    /// How the nodes agree among themselves, if they do.
     pub fn raft(&self) -> Option<&Raft> {
         match &self.agreement {
             Agreement::Raft(raft) => Some(raft),
@@ -315,37 +293,35 @@ impl ControlPlane {
 }
 
 impl Lease {
-    /// The namespace it is in; `pod` is that of the Pod's service account.
+    /// The effective namespace; `pod` is the service account's namespace.
     pub fn namespace<'a>(&'a self, pod: Option<&'a str>) -> &'a str {
         self.namespace.as_deref().or(pod).unwrap_or(&self.fallback_namespace)
     }
 }
 
-/// What a host does while its uplink is down; unless said it owns nothing then.
+/// Ownership policy while the uplink is down. By default the host releases all VIPs at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unlinked {
-    /// It keeps what it owns for so long.
+    /// Grace period before VIPs are released.
     pub patience: Duration,
-    /// It owns what nobody else does, for its own processes.
+    /// Take unowned VIPs anyway, for local processes.
     pub alone: bool,
 }
 
-/// Which of a name's addresses count.
+/// Which addresses of a DNS name become VIPs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DnsMode {
-    /// One: of IPv4 where there is any.
+    /// One address, preferably IPv4.
     #[default]
     First,
-    /// One of IPv4.
     Ipv4,
-    /// One of IPv6.
     Ipv6,
-    /// One of each.
+    /// One address per IP family.
     Dual,
 }
 
 impl DnsMode {
-    /// The lowest ones. Servers give them in changing order, and all nodes are to choose the same.
+    /// Picks the lowest addresses, so that all nodes agree regardless of DNS response order.
     pub fn choose(self, addresses: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
         let lowest = |v4| addresses.iter().find(|it| it.is_ipv4() == v4).copied();
         let (v4, v6) = (lowest(true), lowest(false));

@@ -1,4 +1,4 @@
-//! `docs/settings.md`, written from the table. A test compares the two.
+//! Generates `docs/settings.md` from the settings table. A test checks that the page is current.
 
 use std::fmt::Write as _;
 
@@ -8,32 +8,32 @@ use super::table::{GROUPS, NameKind, OLD};
 const HEAD: &str = "\
 # Settings of `kube-vip manager`
 
-<!-- Made from the table in kube-vip-config/src/settings/table. Change it there, then run
+<!-- Generated from kube-vip-config/src/settings/table. Change it there, then run
      KUBE_VIP_WRITE_DOCS=1 cargo test -p kube-vip --test docs -->
 
-These are the flags, variables and file keys of the Go kube-vip, with the same names, defaults and meanings. What differs on purpose is in [kubernetes.md](kubernetes.md#migrating-from-the-go-program). Hosts without Kubernetes have [another file](hosts.md#the-configuration-file).
+These are the flags, variables and file keys of Go kube-vip, with the same names, defaults and meanings. Intentional differences are in [Migration](migration.md#migrating-from-go-kube-vip). Hosts without Kubernetes have [another file](hosts.md#the-configuration-file).
 
-`kube-vip check` shows what holds and who says so, and starts nothing.
+`kube-vip check` prints the effective settings and their sources.
 
-* A variable counts more than its flag, a flag more than the file (`--config-file`), the file more than the default. An empty variable is as if it were not there.
-* Switches are `--arp` or `--arp=true`, never `--arp true`. True and false are also `1`, `t`, `T`, `TRUE`, `True` and `0`, `f`, `F`, `FALSE`, `False`.
-* Names of variables are as they are written here; keys in the file may have any case.
-* What says more about another setting does nothing while that one is off.
+* Precedence: variable, flag, file (`--config-file`), default. An empty variable is ignored.
+* Boolean flags are `--arp` or `--arp=true`, never `--arp true`. True and false are also `1`, `t`, `T`, `TRUE`, `True` and `0`, `f`, `F`, `FALSE`, `False`.
+* Variable names are case-sensitive; file keys are not.
+* Options of a disabled feature are ignored.
 ";
 
-/// The whole page.
+/// Renders the settings page as Markdown.
 pub fn page() -> String {
     let mut page = HEAD.to_owned();
     for group in &GROUPS {
         let _ = write!(page, "\n## {}\n\n{}\n\n", group.title, group.about);
         page +=
-            "| flag | variable | key in the file | default | meaning |\n|---|---|---|---|---|\n";
+            "| flag | variable | file key | default | meaning |\n|---|---|---|---|---|\n";
         for setting in group.settings {
             page += &row(setting);
         }
     }
-    page += "\n## Names of the past\n\nAccepted, with a line in the log that says why they do \
-             nothing.\n\n| flags, variables and keys | why |\n|---|---|\n";
+    page += "\n## Obsolete settings\n\nAccepted but ignored; the reason is logged.\n\n| flags, \
+     variables and keys | reason |\n|---|---|\n";
     let mut reasons: Vec<&str> = OLD.iter().map(|old| old.why).collect();
     reasons.dedup();
     for why in reasons {

@@ -1,4 +1,4 @@
-//! The settings of `kube-vip manager`: the flags, variables and file keys of the old program.
+//! The settings of `kube-vip manager`: Go-compatible flags, variables and file keys.
 //!
 //! ```text
 //! flags, variables, file ──resolve()──> Settings ──manager()──> Manager, for the agent
@@ -6,10 +6,8 @@
 //!                           table       `check`, manifests, docs/settings.md
 //! ```
 //!
-//! The configuration of hosts without Kubernetes is another one, in `file`.
-//!
-//! The two have separate readers because these settings are a flat list of names with fixed meanings, and the file
-//! is a tree.
+//! Hosts without Kubernetes use [`crate::file`](mod@crate::file) instead. It has a separate reader because its format
+//! is a tree, while these settings are a flat list.
 
 mod arguments;
 mod file;
@@ -37,8 +35,7 @@ pub use routers::{OtherFamily, router_address, routers, system};
 pub use setting::{Empty, Group, Kind, Setting, State};
 pub use table::{GROUPS, NameKind, OLD, Old, all};
 
-/// Reads everything that says something: these flags, this process's environment and the file that
-/// either names.
+/// Loads settings from the flags, the environment and the configuration file, if one is named.
 pub fn load(flags: &Flags) -> Settings {
     let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
     let variables: Words = std::env::vars_os().map(|(name, it)| (text(name), text(it))).collect();

@@ -1,6 +1,6 @@
-//! From what is said in several places to one value for each setting.
+//! Resolves each setting to one value.
 //!
-//! A variable counts more than a flag, a flag more than the file, the file more than the default.
+//! Precedence: environment variable, flag, file, default.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,39 +10,34 @@ use super::setting::{Empty, Kind, Setting};
 use super::table::{self, NameKind, OLD};
 use crate::text::{nearest, quote, words};
 
-/// Names with their texts, in the order in which they were written. Flags are without dashes.
+/// Name and value pairs in input order. Flag names have no dashes.
 pub type Words = Vec<(String, String)>;
 
-/// Who says a value.
+/// The source of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Nobody.
     Default,
     /// A line of the configuration file.
     File(String),
-    /// A flag.
     Flag(&'static str),
-    /// A variable.
     Variable(&'static str),
 }
 
 /// The value of a setting.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// The setting.
     pub setting: &'static Setting,
-    /// What holds, in one way of writing: `true` for `T`.
+    /// The normalised value, such as `true` for `T`.
     pub text: String,
-    /// Who says so.
     pub origin: Origin,
 }
 
-/// Something that is wrong, and the way out.
+/// A validation error in the settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where it is said: a flag, a variable, a line of the file.
+    /// The flag, variable or file line that caused the error.
     pub place: String,
-    /// What is wrong with which value, and what to do.
+    /// The error and its remedy.
     pub message: String,
 }
 
@@ -50,13 +45,13 @@ pub struct Problem {
 #[derive(Clone, Debug)]
 pub struct Settings {
     values: Vec<Value>,
-    /// One line for each word that does nothing.
+    /// Warnings about ignored input.
     pub notices: Vec<String>,
-    /// Everything that is wrong. A value that is wrong is replaced by the default.
+    /// Validation errors. Invalid values are replaced by their defaults.
     pub problems: Vec<Problem>,
 }
 
-/// Gives each setting its value.
+/// Merges flags, variables and the file by precedence.
 pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Settings {
     let variables = &without_repeated_names(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
@@ -79,7 +74,7 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     settings.derive_dhcp_mode();
     settings.notices.extend(old_names(flags, variables));
     settings.notices.extend(mistyped(variables));
-    settings.notices.extend(said_twice(flags));
+    settings.notices.extend(repeated_flags(flags));
     if let Some(file) = file {
         settings.notices.extend_from_slice(file.notices());
         settings.problems.extend_from_slice(file.problems());
@@ -87,8 +82,8 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     settings
 }
 
-/// Manifests of the Go program have `vip_loseleadership` twice: the second one is the number of
-/// seconds. What a container gets is the last of them, or both.
+/// Go kube-vip's manifests set `vip_loseleadership` twice, the second time to the timeout. The container receives the
+/// last value or both; this splits them into two settings.
 fn without_repeated_names(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
     let seconds = |(name, text): &&(String, String)| {
@@ -101,7 +96,7 @@ fn without_repeated_names(variables: &Words) -> Words {
     others
 }
 
-/// The first that has this name, as `getenv` finds it.
+/// The first value with this name, like `getenv`.
 fn find<'a>(words: &'a Words, name: &str) -> Option<&'a str> {
     words.iter().find(|(known, _)| known == name).map(|(_, text)| text.as_str())
 }
@@ -111,14 +106,14 @@ fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
     let mut said = flags.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str());
     let text = match setting.kind {
         Kind::List => Some(said.collect::<Vec<_>>().join(",")),
-        // The last one counts, as in Go.
+        // The last occurrence wins, as in Go.
         _ => said.next_back().map(ToOwned::to_owned),
     };
     let text = text.filter(|text| !text.is_empty() || setting.empty != Empty::Unset)?;
     Some((text, Origin::Flag(name)))
 }
 
-/// The text in the one way in which it is shown and read on, or what is wrong with it.
+/// Validates and normalises a value.
 fn canonical(kind: Kind, text: &str) -> Result<String, String> {
     let text = text.trim();
     let shown = quote(text);
@@ -127,35 +122,35 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
         Kind::List => Ok(words::list(text).collect::<Vec<_>>().join(",")),
         Kind::Bool => match words::boolean(text) {
             Some(value) => Ok(value.to_string()),
-            None => Err(format!("{shown} is not true or false")),
+            None => Err(format!("{shown} is invalid: expected true or false")),
         },
-        Kind::Number(least, most) => match text.parse::<i64>() {
-            Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
-            _ if least < 0 => Err(format!("{shown} is not a whole number")),
-            _ if most >= i32::MAX.into() => {
-                Err(format!("{shown} is not a whole number from {least} up"))
+        Kind::Number(min, max) => match text.parse::<i64>() {
+            Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+            _ if min < 0 => Err(format!("{shown} is invalid: expected an integer")),
+            _ if max >= i32::MAX.into() => {
+                Err(format!("{shown} is invalid: expected an integer of at least {min}"))
             }
-            _ => Err(format!("{shown} is not a whole number from {least} to {most}")),
+            _ => Err(format!("{shown} is invalid: expected an integer from {min} to {max}")),
         },
         Kind::Word(words) => match words.iter().find(|word| word.eq_ignore_ascii_case(text)) {
             Some(word) => Ok((*word).to_owned()),
-            None => Err(format!("{shown} is none of {}", words.join(", "))),
+            None => Err(format!("{shown} is invalid: expected one of {}", words.join(", "))),
         },
         Kind::Duration => match words::milliseconds(text) {
             Some(_) => Ok(text.to_owned()),
-            None => Err(format!("{shown} is not a time; write one like 300ms or 1.5s")),
+            None => Err(format!("{shown} is invalid: expected a duration, e.g. 300ms or 1.5s")),
         },
         Kind::Object if text.is_empty() => Ok(String::new()),
         Kind::Object => match serde_json::from_str::<BTreeMap<String, String>>(text) {
             Ok(_) => Ok(text.to_owned()),
             Err(error) => Err(format!(
-                "{shown} is not a JSON object of texts, like {{\"team\": \"network\"}}: {error}"
+                "{shown} is invalid: expected a JSON string map, like {{\"team\": \"network\"}}: {error}"
             )),
         },
     }
 }
 
-/// A line for each name of the past.
+/// A warning for each obsolete flag or variable that is set.
 fn old_names(flags: &Words, variables: &Words) -> Vec<String> {
     let said = |words: &Words, name| find(words, name).is_some_and(|text| !text.is_empty());
     let line = |old: &table::Old| match old.place {
@@ -170,8 +165,8 @@ fn old_names(flags: &Words, variables: &Words) -> Vec<String> {
     OLD.iter().filter_map(line).collect()
 }
 
-/// A line for each flag that says two things and can only mean one.
-fn said_twice(flags: &Words) -> Vec<String> {
+/// A warning for each single-valued flag that is repeated with different values.
+fn repeated_flags(flags: &Words) -> Vec<String> {
     let line = |setting: &Setting| {
         let name = setting.flag.filter(|_| setting.kind != Kind::List)?;
         let said = flags.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str());
@@ -180,13 +175,13 @@ fn said_twice(flags: &Words) -> Vec<String> {
         let all = || said.iter().map(|text| quote(text)).collect::<Vec<_>>().join(", ");
         let differs = said.iter().any(|text| text != last);
         differs.then(|| {
-            format!("--{name}: is there {} times ({}); the last one counts", said.len(), all())
+            format!("--{name}: given {} times ({}); using the last value", said.len(), all())
         })
     };
     table::all().filter_map(line).collect()
 }
 
-/// A line for each variable that looks like one of ours and is none.
+/// A warning for each unknown variable with a kube-vip prefix.
 fn mistyped(variables: &Words) -> Vec<String> {
     let old = OLD.iter().filter(|old| old.place == NameKind::Variable).map(|old| old.name);
     let all = table::all().flat_map(|it| it.variable.iter().chain(it.also)).copied();
@@ -199,11 +194,11 @@ fn mistyped(variables: &Words) -> Vec<String> {
         }
         let hint = match nearest(name, &known) {
             Some(meant) => format!("did you mean {meant}?"),
-            // Others have load balancers too.
+            // Other software also uses prefixes such as `lb_`.
             None if !name.starts_with("vip_") => return None,
-            None => "`kube-vip check --all` lists those there are".to_owned(),
+            None => "`kube-vip check --all` lists all settings".to_owned(),
         };
-        Some(format!("{name}: there is no such variable; {hint}"))
+        Some(format!("{name}: unknown variable; {hint}"))
     };
     variables.iter().filter_map(line).collect()
 }
@@ -222,14 +217,14 @@ impl Settings {
         {
             if found.0 != setting.default {
                 let name = setting.name;
-                self.notices.push(format!("{name}: is read only where {gate} is set too"));
+                self.notices.push(format!("{name}: ignored unless {gate} is also set"));
             }
             return None;
         }
         Some(found)
     }
 
-    /// Without a word about it, DHCP is for the family that names are looked up in.
+    /// Defaults `dhcp_mode` to `dns_mode`.
     fn derive_dhcp_mode(&mut self) {
         let family = self.text("dns_mode").to_owned();
         if let Some(value) = self.values.iter_mut().find(|it| it.setting.name == "dhcp_mode")
@@ -254,17 +249,16 @@ impl Settings {
         value.unwrap_or_else(|| panic!("no setting {name}"))
     }
 
-    /// Its text.
     pub fn text(&self, name: &str) -> &str {
         &self.value(name).text
     }
 
-    /// Whether a switch is on.
+    /// Whether a boolean setting is true.
     pub fn is_on(&self, name: &str) -> bool {
         self.text(name) == "true"
     }
 
-    /// A number. Bounds of the table hold.
+    /// A numeric setting, already checked against the table's bounds.
     pub fn number<T: TryFrom<i64> + Default>(&self, name: &str) -> T {
         let number = self.text(name).parse::<i64>().ok();
         number.and_then(|number| T::try_from(number).ok()).unwrap_or_default()
@@ -272,12 +266,12 @@ impl Settings {
 }
 
 impl Value {
-    /// Whether somebody says something else than what would hold anyway.
+    /// Whether the setting was explicitly set to a non-default value.
     pub fn is_changed(&self) -> bool {
         self.origin != Origin::Default && self.text != self.setting.default
     }
 
-    /// Who says it, for people who know its name.
+    /// The value's source, for display next to the setting's name.
     pub fn source(&self) -> String {
         match self.origin {
             Origin::Variable(name) if name == self.setting.name => "environment".to_owned(),
@@ -286,7 +280,7 @@ impl Value {
         }
     }
 
-    /// Where it is said, for messages; where nobody does, its name.
+    /// The flag, variable or file line to name in messages; the setting's name if it is unset.
     pub fn place(&self) -> String {
         match &self.origin {
             Origin::Default => self.setting.name.to_owned(),

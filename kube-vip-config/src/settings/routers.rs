@@ -1,6 +1,6 @@
 //! `bgp_peers`: routers as `ADDRESS:AS:PASSWORD:MULTIHOP:PORT:OPTIONS:BFD`.
 //!
-//! No message shows the third field, nor a later one that could be the rest of a password with a colon in it.
+//! Error messages never show the password, nor a later field that could be part of a password containing a colon.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -26,17 +26,17 @@ const OPTIONS: [&str; 9] = [
     "ttl",
 ];
 
-/// How the next hop of the family that a session does not run over is chosen.
+/// MP-BGP next hop selection for the IP family that the session does not use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OtherFamily {
-    /// It is one of the addresses below; otherwise an address of the session's interface.
+    /// Use `v4` and `v6` instead of an address of the session's interface.
     pub(super) fixed: bool,
     pub(super) v4: Option<Ipv4Addr>,
     pub(super) v6: Option<Ipv6Addr>,
 }
 
 impl OtherFamily {
-    /// Takes one of the three `mpbgp_` settings.
+    /// Applies one of the three `mpbgp_` settings.
     pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match (key, text.to_ascii_lowercase().as_str()) {
             (_, "") => {}
@@ -48,7 +48,7 @@ impl OtherFamily {
             (_, "auto_sourceip" | "auto_sourceif") => self.fixed = false,
             _ => {
                 return Err(format!(
-                    "{} is not fixed, auto_sourceip or auto_sourceif",
+                    "{} is invalid: expected fixed, auto_sourceip or auto_sourceif",
                     quote(text)
                 ));
             }
@@ -66,10 +66,10 @@ impl OtherFamily {
     }
 }
 
-/// The routers of a list with commas or line ends between them; `usual` holds where an entry says nothing else.
+/// Parses BGP peers separated by commas or newlines; `usual` is the default next hop selection.
 ///
 /// # Errors
-/// A line for each entry that is wrong, which names the field.
+/// One message per invalid entry, naming the field.
 pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
     let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
     let lines = lines.filter(|line| !line.trim().starts_with('#'));
@@ -79,7 +79,7 @@ pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String
         match router(entry, usual) {
             Ok(new) if is_twice(&new) => {
                 problems.push(format!(
-                    "router {}: {} is there twice; write it once",
+                    "router {}: {} is listed twice; remove one",
                     index + 1,
                     new.address
                 ));
@@ -93,20 +93,20 @@ pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String
 
 fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
-    // Go's v0.9 and v1.0 have the options behind a slash, and no port before them.
+    // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
     let (rest, slashed) =
         rest.find("/mpbgp_").map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
     let mut fields = rest.splitn(5, ':');
     let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
     let remote_as = match (asn.trim(), &address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => None,
-        ("", RouterAddress::Numbered(_)) => return Err(format!("the AS is missing; write {FORM}")),
+        ("", RouterAddress::Numbered(_)) => return Err(format!("the AS is missing; expected {FORM}")),
         (asn, _) => Some(system(asn).map_err(|why| format!("AS: {why}"))?),
     };
     let mut router = Router::new(address, remote_as);
     router.password = Password::new(password.as_bytes())?;
     if !multihop.trim().is_empty() {
-        let why = "MULTIHOP is not true or false; a password cannot contain a colon";
+        let why = "MULTIHOP is invalid: expected true or false; a password cannot contain a colon";
         router.ttl = words::boolean(multihop.trim()).ok_or(why)?.then_some(Router::MULTIHOP_TTL);
     }
     if !port.trim().is_empty() {
@@ -125,12 +125,12 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     }
     router.bfd = bfd(timers).map_err(|why| format!("BFD: {why}"))?;
     if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
-        return Err("passive: an unnumbered router is found by this host, which dials".to_owned());
+        return Err("passive: not supported for unnumbered peers".to_owned());
     }
     Ok(other.apply(router))
 }
 
-/// The first field, and what follows its colon.
+/// Splits an entry into its address and the remaining fields.
 fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
     if let Some(rest) = entry.strip_prefix('[') {
         let (address, rest) = rest.split_once(']').ok_or("the address has no closing ]")?;
@@ -143,7 +143,7 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
     if first.trim().eq_ignore_ascii_case("unnumbered") {
         let (interface, rest) = rest.split_once(':').unwrap_or((rest, ""));
         return match interface.trim() {
-            "" => Err("the interface is missing; write unnumbered:eth1".to_owned()),
+            "" => Err("the interface is missing; use e.g. unnumbered:eth1".to_owned()),
             name => Ok((RouterAddress::Unnumbered(name.to_owned()), rest)),
         };
     }
@@ -153,26 +153,20 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
     Ok((RouterAddress::Numbered(router_address(first)?), rest))
 }
 
-/// The address of a numbered router.
-///
-/// # Errors
-/// It is none.
+/// Parses a BGP peer's unicast IP address.
 pub fn router_address(text: &str) -> Result<IpAddr, String> {
     let address =
         parse::<IpAddr>(text.trim().trim_matches(['[', ']']), "an IP address")?.to_canonical();
     if address.is_unspecified() || address.is_multicast() {
-        return Err(format!("{address} is not the address of one router"));
+        return Err(format!("{address} is invalid: expected a unicast address"));
     }
     if address.is_ipv6() && is_link_local(address) {
-        return Err(format!("{address} is link-local; write unnumbered:INTERFACE in bgp_peers"));
+        return Err(format!("{address} is link-local; use unnumbered:INTERFACE in bgp_peers"));
     }
     Ok(address)
 }
 
-/// The number of an autonomous system.
-///
-/// # Errors
-/// It is none.
+/// Parses a non-zero AS number.
 pub fn system(text: &str) -> Result<u32, String> {
     within(text, 1, u32::MAX)
 }
@@ -198,10 +192,10 @@ fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Res
         return set().map_err(|why: String| format!("{key}: {why}"));
     }
     let hint = nearest(&key, &OPTIONS).map_or_else(
-        || format!("known: {}", OPTIONS.join(", ")),
+        || format!("expected one of {}", OPTIONS.join(", ")),
         |meant| format!("did you mean {meant}?"),
     );
-    Err(format!("there is no option {}; {hint}", quote(written.trim())))
+    Err(format!("unknown option {}; {hint}", quote(written.trim())))
 }
 
 fn term(text: &str) -> Result<LabelTerm, String> {
@@ -213,18 +207,18 @@ fn term(text: &str) -> Result<LabelTerm, String> {
     };
     let fits = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(fits) {
-        return Err(format!("{} is not key, !key, key=value or key!=value", quote(text)));
+        return Err(format!("{} is invalid: expected key, !key, key=value or key!=value", quote(text)));
     }
     Ok(LabelTerm { key: key.to_owned(), value: value.map(str::to_owned), negated })
 }
 
-/// `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER`, with milliseconds.
+/// Parses `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER`; intervals are in milliseconds.
 fn bfd(text: &str) -> Result<Option<Timers>, String> {
     let fields: Vec<&str> = text.split(';').map(str::trim).collect();
     let (enable, receive, transmit, multiplier) = match fields[..] {
         [enable] => (enable, "", "", ""),
         [enable, receive, transmit, multiplier] => (enable, receive, transmit, multiplier),
-        _ => return Err(format!("{} is not four fields, like true;300;300;3", quote(text))),
+        _ => return Err(format!("{} is invalid: expected four fields, like true;300;300;3", quote(text))),
     };
     if enable.is_empty() || !switch(enable)? {
         return Ok(None);
@@ -247,16 +241,16 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
 }
 
 fn switch(text: &str) -> Result<bool, String> {
-    words::boolean(text).ok_or_else(|| format!("{} is not true or false", quote(text)))
+    words::boolean(text).ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
 }
 
-fn within(text: &str, least: u32, most: u32) -> Result<u32, String> {
-    let number = text.trim().parse().ok().filter(|number| (least..=most).contains(number));
-    number.ok_or_else(|| format!("{} is not a number from {least} to {most}", quote(text)))
+fn within(text: &str, min: u32, max: u32) -> Result<u32, String> {
+    let number = text.trim().parse().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("{} is invalid: expected an integer from {min} to {max}", quote(text)))
 }
 
 pub(super) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, String> {
-    text.trim().parse().map_err(|_| format!("{} is not {what}", quote(text)))
+    text.trim().parse().map_err(|_| format!("{} is invalid: expected {what}", quote(text)))
 }
 
 #[cfg(test)]
@@ -338,32 +332,32 @@ mod tests {
         let long = format!("10.0.0.1:1:{}", "hush".repeat(21));
         for (text, expected) in [
             ("10.0.0.1", "the AS is missing"),
-            ("router:1:hush", "\"router\" is not an IP address"),
+            ("router:1:hush", "\"router\" is invalid: expected an IP address"),
             ("fd00::1:1:hush", "an IPv6 address needs brackets"),
             ("[fd00::1:1:hush", "the address has no closing ]"),
             ("[fe80::1]:1", "fe80::1 is link-local"),
-            ("0.0.0.0:1", "0.0.0.0 is not the address of one router"),
+            ("0.0.0.0:1", "0.0.0.0 is invalid: expected a unicast address"),
             ("unnumbered", "the interface is missing"),
-            ("10.0.0.1:0:hush", "AS: \"0\" is not a number from 1 to 4294967295"),
+            ("10.0.0.1:0:hush", "AS: \"0\" is invalid: expected an integer from 1 to 4294967295"),
             (&long, "the password has 84 bytes"),
-            ("10.0.0.1:1:hush:hush", "MULTIHOP is not true or false"),
-            ("10.0.0.1:1:hush::65536", "PORT: \"65536\" is not a number"),
+            ("10.0.0.1:1:hush:hush", "MULTIHOP is invalid: expected true or false"),
+            ("10.0.0.1:1:hush::65536", "PORT: \"65536\" is invalid: expected an integer"),
             (
                 "10.0.0.1:1:hush:::comunities=1:1",
-                "there is no option \"comunities\"; did you mean communities?",
+                "unknown option \"comunities\"; did you mean communities?",
             ),
             (
                 "10.0.0.1:1:hush:::communities=1:65536",
-                "communities: \"1:65536\" is not a community",
+                "communities: invalid BGP community \"1:65536\"",
             ),
-            ("10.0.0.1:1:hush:::mpbgp_nexthop=self", "mpbgp_nexthop: \"self\" is not fixed"),
-            ("10.0.0.1:1:hush:::mpbgp_ipv4=::1", "mpbgp_ipv4: \"::1\" is not an IPv4 address"),
-            ("10.0.0.1:1:hush:::nodes=(a)", "nodes: \"(a)\" is not key"),
-            ("10.0.0.1:1:hush::::true;300", "BFD: \"true;300\" is not four fields"),
-            ("10.0.0.1:1:hush::::true;1;;", "BFD: receive interval: \"1\" is not a number from 10"),
+            ("10.0.0.1:1:hush:::mpbgp_nexthop=self", "mpbgp_nexthop: \"self\" is invalid: expected fixed"),
+            ("10.0.0.1:1:hush:::mpbgp_ipv4=::1", "mpbgp_ipv4: \"::1\" is invalid: expected an IPv4 address"),
+            ("10.0.0.1:1:hush:::nodes=(a)", "nodes: \"(a)\" is invalid: expected key"),
+            ("10.0.0.1:1:hush::::true;300", "BFD: \"true;300\" is invalid: expected four fields"),
+            ("10.0.0.1:1:hush::::true;1;;", "BFD: receive interval: \"1\" is invalid: expected an integer from 10"),
             ("10.0.0.1:1:hush::::true;;;0", "BFD: multiplier: \"0\""),
-            ("unnumbered:eth1:::::passive=true", "passive: an unnumbered router"),
-            ("10.0.0.9:2", "10.0.0.9 is there twice"),
+            ("unnumbered:eth1:::::passive=true", "passive: not supported"),
+            ("10.0.0.9:2", "10.0.0.9 is listed twice"),
         ] {
             let problems =
                 routers(&format!("10.0.0.9:1,{text}"), OtherFamily::default()).unwrap_err();

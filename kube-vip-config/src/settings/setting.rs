@@ -1,93 +1,85 @@
-//! One row of the table of settings, and the words it is written with.
+//! The row type of the settings table, and its builder functions.
 
-/// A setting of `kube-vip manager`: everything that is known about it.
+/// The definition of a `kube-vip manager` setting.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// What it is called here: its variable, or for the few that have none its flag.
+    /// The variable name, or the flag name if there is no variable.
     pub name: &'static str,
     /// The flag, without the dashes.
     pub flag: Option<&'static str>,
-    /// The same in one letter.
+    /// The one-letter flag.
     pub short: Option<char>,
     /// The environment variable.
     pub variable: Option<&'static str>,
-    /// Other names of the variable; the first one counts.
+    /// Aliases of the variable, in order of precedence.
     pub also: &'static [&'static str],
-    /// The key in the configuration file, with dots between levels. Case does not matter there.
+    /// The dotted, case-insensitive key in the configuration file.
     pub key: Option<&'static str>,
-    /// What its text must look like.
     pub kind: Kind,
-    /// What holds where nothing is said.
     pub default: &'static str,
-    /// What it does, in one sentence without a full stop.
+    /// Help text, without a full stop.
     pub does: &'static str,
-    /// What has changed about it over the versions of the Go program.
+    /// A note on differences between Go kube-vip versions.
     pub history: Option<&'static str>,
-    /// What has become of it here.
     pub state: State,
-    /// When a text without any letter says something.
     pub empty: Empty,
-    /// Its variable is read only where this other one is set too.
+    /// Another variable that must be set for this setting's variable to be read.
     pub gate: Option<&'static str>,
-    /// Nobody but the agent is to see its value.
+    /// Redact the value in output.
     pub secret: bool,
 }
 
-/// What a setting's text must look like.
+/// The type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// True or false, in the words of Go's `ParseBool`.
+    /// A boolean in the syntax of Go's `ParseBool`.
     Bool,
-    /// Anything.
     Text,
-    /// Words with commas between; a flag may be there several times.
+    /// A comma-separated list; the flag may be repeated.
     List,
-    /// A whole number within these bounds.
+    /// An integer within inclusive bounds.
     Number(i64, i64),
     /// One of these words.
     Word(&'static [&'static str]),
-    /// A time in Go's form, like `300ms`.
+    /// A Go duration, such as `300ms`.
     Duration,
-    /// A JSON object of texts.
+    /// A JSON object with string values.
     Object,
 }
 
-/// What has become of a setting here.
+/// Whether a setting is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It does what it says.
     Works,
-    /// It says more about another setting, and is as far as that one; without it, it does nothing.
+    /// An option of the named setting, ignored while that is off.
     Of(&'static str),
-    /// This will not exist. Whoever asks for it is told what replaces it, and nothing is started.
+    /// Unsupported: enabling it fails startup with this message.
     Replaced(&'static str),
-    /// It is accepted and does nothing, now or ever, for this reason.
+    /// Accepted but ignored, for the given reason.
     Needless(&'static str),
 }
 
-/// When a text without any letter says something, instead of being as if it were not there.
+/// How an empty value is treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Empty {
-    /// Never.
+    /// Treated as unset.
     Unset,
-    /// Where a flag or the file says it.
+    /// A valid value in a flag or the file, but unset in a variable.
     ButForVariable,
-    /// Wherever it is said.
+    /// A valid value from any source.
     Counts,
 }
 
-/// The settings of one purpose.
+/// A section of related settings in the help and documentation.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
-    /// The purpose, as a heading.
     pub title: &'static str,
-    /// One or two sentences for who has never seen them.
+    /// The section's introduction on the settings page.
     pub about: &'static str,
-    /// The settings in the order in which they are shown.
     pub settings: &'static [Setting],
 }
 
-/// A row to begin with: a variable that does something.
+/// Defines a setting with an environment variable of the same name.
 pub(super) const fn setting(name: &'static str, kind: Kind, default: &'static str) -> Setting {
     Setting {
         name,
@@ -107,17 +99,17 @@ pub(super) const fn setting(name: &'static str, kind: Kind, default: &'static st
     }
 }
 
-/// A switch that is off unless said.
+/// A boolean setting that defaults to false.
 pub(super) const fn switch(name: &'static str) -> Setting {
     setting(name, Kind::Bool, "false")
 }
 
-/// A text that is empty unless said.
+/// A string setting that defaults to empty.
 pub(super) const fn text(name: &'static str) -> Setting {
     setting(name, Kind::Text, "")
 }
 
-/// A whole number from 0 up to what Go's `int32` holds.
+/// An integer setting from 0 to `i32::MAX`.
 pub(super) const fn number(name: &'static str, default: &'static str) -> Setting {
     setting(name, Kind::Number(0, i32::MAX as i64), default)
 }
@@ -177,7 +169,7 @@ impl Setting {
         self
     }
 
-    /// Its variable is read only where `svc_enable` is set too.
+    /// Reads the variable only if `svc_enable` is also set.
     pub(super) const fn service(mut self) -> Self {
         self.gate = Some("svc_enable");
         self.of("svc_enable")

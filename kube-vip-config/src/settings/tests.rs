@@ -1,4 +1,4 @@
-//! The table is the test's list too: each setting is given in each way it can be given.
+//! Table-driven tests of every setting from every source.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,11 +19,11 @@ fn said(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(ToString::to_string).collect()
 }
 
-/// Three values that are fit for a setting, different from one another and from the default.
+/// Three valid values for a setting, distinct from each other and the default where possible.
 fn samples(setting: &Setting) -> [String; 3] {
     let texts = |texts: [&str; 3]| texts.map(ToOwned::to_owned);
     match setting.kind {
-        // There are only two.
+        // Booleans have only two values, so alternate.
         Kind::Bool => {
             let other = (setting.default == "false").to_string();
             [other.clone(), setting.default.to_owned(), other]
@@ -39,7 +39,7 @@ fn samples(setting: &Setting) -> [String; 3] {
     }
 }
 
-/// The key with its value as a file of one line.
+/// A one-line file that sets the setting; `None` if it has no file key.
 fn file(setting: &Setting, text: &str) -> Option<File> {
     let keys: Vec<&str> = setting.key?.split('.').collect();
     let text = format!("{}: {text}{}", keys.join(": {"), "}".repeat(keys.len() - 1));
@@ -77,7 +77,7 @@ fn each_setting_is_read_from_each_place_and_the_nearer_one_counts() {
             variables.push(((*name).to_owned(), by_variable.clone()));
             let origin = check(&flags, &variables, file.as_ref(), &by_variable);
             assert_eq!(origin, Origin::Variable(name));
-            // Old ones are read by their other names too.
+            // An empty variable is ignored unless the setting allows it.
             variables.last_mut().unwrap().1.clear();
             let empty = resolve(&flags, &variables, file.as_ref());
             let counts = setting.empty == Empty::Counts;
@@ -105,7 +105,7 @@ fn each_name_stands_for_one_thing() {
 
     for setting in all() {
         assert!(!setting.does.is_empty() && !setting.does.ends_with('.'), "{setting:?}");
-        // They name others that exist; a name that does not would panic here.
+        // Panics if a row refers to an unknown setting.
         let settings = variables(&[]);
         if let State::Of(other) = setting.state {
             settings.value(other);
@@ -122,14 +122,14 @@ fn words_that_fit_no_setting_are_named_all_at_once() {
     let settings = resolve(&flags, &given, Some(&file));
     let problems = said(&settings.problems).join("\n");
     for expected in [
-        "--port: \"0\" is not a whole number from 1 to 65535",
-        "--dnsMode: \"both\" is none of first, ipv4, ipv6, dual",
-        "--arp: \"maybe\" is not true or false",
-        "vip_leaseduration: \"15s\" is not a whole number",
-        "vip_leaseannotations: \"{\" is not a JSON object of texts",
-        "f.yaml, line 1: enableBGP: \"perhaps\" is not true or false",
+        "--port: \"0\" is invalid: expected an integer from 1 to 65535",
+        "--dnsMode: \"both\" is invalid: expected one of first, ipv4, ipv6, dual",
+        "--arp: \"maybe\" is invalid: expected true or false",
+        "vip_leaseduration: \"15s\" is invalid: expected an integer",
+        "vip_leaseannotations: \"{\" is invalid: expected a JSON string map",
+        "f.yaml, line 1: enableBGP: \"perhaps\" is invalid: expected true or false",
         "f.yaml, line 2: healthCheckPort: ",
-        "f.yaml, line 3: port: a list stands where a single value belongs",
+        "f.yaml, line 3: port: expected a single value, found a list",
     ] {
         assert!(problems.contains(expected), "{expected}\n{problems}");
     }
@@ -146,7 +146,7 @@ fn a_repeated_flag_counts_by_its_last_and_a_list_by_all() {
 
 #[test]
 fn a_switch_that_is_there_twice_says_its_seconds_by_the_second() {
-    // What the old generator wrote, as one container runtime or the other hands it on.
+    // Container runtimes pass on either both of Go kube-vip's duplicate variables or the last.
     for given in [
         &[("vip_loseleadership", "true"), ("vip_loseleadership", "45")][..],
         &[("vip_loseleadership", "45")],
@@ -166,7 +166,7 @@ fn a_switch_that_is_there_twice_says_its_seconds_by_the_second() {
 fn variables_of_services_need_the_switch_beside_them() {
     let alone = variables(&[("svc_election", "true")]);
     assert!(!alone.is_on("svc_election"));
-    assert_eq!(alone.notices, ["svc_election: is read only where svc_enable is set too"]);
+    assert_eq!(alone.notices, ["svc_election: ignored unless svc_enable is also set"]);
     let both = variables(&[("svc_election", "true"), ("svc_enable", "false")]);
     assert!(both.is_on("svc_election"));
 }
@@ -209,14 +209,14 @@ fn slips_of_the_pen_are_pointed_out() {
     let given = [("vip_adress", "10.0.0.1"), ("vip_secret", "x"), ("lb_custom_thing", "x")];
     assert_eq!(
         variables(&given).notices,
-        ["vip_adress: there is no such variable; did you mean vip_address?"]
+        ["vip_adress: unknown variable; did you mean vip_address?"]
     );
     let file = File::parse("f.yaml", "enableARPP: true\nqqqqqqqq: 1\n");
     assert_eq!(
         resolve(&Words::new(), &Words::new(), Some(&file)).notices,
         [
-            "f.yaml, line 1: there is no key \"enableARPP\"; did you mean enableARP?",
-            "f.yaml, line 2: there is no key \"qqqqqqqq\"",
+            "f.yaml, line 1: unknown key \"enableARPP\"; did you mean enableARP?",
+            "f.yaml, line 2: unknown key \"qqqqqqqq\"",
         ]
     );
 }
@@ -244,7 +244,7 @@ address: 10.0.0.1
         assert!(settings.is_on("vip_arp"));
         assert_eq!(settings.text("address"), "10.0.0.1");
     }
-    // The old program had the default count more than this.
+    // In Go kube-vip, the default overrode the file here.
     assert_eq!(settings[1].text("vip_leaseduration"), "20");
 }
 
@@ -261,14 +261,14 @@ fn a_variable_names_the_file_too() {
 #[test]
 fn a_file_that_cannot_be_read_is_named() {
     for (path, expected) in [
-        ("/nowhere/f.yaml", "/nowhere/f.yaml: cannot be read: No such file"),
-        ("/etc/hosts", "/etc/hosts: its name must end in .yaml, .yml or .json"),
+        ("/nowhere/f.yaml", "/nowhere/f.yaml: failed to read: No such file"),
+        ("/etc/hosts", "/etc/hosts: the file name must end in .yaml, .yml or .json"),
     ] {
         let settings = resolve(&Words::new(), &Words::new(), Some(&File::read(path.as_ref())));
         let [problem] = &said(&settings.problems)[..] else { panic!("{path}") };
         assert!(problem.starts_with(expected), "{problem}");
     }
-    for (text, expected) in [("a: [", "f, line 1: "), ("- a", "f: there are no keys")] {
+    for (text, expected) in [("a: [", "f, line 1: "), ("- a", "f: expected a map")] {
         let settings = resolve(&Words::new(), &Words::new(), Some(&File::parse("f", text)));
         let [problem] = &said(&settings.problems)[..] else { panic!("{text}") };
         assert!(problem.starts_with(expected), "{problem}");
@@ -317,16 +317,16 @@ fn the_agent_gets_types() {
     assert_eq!(manager.announce_interval, Duration::from_secs(3));
     assert_eq!(manager.prometheus_server.map(|it| it.port()), Some(2112));
     assert_eq!(settings.without_effect(), [""; 0]);
-    // Beside an agent for the control plane alone.
+    // Port 10000 is left for a control plane agent on the same node.
     assert_eq!(manager.peer_port, 10001);
 }
 
-const WELL: [(&str, &str); 3] =
+const VALID: [(&str, &str); 3] =
     [("vip_arp", "true"), ("cp_enable", "true"), ("address", "10.0.0.1")];
 
 #[test]
 fn nodes_may_agree_among_themselves() {
-    let mut given = WELL.to_vec();
+    let mut given = VALID.to_vec();
     given.extend([("vip_leaderelectiontype", "raft"), ("vip_peers", "n2:10.0.0.2,n2:[fd00::2]")]);
     let plane = variables(&given).manager().unwrap().control_plane.unwrap();
     let raft = plane.raft().unwrap();
@@ -337,9 +337,9 @@ fn nodes_may_agree_among_themselves() {
     );
     assert_eq!(raft.secret, SecretSource::File("/var/lib/kube-vip/secret".into()));
     for (name, text, expected) in [
-        ("vip_peers", "10.0.0.2", "vip_peers: \"10.0.0.2\" is not a host; write id:address:port"),
-        ("vip_peers", "n2:ten", "vip_peers: \"ten\" is not an IP address"),
-        ("vip_statedir", "here", "vip_statedir: \"here\" is not an absolute path"),
+        ("vip_peers", "10.0.0.2", "vip_peers: \"10.0.0.2\" is invalid: expected id:address:port"),
+        ("vip_peers", "n2:ten", "vip_peers: \"ten\" is invalid: expected an IP address"),
+        ("vip_statedir", "here", "vip_statedir: \"here\" is invalid: expected an absolute path"),
         ("vip_secret", "short", "vip_secret: "),
     ] {
         let mut given = given.clone();
@@ -354,21 +354,21 @@ fn nodes_may_agree_among_themselves() {
 fn etcd_knows_no_nodes() {
     let by_etcd = |more: &[(&str, &str)]| {
         let flags = [&[("leaderElectionType", "etcd")], more].concat();
-        let given = [&WELL[..], &[("lb_enable", "true")]].concat();
+        let given = [&VALID[..], &[("lb_enable", "true")]].concat();
         resolve(&words(&flags), &words(&given), None)
     };
     let settings = by_etcd(&[("etcdEndpoints", "10.0.0.1:2379,https://n2:2379")]);
     let plane = settings.manager().unwrap().control_plane.unwrap();
     let Agreement::Etcd(endpoints) = plane.agreement else { panic!("{:?}", plane.agreement) };
     assert_eq!((endpoints.urls.len(), plane.balancer), (2, None));
-    let expected = "lb_enable: has no effect where nodes agree in etcd, which does not know them";
+    let expected = "lb_enable: has no effect with etcd election, which provides no node list";
     assert_eq!(settings.without_effect(), [expected]);
     let problems = said(&by_etcd(&[("etcdCert", "/c")]).manager().unwrap_err());
     assert_eq!(
         problems,
         [
-            "etcdEndpoints: missing; write where etcd is, like https://10.0.0.1:2379",
-            "--etcdCert: a certificate and its key go together (--etcdKey)",
+            "etcdEndpoints: missing; set the etcd endpoints, e.g. https://10.0.0.1:2379",
+            "--etcdCert: must be set together with --etcdKey",
         ]
     );
 }
@@ -389,20 +389,20 @@ fn a_name_may_stand_for_the_virtual_ip() {
 
 #[test]
 fn what_does_not_fit_together_is_refused() {
-    assert!(variables(&WELL).manager().is_ok());
+    assert!(variables(&VALID).manager().is_ok());
     for (name, text, expected) in [
-        ("vip_arp", "false", "vip_arp: nothing says how the network learns"),
-        ("bgp_enable", "true", "bgp_enable: only one way can be on, and vip_arp is on too"),
-        ("cp_enable", "false", "cp_enable: there is nothing to do"),
+        ("vip_arp", "false", "vip_arp: no announcement mode is enabled"),
+        ("bgp_enable", "true", "bgp_enable: conflicts with vip_arp; enable only one mode"),
+        ("cp_enable", "false", "cp_enable: no feature is enabled"),
         ("address", "", "address: missing"),
         (
             "address",
             "10.0.0.300",
-            "address: \"10.0.0.300\" is neither an IP address nor a DNS name",
+            "address: \"10.0.0.300\" is invalid: expected an IP address or DNS name",
         ),
-        ("address", "0.0.0.0", "address: for an address by DHCP, write a DNS name"),
-        ("address", "10.0.0.1,10.0.0.1", "address: 10.0.0.1 is there twice"),
-        ("vip_subnet", "x", "vip_subnet: \"x\" is not a prefix length"),
+        ("address", "0.0.0.0", "address: to get the VIP by DHCP, use a DNS name"),
+        ("address", "10.0.0.1,10.0.0.1", "address: 10.0.0.1 is listed twice"),
+        ("vip_subnet", "x", "vip_subnet: \"x\" is invalid: expected a prefix length"),
         ("vip_leaseduration", "10", "vip_leaseduration: 10 s must be more than vip_renewdeadline"),
         (
             "vip_renewdeadline",
@@ -410,14 +410,14 @@ fn what_does_not_fit_together_is_refused() {
             "vip_renewdeadline: 2 s must be more than 1.2 × vip_retryperiod",
         ),
         ("vip_retryperiod", "0", "vip_retryperiod: must be at least 1 second"),
-        ("vip_leasename", "a/", "vip_leasename: \"a/\" is not a Lease's name"),
-        ("prometheus_server", "2112", "prometheus_server: \"2112\" is not an address with a port"),
-        ("health_check_port", "80", "health_check_port: 80 is too low; take one from 1024 on"),
-        ("health_check_port", "2112", "health_check_port: is the port of prometheus_server"),
+        ("vip_leasename", "a/", "vip_leasename: \"a/\" is invalid: expected NAME"),
+        ("prometheus_server", "2112", "prometheus_server: \"2112\" is invalid: expected IP:PORT or :PORT"),
+        ("health_check_port", "80", "health_check_port: 80 is too low: the minimum is 1024"),
+        ("health_check_port", "2112", "health_check_port: conflicts with prometheus_server"),
         ("instance_name", "a b", "instance_name: must be up to 243 letters"),
         ("control_plane_health_check_address", "x", "control_plane_health_check_address: \"x\" is"),
     ] {
-        let mut given = WELL.to_vec();
+        let mut given = VALID.to_vec();
         given.retain(|(known, _)| *known != name);
         given.push((name, text));
         let problems = said(&variables(&given).manager().expect_err(name));
@@ -490,8 +490,8 @@ fn words_that_mean_something_else_here_are_pointed_out() {
     assert_eq!(
         variables(&given).without_effect(),
         [
-            "lb_fwdmethod: \"teleport\" is no way known here; the best to each node is taken",
-            "vip_subnet: a virtual IP is always held as /32 or /128",
+            "lb_fwdmethod: \"teleport\" is not a known forwarding method; using auto",
+            "vip_subnet: VIPs are always assigned as /32 or /128",
         ]
     );
 }

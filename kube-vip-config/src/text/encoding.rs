@@ -1,23 +1,22 @@
-//! The bytes of a file as text, however its editor saved them.
+//! Decodes UTF-8 and UTF-16 files.
 
 use std::borrow::Cow;
 
-/// What is no text.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct NotText {
-    /// Of the first byte that is none; lines count from 1.
+pub(crate) struct DecodeError {
+    /// The 1-based line of the first invalid byte.
     pub(crate) line: u64,
-    /// What is wrong, with the way out.
+    /// The error and its remedy.
     pub(crate) message: String,
 }
 
-/// The text of a file in UTF-8, or in UTF-16 with its mark.
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
 pub fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
     text(bytes).ok()
 }
 
-/// UTF-8, or UTF-16 that begins with its mark, as Windows saves it.
-pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
+/// Like [`decode`], but reports the invalid line. UTF-16 is accepted because Windows tools write it.
+pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let units = match bytes {
         [0xff, 0xfe, rest @ ..] => units(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => units(rest, u16::from_be_bytes),
@@ -28,25 +27,25 @@ pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
         match read {
             Ok(read) => text.push(read),
             Err(_) => {
-                let message = "not all of it is UTF-16 text; save the file as UTF-8".to_owned();
-                return Err(NotText { line: line_after(text.as_bytes()), message });
+                let message = "invalid UTF-16; save the file as UTF-8".to_owned();
+                return Err(DecodeError { line: line_after(text.as_bytes()), message });
             }
         }
     }
     Ok(Cow::Owned(text))
 }
 
-/// Half of one at the end is one that stands for nothing.
+/// Splits bytes into UTF-16 code units. A trailing odd byte becomes a lone surrogate, which fails to decode.
 fn units(bytes: &[u8], read: fn([u8; 2]) -> u16) -> impl Iterator<Item = u16> {
     bytes.chunks(2).map(move |unit| unit.try_into().map_or(0xdc00, read))
 }
 
-fn utf8(bytes: &[u8]) -> Result<&str, NotText> {
+fn utf8(bytes: &[u8]) -> Result<&str, DecodeError> {
     str::from_utf8(bytes).map_err(|error| {
         let wrong = bytes[error.valid_up_to()];
         let line = line_after(&bytes[..error.valid_up_to()]);
         let message = format!("byte {wrong:#04x} is not UTF-8 text; save the file as UTF-8");
-        NotText { line, message }
+        DecodeError { line, message }
     })
 }
 

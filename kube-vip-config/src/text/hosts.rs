@@ -1,4 +1,4 @@
-//! Hosts and addresses as flags and variables spell them.
+//! Parses peers, addresses and DNS names in flags and variables.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -6,13 +6,13 @@ use std::net::{Ipv6Addr, SocketAddr};
 use super::{quote, words};
 
 /// A host as `id:address:port`, or without the port.
-pub(crate) struct Named<'a> {
+pub(crate) struct PeerSpec<'a> {
     pub(crate) id: &'a str,
     pub(crate) address: &'a str,
     pub(crate) port: Option<&'a str>,
 }
 
-impl<'a> Named<'a> {
+impl<'a> PeerSpec<'a> {
     pub(crate) fn parse(word: &'a str) -> Option<Self> {
         let (id, rest) = word.split_once(':')?;
         let (address, port) = address_and_port(rest)?;
@@ -36,33 +36,33 @@ pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
     whole.then_some((address, port))
 }
 
-/// What is wrong with a list of hosts as such.
-pub(crate) fn unlike_peers(text: &str, one: bool) -> Option<String> {
+/// The first syntax error in a peer list. With `one`, the list must name a single host.
+pub(crate) fn peer_list_error(text: &str, one: bool) -> Option<String> {
     let mut ports = BTreeMap::new();
     for word in words::list(text) {
-        let Some(Named { id, port, .. }) = Named::parse(word) else {
+        let Some(PeerSpec { id, port, .. }) = PeerSpec::parse(word) else {
             return Some(format!(
-                "{} is not a host; write id:address:port, like server1:192.168.0.1:10000, and an \
-                 IPv6 address in brackets",
+                "{} is invalid: expected id:address:port, e.g. server1:192.168.0.1:10000, with \
+                 IPv6 addresses in brackets",
                 quote(word)
             ));
         };
         if ports.insert(id, port).is_some_and(|before| before != port) {
             let shown = quote(id);
-            return Some(format!("{shown} has two ports; a host with two addresses has one port"));
+            return Some(format!("{shown} has two ports; use one port for all its addresses"));
         }
     }
-    (one && ports.len() > 1).then(|| "names several hosts; write this one alone".to_owned())
+    (one && ports.len() > 1).then(|| "names several hosts; specify only the local host".to_owned())
 }
 
-/// An address and a port, or a port with a colon before it for all addresses of this host.
+/// Parses `IP:PORT`, or `:PORT` for all addresses.
 pub(crate) fn listen_address(text: &str) -> Option<SocketAddr> {
     let everywhere = text.strip_prefix(':').and_then(|port| port.parse().ok());
     let everywhere = everywhere.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
     everywhere.or_else(|| text.parse().ok()).filter(|address| address.port() > 0)
 }
 
-/// Only then can a text that is no address be meant as a name.
+/// Whether `text` is plausibly a DNS name rather than a malformed IP address.
 pub fn looks_like_a_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     text.chars().all(allowed)

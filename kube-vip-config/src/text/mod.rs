@@ -1,4 +1,4 @@
-//! Users' text: from bytes to values, and back into messages.
+//! Helpers for decoding, parsing and quoting user input.
 
 pub(crate) mod encoding;
 pub(crate) mod hosts;

@@ -1,6 +1,6 @@
-//! "Did you mean …?"
+//! Spelling suggestions for unknown keys.
 
-/// The known word nearest to a mistyped one, if one is near enough to be meant.
+/// The closest known word by edit distance, if `word` is plausibly a typo of it.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let word: String = word.to_lowercase().chars().take(64).collect();
     known

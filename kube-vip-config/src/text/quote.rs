@@ -1,4 +1,4 @@
-//! Users' text inside a message.
+//! Quotes user input for error messages.
 
 /// Text in quotes, on one line, of bounded length.
 pub fn quote(text: &str) -> String {
@@ -6,8 +6,8 @@ pub fn quote(text: &str) -> String {
 }
 
 pub(crate) fn shorten(text: &str) -> String {
-    const LONGEST: usize = 60;
-    let mut short: String = text.chars().take(LONGEST).collect();
+    const MAX_LEN: usize = 60;
+    let mut short: String = text.chars().take(MAX_LEN).collect();
     if short.len() < text.len() {
         short.push('…');
     }

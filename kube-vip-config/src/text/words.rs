@@ -1,4 +1,4 @@
-//! How Go's programs read words, which people who come from the old program are used to.
+//! Go-compatible parsers for booleans, lists, networks and durations.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 pub use kube_vip_kubernetes::services::boolean;
 
-/// The further words of YAML 1.1, which Go's programs read in files.
+/// Parses the YAML 1.1 booleans that Go kube-vip accepts in files.
 pub fn yes_or_no(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "on" => Some(true),
@@ -15,7 +15,7 @@ pub fn yes_or_no(text: &str) -> Option<bool> {
     }
 }
 
-/// Text of users' own that is to stay on its line and to move no cursor.
+/// Replaces control characters, so that user input cannot inject newlines or terminal escapes.
 pub fn printable(text: &str) -> Cow<'_, str> {
     match text.contains(char::is_control) {
         false => text.into(),
@@ -23,20 +23,19 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Words with commas between them; empty ones do not count.
+/// Splits a comma-separated list, skipping empty items.
 pub fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|word| !word.is_empty())
 }
 
-/// A network, or a single address.
+/// Parses a CIDR or a single address.
 pub fn network(text: &str) -> Option<IpNet> {
     let text = text.trim();
     let network = text.parse::<IpNet>().ok().map(|it| it.trunc());
     network.or_else(|| Some(text.parse::<IpAddr>().ok()?.to_canonical().into()))
 }
 
-/// Go's `time.ParseDuration` in milliseconds: `300ms`, `1.5s`, `1h30m`, `0`. What is shorter than a
-/// millisecond is none here.
+/// Parses like Go's `time.ParseDuration` (`300ms`, `1.5s`, `1h30m`, `0`), rounding down to milliseconds.
 pub fn milliseconds(text: &str) -> Option<u64> {
     let mut rest = text.trim();
     if rest == "0" {
@@ -61,7 +60,7 @@ pub fn milliseconds(text: &str) -> Option<u64> {
             };
         rest = &rest[digits + unit.len()..];
     }
-    // A century is enough for everybody, and far from where a double loses milliseconds.
+    // Limit to about a century, well within the millisecond precision of `f64`.
     (!text.trim().is_empty() && total < 3.2e12).then_some(total as u64)
 }
 

@@ -1,7 +1,7 @@
-//! YAML text to a tree that remembers where everything stood.
+//! Parses YAML into a tree with line numbers.
 //!
-//! Typed deserialization stops at the first mistake and words it for programmers; the tree lets the
-//! readers name the key, the value and the way out, and go on to the next mistake.
+//! Typed deserialization stops at the first error. A tree lets readers report every error with its key, value and
+//! remedy.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use serde_saphyr::{Spanned, budget, options};
 
 use super::quote;
 
-/// A value and the line it stands on.
+/// A YAML value and its line number.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) line: u64,
@@ -35,7 +35,6 @@ pub(crate) struct Entry {
     pub(crate) value: Node,
 }
 
-/// What is wrong with the text as YAML.
 #[derive(Debug)]
 pub(crate) struct SyntaxError {
     pub(crate) line: Option<u64>,
@@ -45,8 +44,7 @@ pub(crate) struct SyntaxError {
 /// Reads one document.
 pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
     let options = options! {
-        // Room for ten thousand load balancers of ten backends, and an end for everything else:
-        // aliases that multiply, nesting that eats the stack.
+        // Allows 10,000 load balancers with 10 backends each, but stops alias bombs and stack overflows.
         budget: budget! {
             max_events: 4_000_000,
             max_nodes: 2_000_000,
@@ -61,7 +59,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
             max_total_replayed_events: 200_000,
             max_replay_stack_depth: 16,
         },
-        // An id like 007 stays what was written; the words of YAML 1.1 are read where a bool is due.
+        // Keeps ids like 007 as strings. Readers parse YAML 1.1 booleans where they expect one.
         leading_zero_numbers_as_strings: true,
         underscored_numbers_as_strings: true,
         strict_booleans: true,
@@ -74,35 +72,35 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
     })
 }
 
-/// What the library says, in the words of somebody who writes a file and knows none of its options.
+/// Rewrites a YAML library error for users, without references to the library's options.
 fn reword(message: &str) -> String {
     let has = |part: &str| message.contains(part);
     if let Some(rest) = message.strip_prefix("duplicate mapping key: ") {
         let key = rest.split(',').next().unwrap_or(rest);
-        return format!("the key {} appears twice here; keep one of the two", quote(key));
+        return format!("the key {} appears twice; remove one of them", quote(key));
     }
     let words = if has("Documents {") || has("multiple documents") {
         "there is a second document (---); keep one"
     } else if has("Depth {") || has("recursion limit") {
         "lists and maps are nested too deep"
     } else if has("budget breached") || has("alias replay") || has("Anchor") {
-        "too many values, or aliases that repeat each other; write it without aliases"
+        "too many values or alias expansions; rewrite the file without aliases"
     } else if has("null into string") || has("expected string scalar") {
         "a key must be plain text, like `port: 80`"
     } else if has("mapping values are not allowed") {
-        "a second colon makes this a key; put a text that contains \": \" or ends in \":\" in quotes"
+        "unexpected colon; put a value that contains \": \" or ends in \":\" in quotes"
     } else if has("tabs disallowed") {
         "indent with spaces, not with tabs"
     } else if has("alias references unknown anchor") {
         "an alias (*name) names no anchor (&name) above; put text that begins with * in quotes"
     } else if has("ecursive reference") {
-        "an alias (*name) stands inside what it repeats; write it out"
+        "an alias (*name) is recursive; replace it with its value"
     } else if has("non-finite float") {
         "a number must be finite"
     } else {
         let message = message.split(" at line ").next().unwrap_or(message);
         return format!(
-            "not valid YAML: {}",
+            "invalid YAML: {}",
             message.split_whitespace().collect::<Vec<_>>().join(" ")
         );
     };
@@ -110,7 +108,7 @@ fn reword(message: &str) -> String {
 }
 
 impl Entry {
-    /// Whether it is called that, in whatever case.
+    /// Compares the key case-insensitively.
     pub(crate) fn is(&self, key: &str) -> bool {
         self.key.eq_ignore_ascii_case(key)
     }
@@ -217,7 +215,7 @@ mod tests {
             ("a: 1\n---\nb: 2\n", 2, "second document"),
             ("a: fd00::\n", 1, "in quotes"),
             ("a: *nope\n", 1, "names no anchor"),
-            ("a: &a [*a]\n", 1, "stands inside what it repeats"),
+            ("a: &a [*a]\n", 1, "is recursive"),
             ("~: 1\n", 1, "a key must be plain text"),
             ("? {a: b}\n: c\n", 1, "a key must be plain text"),
             ("a: .nan\n", 1, "must be finite"),

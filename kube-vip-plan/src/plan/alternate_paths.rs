@@ -1,7 +1,7 @@
-//! Other ways to peers than the usual one, where load balancers ask for tunnels, or VIPs are on another link than
-//! the one that hosts know each other by.
+//! Plans alternate paths to peers: forced tunnels, and paths over a VIP's link if that is not the peers' default
+//! link.
 //!
-//! A detour is a second entry in `NODES`, because a path per frontend would cost every packet a lookup.
+//! Each is an extra entry in `NODES`, because a path per frontend would cost every packet a lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,30 +10,30 @@ use super::{Detour, NextHop, Node, Through, paths};
 use crate::config::{Config, Forwarding};
 use crate::view::{PathState, View};
 
-type Detours = BTreeMap<String, Detour>;
+type AlternatePaths = BTreeMap<String, Detour>;
 
-/// Each takes a place in `NODES`, which has 256. Where they would take most of them packets cross from one link to
-/// the other.
-const MOST: usize = 128;
+/// Each path uses one of the 256 `NODES` entries. Above this limit, per-link paths are dropped in favour of the
+/// default link.
+const MAX_ALTERNATE_PATHS: usize = 128;
 
-pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
+pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let mut detours = tunnels(view, nodes);
     let links = links(view, nodes);
-    if detours.len() + links.len() <= MOST {
+    if detours.len() + links.len() <= MAX_ALTERNATE_PATHS {
         detours.extend(links);
     }
     detours
 }
 
-/// Whether any load balancer asks for tunnels to peers on this L2 network too.
+/// Whether any load balancer forces tunnels, even to on-link peers.
 pub(super) fn asks_for_tunnels(config: &Config) -> bool {
     config.load_balancers.iter().any(|balancer| balancer.forwarding == Forwarding::Tunnel)
 }
 
-/// Tunnels to peers on this L2 network, where any load balancer asks for them.
-fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
+/// Tunnels to on-link peers, if any load balancer forces them.
+fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     if !asks_for_tunnels(&view.config) {
-        return Detours::new();
+        return AlternatePaths::new();
     }
     let peers = view.config.remote_peers.iter();
     let tunnels = peers.filter_map(|peer| {
@@ -51,18 +51,18 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
     tunnels.collect()
 }
 
-/// Over the links that VIPs are on. What arrives at a peer by the link that its answer leaves through passes the
-/// kernel's strict look at the reverse path (RFC 3704 §2.2), and is not too big for another link.
-fn links(view: &View, nodes: &BTreeMap<String, Node>) -> Detours {
+/// Paths over each VIP's own link. Arriving on the link that the reply leaves by satisfies strict reverse path
+/// filtering (RFC 3704 §2.2) and avoids MTU mismatches.
+fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let config = &view.config;
     if config.link_addresses.is_empty() {
-        return Detours::new();
+        return AlternatePaths::new();
     }
     let interfaces = config.vips.records().filter_map(|vip| config.interface_for(vip));
     let interfaces: BTreeSet<&String> = interfaces.collect();
     let interfaces = interfaces.into_iter().filter_map(|it| Some((it, view.links.get(it)?.index)));
     let interfaces: Vec<(&String, u32)> = interfaces.collect();
-    let mut detours = Detours::new();
+    let mut detours = AlternatePaths::new();
     for peer in &config.remote_peers {
         let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
         if is_blocked(true) || is_blocked(false) {

@@ -1,4 +1,4 @@
-//! What the network is told of VIPs.
+//! Plans VIP announcements: gratuitous ARP, unsolicited NA and routes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use super::vips::{self, Vips};
 use crate::config::Announce;
 use crate::view::{Mac, View};
 
-/// A part for each way in which the network learns of an address.
+/// The link-layer and routing announcements that this host should make.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
     /// Gratuitous ARP and unsolicited neighbour advertisements.
     pub link: CowSet<Announcement>,
-    /// Time between two of those, after the first burst.
+    /// Interval between link announcements after the first burst.
     pub link_interval: Duration,
-    /// BGP and the routing table, where routers learn of VIPs.
+    /// BGP and kernel table routes, in those modes.
     pub routing: Option<Routing>,
 }
 
@@ -31,7 +31,6 @@ pub struct Announcement {
     pub interface: u32,
     /// Hardware address that is announced.
     pub mac: Mac,
-    /// The VIP.
     pub address: IpAddr,
 }
 
@@ -44,7 +43,7 @@ pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
     }
 }
 
-/// As [`plan`], where only the `changed` addresses differ from the last plan.
+/// Updates the previous announcements for the `changed` addresses.
 pub(super) fn replan(
     view: &View,
     vips: &Vips,
@@ -65,8 +64,8 @@ fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Option<Announcement> {
         return None;
     }
     let link = vips::link(view, vip)?;
-    // A frame into a dead link is lost; the burst begins when the link is up again.
-    let is_heard = view.config.gratuitous_arp && link.up && link.carrier;
+    // Wait for carrier, or the initial burst would be lost.
+    let can_announce = view.config.gratuitous_arp && link.up && link.carrier;
     let mac = view.config.vips.macvlan(vip).map_or(link.mac, |it| Mac(it.mac));
-    is_heard.then_some(Announcement { interface: link.index, mac, address: *vip })
+    can_announce.then_some(Announcement { interface: link.index, mac, address: *vip })
 }

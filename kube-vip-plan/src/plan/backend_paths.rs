@@ -1,4 +1,4 @@
-//! Where backends run, and the ways there.
+//! Finds each backend's host and chooses the forwarding path to it.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
@@ -14,14 +14,14 @@ use super::{
 use crate::config::{self, Forwarding, LoadBalancer, Peer};
 use crate::view::{Hop, Mac, View};
 
-/// An IP version, the interface that VIPs are on, and whether Pods are to see clients.
-type Link<'a> = (bool, Option<&'a String>, bool);
+/// Path cache key: whether IPv4, the VIP's interface, and whether the client IP must be preserved.
+type PathKey<'a> = (bool, Option<&'a String>, bool);
 
-/// Kinds of devices behind which a host has its Pods.
-const OF_PODS: [&str; 2] = ["veth", "bridge"];
+/// Link types that connect a host to its local Pods.
+const POD_LINK_KINDS: [&str; 2] = ["veth", "bridge"];
 
-/// Where hosts are, and how they are reached.
-pub(super) struct Places<'a> {
+/// The hosts and next hops from which backend paths are chosen.
+pub(super) struct Topology<'a> {
     pub(super) view: &'a View,
     pub(super) seed: u64,
     pub(super) nodes: &'a BTreeMap<String, Node>,
@@ -29,13 +29,13 @@ pub(super) struct Places<'a> {
     pub(super) vips: &'a Vips,
     /// The addresses of all hosts.
     pub(super) hosts: HashSet<IpAddr>,
-    /// Hosts by the Ethernet addresses that they are reached at, as far as somebody has asked.
+    /// Host ids by MAC address, computed lazily.
     by_mac: OnceCell<BTreeMap<Mac, String>>,
-    /// Ways to Pods by IP version and the interface of the VIP, as far as somebody has asked.
-    ways: RefCell<BTreeMap<Link<'a>, Arc<Ways>>>,
+    /// Cache of the paths to each node's Pods.
+    ways: RefCell<BTreeMap<PathKey<'a>, Arc<Ways>>>,
 }
 
-impl<'a> Places<'a> {
+impl<'a> Topology<'a> {
     pub(super) fn new(
         view: &'a View,
         nodes: &'a BTreeMap<String, Node>,
@@ -52,7 +52,7 @@ impl<'a> Places<'a> {
         self.vips.get(address).is_some_and(|vip| !vip.host_address)
     }
 
-    /// The ways to the Pods of all nodes, for packets to a VIP.
+    /// The path to each node's Pods, for traffic to `vip`.
     pub(super) fn ways(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<Ways> {
         let (v4, shows_clients) = (vip.is_ipv4(), nat::shows_clients(balancer));
         let key = (v4, self.view.config.interface_of(&vip), shows_clients);
@@ -70,7 +70,7 @@ impl<'a> Places<'a> {
         Arc::clone(ways)
     }
 
-    /// On which host a backend runs, and how packets get there.
+    /// Determines a backend's host and forwarding path.
     pub(super) fn of(
         &self,
         balancer: &LoadBalancer,
@@ -90,7 +90,7 @@ impl<'a> Places<'a> {
             let way = if own() {
                 Way::Here
             } else {
-                Way::None(format!("this host does not have {address} any more"))
+                Way::None(format!("{address} is no longer assigned to this host"))
             };
             return at(Some(&local.id), way);
         }
@@ -100,7 +100,7 @@ impl<'a> Places<'a> {
         let node = backend.node.as_deref();
         let host = node.or_else(|| self.host_of(address));
         if host == Some(&local.id) {
-            // A Pod: the kernel knows the way.
+            // A local Pod, which the kernel routes to.
             return at(host, Way::Here);
         }
         let runs_on = |peer: &&Peer| Some(&*peer.id) == host || peer.addresses.contains(&address);
@@ -109,14 +109,14 @@ impl<'a> Places<'a> {
             _ if config.wireguard.is_some() => wireguard::way(view, balancer),
             _ if method != Forwarding::Local && view.forwards.is_some() => {
                 let forwards = view.forwards.clone().unwrap_or_default();
-                nat::by_rules(view, &forwards, address)
+                nat::by_nftables(view, &forwards, address)
             }
             (Forwarding::Local, _) => excluded("only backends on this host are used"),
             (Forwarding::Masquerade, _) | (Forwarding::Auto, None) => {
                 nat::way(view, balancer, address, node)
             }
             (Forwarding::Tunnel | Forwarding::DirectRoute, None) => {
-                excluded("no peer has the address")
+                excluded("the backend is not on a peer")
             }
             (_, Some(peer)) => {
                 let v4 = address.is_ipv4();
@@ -136,7 +136,7 @@ impl<'a> Places<'a> {
                         }
                     }
                     (_, None) => self.to_peer(peer, vip),
-                    // As long as it is no peer it is a host without agent.
+                    // Fall back to NAT, as for a host without an agent.
                     (_, Some(why)) if method == Forwarding::Auto => {
                         match nat::way(view, balancer, address, node) {
                             Way::None(_) => Way::None(why),
@@ -151,8 +151,7 @@ impl<'a> Places<'a> {
         at(peer.map(|peer| peer.id.as_str()), way)
     }
 
-    /// The host that has a backend of which nobody says where it runs: the one whose Pods have such addresses, or
-    /// that frames and packets to it go to anyway.
+    /// Infers a backend's host from the Pod CIDRs, or else from the next hop to its address.
     fn host_of(&self, address: IpAddr) -> Option<&str> {
         let (view, config) = (self.view, &self.view.config);
         let has_pod = |peer: &&Peer| peer.pods.iter().any(|range| range.contains(&address));
@@ -160,13 +159,13 @@ impl<'a> Places<'a> {
             return Some(&peer.id);
         }
         match view.hops.get(&address)? {
-            Hop::Neighbour { mac, interface } if uplinks::is_one(view, *interface) => {
+            Hop::Neighbour { mac, interface } if uplinks::is_uplink_index(view, *interface) => {
                 self.by_mac.get_or_init(|| nodes::senders(view)).get(mac).map(String::as_str)
             }
             Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => {
                 let mut links = view.links.values().filter(|link| link.index == *interface);
-                let is_of_pods = links.any(|link| OF_PODS.contains(&link.kind.as_str()));
-                let is_here = is_of_pods && !uplinks::is_one(view, *interface);
+                let is_of_pods = links.any(|link| POD_LINK_KINDS.contains(&link.kind.as_str()));
+                let is_here = is_of_pods && !uplinks::is_uplink_index(view, *interface);
                 is_here.then_some(&*config.local_peer.id)
             }
             Hop::Routed { gateway, .. } => {
@@ -177,7 +176,7 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// The way to a host that is a peer, for packets to a VIP.
+    /// The path to a usable peer, for traffic to `vip`.
     fn to_peer(&self, peer: &Peer, vip: IpAddr) -> Way {
         let v4 = vip.is_ipv4();
         match self.nodes.get(&peer.id).and_then(|node| node.hop(v4)) {
@@ -186,7 +185,7 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// The way to a peer over the link that a VIP is on, where it is not the usual one.
+    /// The name of the alternate path to a peer over the VIP's link, if there is one.
     fn over_link(&self, vip: IpAddr, peer: &Peer) -> Option<String> {
         if self.detours.is_empty() {
             return None;

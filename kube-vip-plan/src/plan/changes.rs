@@ -1,5 +1,4 @@
-//! What has changed of Services since the last plan. They come and go one at a time among thousands, and only what a
-//! change concerns is planned again.
+//! Finds the Services and VIPs that changed since the last plan, so that only those are replanned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,19 +12,19 @@ use super::{HeldAddress, Last, reporter, routes};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::{Link, View};
 
-/// With more it is sooner to plan everything.
-const FEW: usize = 64;
+/// Above this many changes, a full plan is faster.
+const MAX_CHANGES: usize = 64;
 
-/// What ownership depends on and is not as it was.
+/// The changes that affect VIP ownership and Service statuses.
 pub(super) struct Changes<'a> {
-    /// Addresses of which something is different.
+    /// Addresses whose configuration, owner or assignment changed.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Services that are different or have such an address; nothing in place of those that are gone.
+    /// Services that changed or use a changed address; `None` if deleted.
     pub(super) services: BTreeMap<&'a Name, Option<&'a Arc<Service>>>,
 }
 
 impl<'a> Changes<'a> {
-    /// Nothing where they are many, or concern all addresses.
+    /// Returns `None` if a full plan is needed: the changes are too many, or affect all addresses.
     pub(super) fn since(last: &Last<'a>, view: &'a View) -> Option<Self> {
         if !has_same_rest(last.view, view) {
             return None;
@@ -33,10 +32,10 @@ impl<'a> Changes<'a> {
         let (old, new) = (&last.view.config, &view.config);
         let standings = last.view.standings.changes(&view.standings).map(|it| it.key);
         let mut addresses: BTreeSet<IpAddr> =
-            few(standings.chain(old.vips.differences(&new.vips)).copied())?.into_iter().collect();
-        let changed = few(old.services.changes(&new.services))?;
+            collect_bounded(standings.chain(old.vips.differences(&new.vips)).copied())?.into_iter().collect();
+        let changed = collect_bounded(old.services.changes(&new.services))?;
         let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
-        // A Service with an address that is no VIP any more, or was none, is different itself.
+        // Services whose VIP was added or removed are already in `changed`.
         let stays = |address: &&IpAddr| old.vips.contains(address) == new.vips.contains(address);
         let sought: Vec<&IpAddr> = addresses.iter().filter(stays).collect();
         if !sought.is_empty() {
@@ -44,7 +43,7 @@ impl<'a> Changes<'a> {
             let there = there.filter(|it| it.vips.iter().any(|vip| sought.contains(&vip)));
             services.extend(there.map(|service| (&service.name, Some(service))));
         }
-        // What a Service is told does not depend on whether the kernel has its address yet.
+        // Added last, because Service statuses do not depend on address assignment.
         for (before, now) in last.view.links.values().zip(view.links.values()) {
             let [gone, come] = differences(&before.addresses, &now.addresses)?;
             addresses.extend(gone.iter().chain(&come).map(IpNet::addr));
@@ -52,10 +51,10 @@ impl<'a> Changes<'a> {
         Some(Self { addresses, services })
     }
 
-    /// Balanced ports of Services that others serve now, and all on such an address. Nothing where they are many.
+    /// The Service ports that changed or are on a changed address; `None` if there are too many.
     pub(super) fn places(&self, last: &Last<'_>, view: &View) -> Option<BTreeSet<TransportAddr>> {
         let (old, new) = (&last.view.ports, &view.ports);
-        let mut places = BTreeSet::from_iter(few(old.changes(new).map(|it| *it.key))?);
+        let mut places = BTreeSet::from_iter(collect_bounded(old.changes(new).map(|it| *it.key))?);
         let known = &last.desired.dataplane.frontends;
         for address in &self.addresses {
             let first = (*address, 0, Protocol::Tcp);
@@ -68,11 +67,11 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// Whether anything but the last plan may have changed this host's addresses since, or a VIP that has changed is on an
-/// interface without that plan having put it there. Otherwise the address driver need not list them.
+/// Whether the address driver must relist: another process may have changed the host's addresses, or a changed VIP is
+/// on an interface where the last plan did not put it.
 pub fn has_foreign_addresses(last: &Last<'_>, view: &View) -> bool {
     let (old, new) = (&last.view.config.vips, &view.config.vips);
-    let Some(changed) = few(old.differences(new).copied()) else { return true };
+    let Some(changed) = collect_bounded(old.differences(new).copied()) else { return true };
     let is_foreign = |((name, before), now): ((&String, &Link), &Link)| {
         let is_held = |net: &IpNet| {
             let held = HeldAddress { interface: name.into(), address: net.addr() };
@@ -91,7 +90,7 @@ pub fn has_foreign_addresses(last: &Last<'_>, view: &View) -> bool {
         || last.view.links.iter().zip(view.links.values()).any(is_foreign)
 }
 
-/// Has a set say `new` in place of `old`.
+/// Replaces `old` with `new` in a set.
 pub(super) fn exchange<T: Ord + Clone>(set: &mut CowSet<T>, old: Option<T>, new: Option<T>) {
     if old != new {
         if let Some(old) = old {
@@ -107,7 +106,7 @@ fn is_single(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 
-/// Whether nothing is different that may concern all addresses and Services.
+/// Whether the inputs that affect all addresses and Services are unchanged.
 fn has_same_rest(old: &View, new: &View) -> bool {
     let of_config = |view: &View| {
         let config = &view.config;
@@ -116,7 +115,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
     let is_on_hosts = |view: &View| view.config.load_balancers.iter().any(|it| !it.bind_to_vip);
     let others = |view: &View| -> Vec<(String, bool)> {
         let others = view.config.remote_peers.iter();
-        others.map(|peer| (peer.id.clone(), reporter::is_there(view, peer))).collect()
+        others.map(|peer| (peer.id.clone(), reporter::has_live_agent(view, peer))).collect()
     };
     (old.leads, old.fenced) == (new.leads, new.fenced) && old.config.election == new.config.election
         && old.config.wireguard == new.config.wireguard
@@ -124,7 +123,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         && old.config.network == new.config.network
         && old.external_addresses == new.external_addresses
         && routes::is_server_up(old) == routes::is_server_up(new)
-        // While programs know only IPv4, other addresses of Services are no VIPs.
+        // IPv6 Service addresses are not VIPs while the programs lack IPv6 support.
         && old.config.limits.ipv6 == new.config.limits.ipv6
         && of_config(old) == of_config(new)
         && old.config.load_balancers == new.config.load_balancers
@@ -133,7 +132,7 @@ fn has_same_rest(old: &View, new: &View) -> bool {
         && has_same_links(old, new)
 }
 
-/// Whether interfaces are the same, but for their addresses.
+/// Whether the interfaces are unchanged, ignoring their addresses.
 fn has_same_links(old: &View, new: &View) -> bool {
     fn state<'a>((name, it): (&'a String, &Link)) -> impl PartialEq + use<'a> {
         (name, it.index, it.mac, it.up, it.carrier, it.group)
@@ -141,13 +140,12 @@ fn has_same_links(old: &View, new: &View) -> bool {
     old.links.iter().map(state).eq(new.links.iter().map(state))
 }
 
-/// All of them, unless they are many.
-fn few<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
-    Some(all.take(FEW + 1).collect::<Vec<_>>()).filter(|all| all.len() <= FEW)
+/// Collects the items; `None` if they exceed the limit for incremental planning.
+fn collect_bounded<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
+    Some(all.take(MAX_CHANGES + 1).collect::<Vec<_>>()).filter(|all| all.len() <= MAX_CHANGES)
 }
 
-/// The addresses that are gone from an interface, and those that have come; one that has moved is among both.
-/// Nothing where they are many.
+/// An interface's removed and added addresses; a reordered address is in both. `None` if there are too many.
 fn differences(mut old: &[IpNet], mut new: &[IpNet]) -> Option<[Vec<IpNet>; 2]> {
     while let ([old_rest @ .., one], [new_rest @ .., two]) = (old, new)
         && one == two
@@ -155,6 +153,6 @@ fn differences(mut old: &[IpNet], mut new: &[IpNet]) -> Option<[Vec<IpNet>; 2]> 
         (old, new) = (old_rest, new_rest);
     }
     let mut new = new.iter().copied().peekable();
-    let gone = few(old.iter().copied().filter(|it| new.next_if_eq(it).is_none()))?;
-    Some([gone, few(new)?])
+    let gone = collect_bounded(old.iter().copied().filter(|it| new.next_if_eq(it).is_none()))?;
+    Some([gone, collect_bounded(new)?])
 }

@@ -1,4 +1,4 @@
-//! Which looks at backends the configuration asks for.
+//! Derives health checks from the configuration, and summarises their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use kube_vip_quorum::readiness::Sight;
 use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health};
 
-/// All of them; what several load balancers ask alike is there once.
+/// All configured health checks, deduplicated.
 pub fn checks(config: &Config) -> BTreeSet<Check> {
     let proxied = config.http_balancers.iter().flat_map(|balancer| {
         balancer.backends.iter().filter_map(|backend| of_proxied(balancer, backend))
@@ -16,13 +16,12 @@ pub fn checks(config: &Config) -> BTreeSet<Check> {
     balanced(config).chain(proxied).chain(local_server(config)).collect()
 }
 
-/// The look at the server of this host that the kernel leads clients of the VIPs to.
+/// The health check of [`Config::local_server`].
 pub fn local_server(config: &Config) -> Option<Check> {
     config.local_server.clone().map(|(backend, how)| Check { backend, how })
 }
 
-/// What this host has to tell the others of the backends that are in tables. Who is behind a proxy
-/// concerns only the host that proxies.
+/// The L4 backends' health, to report to peers. HTTP backends are excluded, since each proxy decides locally.
 pub fn sights(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeMap<String, Sight> {
     let mut sights = BTreeMap::new();
     for check in balanced(config) {
@@ -31,14 +30,14 @@ pub fn sights(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeMap<Str
             Some(Health { sure: true, up: false, .. }) => Sight::Down,
             Some(_) | None => Sight::Unsure,
         };
-        // One question, asked in two ways.
+        // Checks that differ only in timers or CA share a key; merge their results.
         let known = sights.entry(check.question()).or_insert(sight);
         *known = sight.max(*known);
     }
     sights
 }
 
-/// What this host leaves out by its own checks, by [`Check::question`].
+/// The backends that fail local checks, by [`Check::question`].
 pub fn unready(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeSet<String> {
     let is_down = |check: &Check| health.get(check).is_some_and(|health| !health.up);
     balanced(config).filter(is_down).map(|check| check.question()).collect()
@@ -50,12 +49,12 @@ fn balanced(config: &Config) -> impl Iterator<Item = Check> {
         .flat_map(|balancer| balancer.backends.iter().filter_map(|backend| of(balancer, backend)))
 }
 
-/// The look at one backend of a proxy.
+/// The health check of an HTTP backend.
 pub(super) fn of_proxied(balancer: &HttpBalancer, backend: &HttpBackend) -> Option<Check> {
     balancer.health_check.clone().map(|how| Check { backend: backend.address, how })
 }
 
-/// The look at one backend of a load balancer.
+/// The health check of an L4 backend.
 pub(super) fn of(balancer: &LoadBalancer, backend: &Backend) -> Option<Check> {
     let backend = SocketAddr::new(backend.address, backend.port);
     balancer.health_check.as_deref().cloned().map(|how| Check { backend, how })

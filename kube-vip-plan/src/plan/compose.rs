@@ -1,8 +1,8 @@
-//! The parts of the plan, put together.
+//! Entry points for full and incremental planning.
 
 use std::sync::Arc;
 
-use super::backend_paths::Places;
+use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::ownership::Ownership;
 use super::{
@@ -12,15 +12,15 @@ use super::{
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
 
-/// So many addresses are extended every few seconds, which is nothing to the kernel.
-const FEW: usize = 256;
+/// The most addresses whose lifetimes can be refreshed cheaply every few seconds.
+const MAX_EXPIRING_ADDRESSES: usize = 256;
 
-/// What should be true on this host, given what is known.
+/// Computes this host's desired state from scratch.
 pub fn plan(view: &View) -> Desired {
     replan(view, None)
 }
 
-/// The same, sooner where little has changed since the last plan.
+/// Like [`plan`], but reuses the unchanged parts of the last plan.
 pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     let config = &view.config;
     let nodes = nodes::plan(view);
@@ -37,11 +37,11 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     };
     let digest = seed::of(view);
     let (frontends, hops) =
-        frontends::plan(&Places::new(view, &nodes, &detours, &vips), last, changes.as_ref());
-    let unheard = frontends::unheard(config, &frontends, &vips);
-    // Routers that wait for a restart go on sending.
+        frontends::plan(&Topology::new(view, &nodes, &detours, &vips), last, changes.as_ref());
+    let without_listener = frontends::without_listener(config, &frontends, &vips);
+    // During a graceful restart, routers keep sending traffic, so addresses must not expire.
     let awaited = config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
-    let addresses_expire = config.election.fails_over() && addresses.len() <= FEW && !awaited;
+    let addresses_expire = config.election.fails_over() && addresses.len() <= MAX_EXPIRING_ADDRESSES && !awaited;
     // Routes in a table outlive a killed agent, so something else must serve them.
     let routes_expire =
         config.routing.as_ref().is_some_and(|it| it.table.is_none() || view.has_service_proxy);
@@ -71,7 +71,7 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
                 whose: config.local_clients,
                 leaves_udp: view.has_service_proxy,
                 cgroup: config.cgroup_root.clone(),
-                ports: unheard,
+                ports: without_listener,
             },
             logging: config.log_data_plane,
             udp_idle: config.udp_idle,
@@ -91,10 +91,10 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     }
 }
 
-/// Plans these ports of Services again, which others serve now than the view has it. False, and nothing is different,
-/// where more than these ports would be.
+/// Fast path for endpoint changes: updates only the `changed` ports. Returns false, leaving `desired` untouched, if
+/// other parts of the plan would be affected.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    // The rules of tunnels list their backends.
+    // WireGuard mode's rules list the backends, so they need a full plan.
     if view.config.wireguard.is_some()
         || routes::may_change(view, changed)
         || !follow_frontends(view, desired, changed)
@@ -108,11 +108,11 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
 }
 
 fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    if frontends::by_rules(view) {
+    if frontends::by_nftables(view) {
         return true;
     }
     let dataplane = &desired.dataplane;
-    let places = Places::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
+    let places = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
     let mut frontends = Vec::with_capacity(changed.len());
     let is_here = |place: &TransportAddr| dataplane.vips.contains_key(&place.0);
     for (place, balancer) in changed.iter().filter(|(place, _)| is_here(place)) {
@@ -123,7 +123,7 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
             _ => return false,
         };
         let new = Arc::new(frontends::of_service(&places, balancer, place.0));
-        // Such next hops of translated packets are found for all ports together.
+        // NAT next hops are computed across all ports.
         if known.has_hops() || new.has_hops() {
             return false;
         }
@@ -133,8 +133,8 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
     true
 }
 
-/// Whether hosts tell each other of connections: where ownership moves between them. Those that elect by
-/// a Lease know of each other only where they balance.
+/// Whether flows are replicated to peers, for failover. With Lease election, peers are known only if there is load
+/// balancing.
 fn replicates(config: &Config, has_ports: bool) -> bool {
     match config.election {
         Election::Quorum(_) => !config.single_node,

@@ -1,4 +1,4 @@
-//! What should be true on this host, as plain data.
+//! The desired state of this host, as plain data.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,56 +23,50 @@ use crate::view::{Blocks, Health, Mac};
 /// The output of the plan; each driver reads its own part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Desired {
-    /// For the address driver: what this host holds.
+    /// The VIPs to assign to local interfaces.
     pub addresses: CowSet<HeldAddress>,
-    /// For the data plane driver.
     pub dataplane: DataPlane,
-    /// For the announcers.
     pub announcements: Announcements,
-    /// For the WireGuard driver.
     pub wireguard: super::WireGuardPlan,
-    /// For the proxy: where it may listen.
+    /// HTTP proxies by listen address.
     pub proxies: BTreeMap<SocketAddr, Proxy>,
-    /// For the Kubernetes API: what Services should say.
+    /// The Service statuses that this host should write.
     pub statuses: CowMap<Name, Status>,
-    /// For the Kubernetes API: Services that this host has something to tell of.
+    /// The Services for which this host emits Kubernetes events.
     pub news: CowMap<Name, Arc<Service>>,
     /// For the drivers of sublinks, DHCP and UPnP.
     pub network: super::NetworkPlan,
-    /// For the egress driver.
     pub egress: super::egress::EgressPlan,
-    /// For the next plan.
+    /// An index of backend subnets, kept for incremental planning.
     pub networks: BackendNetworks,
 }
 
 /// An HTTP port that is proxied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proxy {
-    /// Name for people.
     pub name: String,
-    /// This host listens there: it owns the VIP, or it is about the host's own addresses.
+    /// Whether this host should listen: it owns the VIP, or the port is on host addresses.
     pub here: bool,
-    /// Which certificates of https backends are believed.
+    /// Certificate verification for HTTPS backends.
     pub trust: Option<Trust>,
-    /// Every backend that could be used fails its checks, so all are kept.
+    /// All usable backends fail their checks, so none is excluded (fail open).
     pub all_down: bool,
-    /// Who serves it, in the file's order.
+    /// The backends, in configuration order.
     pub upstreams: Vec<Upstream>,
 }
 
-/// A server behind a proxy.
+/// An HTTP backend and its health.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// Where it is, and what it is called.
     pub backend: HttpBackend,
-    /// It fails its checks, and gets nothing.
+    /// The backend fails its health check and gets no requests.
     pub excluded: bool,
-    /// What this host's own probes say; nothing where there are none.
+    /// The local health check result, if any.
     pub health: Option<Health>,
 }
 
 impl Upstream {
-    /// Its share of the requests: none where it is excluded.
+    /// The effective weight: 0 if excluded.
     pub fn share(&self) -> u16 {
         if self.excluded { 0 } else { self.backend.weight }
     }
@@ -81,37 +75,36 @@ impl Upstream {
 /// A VIP that is a local address of this host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeldAddress {
-    /// Interface name.
     pub interface: Symbol,
     /// The address; it is held as /32 or /128.
     pub address: IpAddr,
 }
 
-/// What the kernel programs should know.
+/// The desired contents and attachments of the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataPlane {
     /// Interfaces the programs are attached to, by name.
     pub uplinks: BTreeMap<String, Uplink>,
-    /// Interfaces through which replies leave besides, by name: only the egress program is there.
+    /// Other interfaces that carry replies, by name. They get only the egress program.
     pub reply_devices: BTreeMap<String, Uplink>,
-    /// Addresses that are ours to judge.
+    /// The addresses that the data plane handles: VIPs, and host addresses with frontends.
     pub vips: CowMap<IpAddr, Vip>,
     /// The VIPs may be owned by hosts that are not known here.
     pub unlisted_owners: bool,
-    /// Ethernet addresses that hosts may send from, besides the one each is reached at: id by address.
+    /// Host ids by the source MAC addresses that they may use.
     pub senders: BTreeMap<Mac, String>,
-    /// Hosts that take part, by id.
+    /// All member hosts, by id.
     pub nodes: BTreeMap<String, Node>,
     /// Names in `nodes` and `detours` that get no second chances: the host's programs were removed, so its service
     /// proxy would reset a segment instead of passing it on.
     pub stopped: BTreeSet<String>,
-    /// Of `nodes`, peers that some packets go to in another way, by [`Detour`]'s name.
+    /// Alternate paths to peers, by path name.
     pub detours: BTreeMap<String, Detour>,
-    /// Where translated packets go next, by a name for each: hosts without agent, or routers.
+    /// Next hops of NAT traffic (routers, or hosts without an agent), by name.
     pub hops: BTreeMap<String, NextHop>,
-    /// Ports of this host's own address for connections that are translated to come from it.
+    /// Source ports for NAT from this host's own address.
     pub nat_ports: PortRange,
-    /// Balanced ports. What has not changed is the same from one plan to the next.
+    /// Load-balanced ports. Unchanged frontends keep the same `Arc` across plans.
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
     /// Without eBPF programs: the ports of guarded VIPs that stay open for the service proxy.
     pub service_proxy_ports: BTreeSet<TransportAddr>,
@@ -119,251 +112,237 @@ pub struct DataPlane {
     pub egress_tunnels: BTreeMap<IpAddr, Vec<(String, Blocks)>>,
     /// The interfaces of `mirror_dest_interface`, if both exist.
     pub mirror: Option<kube_vip_common::device::Mirror>,
-    /// How processes of this host reach the VIPs.
+    /// Socket load balancing for local processes.
     pub clients: Clients,
-    /// Rare paths write log lines.
+    /// Enable logging on the eBPF programs' slow paths.
     pub logging: bool,
-    /// A UDP flow ends when nothing has come for this long; whole seconds count.
+    /// Idle timeout of UDP flows, in whole seconds.
     pub udp_idle: Duration,
-    /// The kernel programs let everything pass once no agent has been there for this long; zero where
-    /// that never happens.
+    /// The eBPF programs pass all traffic after this long without an agent; zero disables the timeout.
     pub abandoned_after: Duration,
-    /// The addresses that this host holds go by themselves once no agent is here.
+    /// Give assigned VIPs a finite lifetime, so that they expire if the agent dies.
     pub addresses_expire: bool,
     /// Routed traffic no longer depends on this data plane soon after the agent was killed.
     pub routes_expire: bool,
     /// See [`View::cut_off`](crate::view::View::cut_off).
     pub cut_off: bool,
-    /// The most that clients may be told to send in a TCP segment.
+    /// The maximum TCP MSS advertised to clients.
     pub mss: Mss,
-    /// How long a backend that takes no new flows keeps those it has.
+    /// How long a draining backend keeps its flows.
     pub drain_timeout: Option<Duration>,
-    /// The UDP port that other agents' probes come to; 0 where there are no others.
+    /// The UDP port for peer probes; 0 without peers.
     pub probe_port: u16,
-    /// Of what seeds come from: hosts with the same digest have the same tables.
+    /// Digest of the hash seed's inputs; hosts need equal digests to compute equal tables.
     pub digest: u64,
-    /// The VIPs may become another host's: it is told of connections that are translated here.
+    /// Replicate NAT flows to peers, because VIPs can fail over.
     pub replicates: bool,
 }
 
 impl DataPlane {
-    /// Whether there is a lease of that address.
+    /// Whether the address is a VIP, with a lease, rather than a host address.
     pub fn has_lease(&self, vip: &IpAddr) -> bool {
         self.vips.get(vip).is_some_and(|vip| !vip.host_address)
     }
 
-    /// This host among those that take part.
+    /// This host's id and node entry.
     pub fn local(&self) -> Option<(&String, &Node)> {
         self.nodes.iter().find(|(_, node)| node.local)
     }
 
-    /// The VIPs that there are leases of, with the grant of each that this host holds.
+    /// All VIPs, each with its grant if this host owns it.
     pub fn leases(&self) -> impl Iterator<Item = (&IpAddr, Option<Grant>)> {
         let vips = self.vips.iter().filter(|(_, vip)| !vip.host_address);
         vips.map(|(address, vip)| (address, vip.grant))
     }
 }
 
-/// A maximum segment size of each IP version, in bytes; 0 where there is none.
+/// The TCP MSS limit per IP version, in bytes; 0 is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mss {
-    /// Over IPv4.
     pub v4: u16,
-    /// Over IPv6.
     pub v6: u16,
 }
 
-/// How processes of this host reach the VIPs.
+/// Socket load balancing for local processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Clients {
-    /// Whose sockets are led to backends.
+    /// Which sockets are redirected to backends.
     pub whose: LocalClients,
-    /// UDP sockets are not led. A connected one would stay with a Pod that is gone, while a service proxy moves its flow.
+    /// Do not redirect UDP sockets. A connected socket would stick to a deleted Pod, whereas a service proxy moves
+    /// its flow.
     pub leaves_udp: bool,
-    /// The cgroup whose processes those are; looked for where it is not given.
+    /// The cgroup to attach to; detected if `None`.
     pub cgroup: Option<PathBuf>,
-    /// Balanced ports of VIPs that this host owns, and at which nobody listens here: its own clients come to nobody
-    /// there unless they are led.
+    /// Ports of owned VIPs without a local listener. Local clients can reach them only through redirection.
     pub ports: BTreeSet<TransportAddr>,
 }
 
 /// An interface the programs are attached to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Uplink {
-    /// The kernel's number for it.
     pub index: u32,
-    /// Its hardware address.
     pub mac: Mac,
-    /// How arriving packets are to be handled.
+    /// The ingress hook to use.
     pub xdp: XdpMode,
-    /// Why that is not the best of the modes, where the plan decided so.
+    /// Why the planner chose TC over XDP.
     pub reason: Option<String>,
     /// A native program of an earlier agent stays native, because detaching it might reset the link.
     pub keeps_native: bool,
     /// The indexes of a bond's ports, where native XDP runs.
     pub ports: Vec<u32>,
-    /// Another uplink is stacked on it.
+    /// Another uplink, such as a VLAN, is stacked on this one.
     pub has_upper_uplink: bool,
-    /// The VIPs on it, if it is a macvlan above another uplink.
+    /// This uplink's VIPs, if it is a macvlan above another uplink.
     pub macvlan_vips: Vec<IpAddr>,
-    /// The VIPs on it that have their own MAC address.
+    /// This uplink's VIPs that have their own MAC address.
     pub virtual_macs: BTreeMap<IpAddr, Mac>,
-    /// Its packets begin with the IP header.
+    /// An L3 device: packets begin with the IP header.
     pub lacks_ethernet: bool,
 }
 
-/// An address that is ours to judge.
+/// The data plane state of a VIP or load-balanced host address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vip {
-    /// A host's own address with balanced ports (`bindToVip: false`): no ARP, fence or RST of ours.
+    /// A host's own address (`bindToVip: false`), for which the data plane does no ARP, fencing or resets.
     pub host_address: bool,
-    /// It is a local address here: what has no frontend goes up to the kernel.
+    /// The address is assigned locally, so traffic without a frontend passes to the kernel.
     pub held: bool,
-    /// Nobody is to reach this host by it, but for what has a frontend.
+    /// Drop traffic that matches no frontend.
     pub guarded: bool,
-    /// Routers lead its packets here: the programs neither answer for it nor fence it.
+    /// The VIP is routed, so the programs neither answer ARP for it nor fence it.
     pub routed: bool,
-    /// It has its own MAC address, which moves with it.
+    /// The VIP has its own MAC address, which moves on failover.
     pub has_virtual_mac: bool,
-    /// Pods connect from it.
+    /// Pods use the VIP as their egress source address.
     pub egress: bool,
-    /// The grant of the election, where this host owns it.
+    /// Set if this host owns the VIP.
     pub grant: Option<Grant>,
-    /// The owner's id where it is known.
+    /// The owner's id, if known.
     pub owner: Option<Symbol>,
 }
 
-/// Ownership by the election's word.
+/// Ownership of a VIP, granted by the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Number of the grant; a later one has a higher number.
+    /// Increases with each new grant.
     pub epoch: u64,
 }
 
-/// A host that takes part.
+/// A member host and the next hops to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// It is this host.
+    /// Whether the node is this host.
     pub local: bool,
-    /// The way of IPv4 packets to it; absent while they cannot be forwarded.
+    /// The IPv4 next hop; `None` if forwarding is impossible.
     pub hop4: Option<NextHop>,
-    /// The way of IPv6 packets to it.
+    /// The IPv6 next hop; `None` if forwarding is impossible.
     pub hop6: Option<NextHop>,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// Addresses of its Pods: at most one range of each family.
+    /// The node's Pod CIDRs, at most one per IP family.
     pub pods: Vec<IpNet>,
-    /// It sends to this host over a link that both are on, and never through a tunnel.
+    /// The node reaches this host over a shared link, never through a tunnel.
     pub linked: bool,
 }
 
 impl Node {
-    /// The way of one family's packets to it.
+    /// The next hop for an IP family.
     pub fn hop(&self, v4: bool) -> Option<&NextHop> {
         if v4 { self.hop4.as_ref() } else { self.hop6.as_ref() }
     }
 }
 
-/// Another way to a peer than the usual one: through a tunnel though it is on this L2 network, or over another
-/// link that it is on too.
+/// An alternate path to a peer: a forced tunnel, or another shared link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detour {
     /// The peer's id.
     pub peer: String,
-    /// The way of IPv4 packets.
     pub hop4: Option<NextHop>,
-    /// The way of IPv6 packets.
     pub hop6: Option<NextHop>,
 }
 
 impl Detour {
-    /// What the tunnel to a peer is called. No peer has an id that begins with a space.
+    /// The name of the tunnel path to a peer. The leading space avoids collisions with peer ids.
     pub fn tunnel(peer: &str) -> String {
         format!(" tunnel to {peer}")
     }
 
-    /// What the way to a peer over an interface is called.
+    /// The name of the path to a peer over an interface.
     pub fn over(interface: &str, peer: &str) -> String {
         format!(" over {interface} to {peer}")
     }
 
-    /// The way of one family's packets.
+    /// The next hop for an IP family.
     pub fn hop(&self, v4: bool) -> Option<&NextHop> {
         if v4 { self.hop4.as_ref() } else { self.hop6.as_ref() }
     }
 }
 
-/// Where packets to a host go next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextHop {
-    /// Hardware address there: the host's own, or its router's.
+    /// The MAC address of the host or its gateway.
     pub mac: Mac,
-    /// The interface they leave through.
+    /// Index of the outgoing interface.
     pub interface: u32,
-    /// What they leave as.
     pub through: Through,
-    /// Largest IP packet that fits on the way, in bytes.
+    /// The effective path MTU, in bytes.
     pub mtu: u32,
-    /// The same as interfaces and routes have it, whether it is true or not.
+    /// The MTU according to interfaces and routes, before probing lowers it.
     pub full: u32,
 }
 
-/// What packets to a host travel through.
+/// How packets are forwarded to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Through {
-    /// The link this host is on too.
+    /// Directly, on a shared L2 link.
     Link,
-    /// Routers, in a tunnel.
+    /// Encapsulated in an IP tunnel.
     Tunnel,
-    /// Whatever there is, to a host without agent.
+    /// By NAT, to a host without an agent.
     Nat,
 }
 
 /// A balanced port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frontend {
-    /// Name for people.
     pub name: Arc<str>,
-    /// Slots of its table.
+    /// Size of the Maglev table.
     pub size: TableSize,
-    /// What is hashed.
     pub affinity: Affinity,
-    /// How long a client stays with its backend after its last connection began, where its address is hashed.
+    /// With `ClientIP` affinity, how long a client keeps its backend after its last new connection.
     pub affinity_timeout: Duration,
-    /// Agreed among all hosts.
+    /// The hash seed, equal on all hosts.
     pub seed: u64,
-    /// It is on a host's own address, not on a VIP.
+    /// The frontend is on a host's own address, not a VIP.
     pub host_address: bool,
-    /// Its packets may arrive at any host.
+    /// The VIP is routed, so packets may arrive at any host.
     pub routed: bool,
-    /// Clients that find no backend are not answered.
+    /// Drop rather than refuse connections if there is no backend.
     pub silent: bool,
-    /// So many new connections a client may open in a second; nothing: as many as it likes.
+    /// Maximum new connections per second and client.
     pub rate_limit: Option<u32>,
-    /// The networks of its IP version whose clients may use it; nothing: everybody may.
+    /// Allowed client networks of the frontend's IP family; `None` allows all.
     pub sources: Option<BTreeSet<IpNet>>,
-    /// Every backend that could be used fails its checks, so all are kept.
+    /// All usable backends fail their checks, so none is excluded (fail open).
     pub all_down: bool,
-    /// Translated connections come from this host's own address, not from the frontend's.
+    /// NAT uses this host's address as the source instead of the frontend's.
     pub from_node: bool,
-    /// All its backends of the family, ready or not, by identity; but for `pods`.
+    /// The backends of the frontend's IP family, ready or not, excluding those in `pods`.
     pub backends: BTreeMap<SocketAddr, Backend>,
-    /// Who serves a Service there, where that can be said in short.
+    /// A Service's backends in compact form, if all are Pods on known nodes.
     pub pods: Option<Pods>,
     /// Why new connections are left to the service proxy, which is then a local backend at the frontend's own
     /// address. The other backends only keep their connections.
     pub delegated: Option<Box<str>>,
 }
 
-/// Pods that are reached as the nodes are that they run on. There may be a hundred thousand of them, so they are not
-/// written down once more.
+/// Backends whose path depends only on their node. Shares the load balancer's list, which may total 100,000 Pods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pods {
-    /// They, among others.
+    /// Holds the backends of both IP families.
     pub balancer: Arc<LoadBalancer>,
-    /// Those of IPv4 are meant, or those of IPv6.
+    /// Selects the IPv4 backends rather than IPv6.
     pub v4: bool,
-    /// To each node.
+    /// The path to each node.
     pub ways: Arc<Ways>,
 }
 
@@ -371,7 +350,7 @@ pub struct Pods {
 pub type Ways = BTreeMap<String, Way>;
 
 impl Frontend {
-    /// All its backends of the family, ready or not, by identity.
+    /// All backends of the frontend's IP family, ready or not, including `pods`.
     pub fn served_by(&self) -> Cow<'_, BTreeMap<SocketAddr, Backend>> {
         let Some(Pods { balancer, v4, ways }) = &self.pods else {
             return Cow::Borrowed(&self.backends);
@@ -386,7 +365,7 @@ impl Frontend {
         Cow::Owned(backends.filter_map(of).chain(self.backends.clone()).collect())
     }
 
-    /// Whether packets to any backend are translated for it alone. Those to `pods` are as their nodes are reached.
+    /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
     pub(super) fn has_hops(&self) -> bool {
         self.backends.values().any(|backend| matches!(backend.way, Way::Nat(_)))
     }
@@ -397,27 +376,25 @@ impl Frontend {
 pub struct Backend {
     /// Id of the host it runs on, where that is a peer or this host.
     pub node: Option<Symbol>,
-    /// Its share.
     pub weight: u16,
-    /// How packets get there, or why they cannot.
+    /// The forwarding path, or why there is none.
     pub way: Way,
-    /// What this host's own probes say; nothing where there are none.
+    /// The local health check result, if any.
     pub health: Option<Box<Health>>,
-    /// Whether it takes connections by what the hosts have agreed on; nothing where they do not
-    /// agree among themselves, or do not look at it.
+    /// The cluster-wide health verdict; `None` without consensus or a health check.
     pub agreed: Option<bool>,
-    /// It is down, and gets nothing new from this host.
+    /// The backend is down and gets no new connections from this host.
     pub excluded: bool,
 }
 
 impl Backend {
-    /// One that is not looked at.
+    /// Creates a backend without health state.
     pub fn new(node: Option<Symbol>, weight: u16, way: Way) -> Self {
         Self { node, weight, way, health: None, agreed: None, excluded: false }
     }
 
-    /// Whether it is to be left out. The hosts' word counts, so that all have the same table; but to
-    /// a host without agent the VIP's owner is the only way, so there its own checks count too.
+    /// Whether to exclude the backend. The cluster's verdict decides, so that tables match. For NAT backends, which
+    /// only the VIP's owner reaches, the owner's own check also counts.
     pub(super) fn is_down(&self, owned: bool) -> bool {
         let seen = self.health.as_ref().is_some_and(|health| !health.up);
         match self.agreed {
@@ -426,12 +403,12 @@ impl Backend {
         }
     }
 
-    /// Its share of what is new: none where it is excluded.
+    /// The effective weight for new connections: 0 if excluded.
     pub fn share(&self) -> u16 {
         if self.excluded { 0 } else { self.weight }
     }
 
-    /// It would get something new if its checks let it.
+    /// Whether the backend has a path and a non-zero weight, regardless of health.
     pub(super) fn is_usable(&self) -> bool {
         self.weight > 0 && !matches!(self.way, Way::None(_))
     }
@@ -440,19 +417,18 @@ impl Backend {
 /// How packets get to a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// It runs here.
+    /// Local delivery.
     Here,
-    /// To the peer it runs on, which delivers it.
+    /// Forwarded to the backend's host over the default path.
     Peer,
-    /// The same in a tunnel, though the peer is on this L2 network.
+    /// Tunnelled to the backend's host, although it is on-link.
     Tunnel,
-    /// The same over the link that the VIP is on, by the detour of that name.
+    /// Forwarded over the VIP's link, by the named alternate path.
     Link(String),
-    /// To a host without agent, or to one that would not answer through this one: by address
-    /// translation, to the next hop of that name.
+    /// NAT through the named next hop, for hosts without an agent or that cannot reply directly.
     Nat(String),
-    /// To another host, routed and masqueraded by the kernel of this one, which has that id.
+    /// Routed and masqueraded by the local kernel. Holds this host's id.
     Kernel(String),
-    /// Not now, for this reason; it is left out of the table.
+    /// Unreachable for the given reason, and left out of the table.
     None(String),
 }

@@ -11,7 +11,7 @@ type Links = BTreeMap<String, Link>;
 /// Drivers that take an XDP program by reconfiguring their queues, without renegotiating the link.
 const NATIVE_DRIVERS: [&str; 3] = ["virtio_net", "mlx5_core", "ice"];
 
-/// Drivers on which even an attached program does harm (Linux 6.12).
+/// Drivers that misbehave for as long as an XDP program is attached (Linux 6.12).
 const HARMFUL_DRIVERS: [(&str, &str); 3] = [
     ("igc", "resets the link whenever the XDP program is replaced"),
     ("vif", "drops large frames under XDP, and may not run the program at all"),
@@ -30,7 +30,7 @@ const MAX_NESTING: usize = 8;
 /// Why an uplink does not use XDP.
 struct Obstacle {
     reason: String,
-    /// Only attaching and detaching may do harm.
+    /// An attached native program may stay, since only attaching and detaching are risky.
     keeps_native: bool,
 }
 
@@ -118,7 +118,7 @@ fn driver_obstacle(driver: &str) -> Option<Obstacle> {
     let driver =
         if driver.is_empty() { "its driver".to_owned() } else { format!("driver {driver}") };
     let reason =
-        format!("{driver} is not known to take XDP without a link reset; xdpMode: native tries it");
+        format!("{driver} may reset the link when XDP attaches; set xdpMode: native to try it");
     Some(Obstacle { reason, keeps_native: true })
 }
 

@@ -1,4 +1,4 @@
-//! Which Services this node is labelled with.
+//! Plans this Node's Service labels.
 
 use std::net::IpAddr;
 

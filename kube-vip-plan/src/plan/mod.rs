@@ -1,7 +1,7 @@
-//! From what is known to what should be: pure, deterministic, no I/O.
+//! The planner: a pure function from observed state to desired state.
 //!
-//! Hosts with the same configuration come to the same tables: seeds and backends' identities are
-//! read from it alone, and only the *way* to a backend differs from host to host.
+//! Hosts with the same configuration compute the same tables, because seeds and backend identities depend on nothing
+//! else. Only the path to a backend differs between hosts.
 
 mod alternate_paths;
 mod announcements;

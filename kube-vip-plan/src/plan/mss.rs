@@ -1,4 +1,4 @@
-//! The most that clients may be told to send in a TCP segment.
+//! Computes the TCP MSS clamp.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ const HEADER4: u32 = 20;
 const HEADER6: u32 = 40;
 const TCP: u32 = 20;
 
-/// A peer may fall back to a tunnel that no setting asked for, so clients must not need ICMP to find its MTU.
+/// Applies `mssClamp`, and always clamps for automatic fallback tunnels, so that clients need not rely on ICMP.
 pub(super) fn of(
     view: &View,
     nodes: &BTreeMap<String, Node>,
     detours: &BTreeMap<String, Detour>,
 ) -> Mss {
     let configured = plan(view.config.mss_clamp, nodes, detours);
-    // Behind a router the tunnel is no surprise, and `mssClamp` decides.
+    // Tunnels to routed peers are expected, and left to `mssClamp`.
     let tunnelling = view.config.remote_peers.iter().filter(|peer| {
         paths::needs_tunnel(&view.probes, peer)
             && peer.addresses.iter().any(|address| link(view, *address).is_some())
@@ -44,7 +44,7 @@ fn plan(
     match clamp {
         MssClamp::Off => Mss::default(),
         MssClamp::To(most) => Mss { v4: most, v6: most.saturating_sub((HEADER6 - HEADER4) as u16) },
-        // What fits into the narrowest tunnel, with the packet's own header in the tunnel's.
+        // The smallest tunnel MTU, less the outer IP, inner IP and TCP headers.
         MssClamp::Auto => Mss {
             v4: narrowest(true).map_or(0, |mtu| fits(mtu, 2 * HEADER4 + TCP)),
             v6: narrowest(false).map_or(0, |mtu| fits(mtu, 2 * HEADER6 + TCP)),

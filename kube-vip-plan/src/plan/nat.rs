@@ -1,4 +1,4 @@
-//! Backends that are reached by address translation: hosts without agent.
+//! Plans NAT paths to backends on hosts without an agent.
 //!
 //! Packets for a Pod on a node without an agent go to that node, which can reach the Pod with any network plugin.
 
@@ -6,24 +6,24 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::frontends::Frontends;
-use super::nodes::{first, mtu, nobody};
+use super::nodes::{first, mtu, unresolved_error};
 use super::peers::obstacle;
 use super::{NextHop, Through, Way, nodes, uplinks};
 use crate::config::{Config, Forwarding, LoadBalancer, NatSource, Peer};
 use crate::view::{Forwards, Hop, View};
 
-/// Whether a load balancer's translated connections come from the owner's own address. On that of a
-/// host they must: any other port of it may be the kernel's.
+/// Whether NAT uses the host's address and `natPorts`. Frontends on host addresses must, because the kernel may use
+/// any other port.
 pub(super) fn is_from_node(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Node || !balancer.bind_to_vip
 }
 
-/// Whether backends are to see who their clients are, which a translated packet does not show.
+/// Whether the client IP must be preserved, which rules out NAT.
 pub(super) fn shows_clients(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Nobody
 }
 
-/// The way to a backend by address translation; `node` is the host that it runs on, where that is known.
+/// The NAT path to a backend; `node` is its host, if known.
 pub(super) fn way(
     view: &View,
     balancer: &LoadBalancer,
@@ -32,13 +32,13 @@ pub(super) fn way(
 ) -> Way {
     if shows_clients(balancer) {
         return Way::None(format!(
-            "there is no agent where {address} is, and externalTrafficPolicy: Local promises it to see \
-             its clients"
+            "the node of {address} has no agent, and NAT would hide the client IP that \
+             externalTrafficPolicy: Local preserves"
         ));
     }
     if is_from_node(balancer) && view.config.nat_ports.is_none() {
         return Way::None(format!(
-            "{address} is no peer's address, and there are no ports of this host to reach it from; \
+            "{address} is not on a peer and needs NAT, but no source ports are configured; \
              set natPorts, or bindToVip: true"
         ));
     }
@@ -48,23 +48,22 @@ pub(super) fn way(
         return Way::None(format!("localPeer has no address to reach {address} from"));
     }
     match hop_to(view, address, node) {
-        // Answers would come by a link where no program takes them back.
-        Ok(hop) if !uplinks::is_one(view, hop.interface) => {
-            Way::None(nodes::beside_uplinks(view, address, hop.interface))
+        // Replies would arrive on an interface with no program to reverse the NAT.
+        Ok(hop) if !uplinks::is_uplink_index(view, hop.interface) => {
+            Way::None(nodes::non_uplink_error(view, address, hop.interface))
         }
         Ok(hop) => Way::Nat(name(&hop)),
         Err(reason) => Way::None(reason),
     }
 }
 
-/// The way to all Pods of a host by address translation; nothing where there is none.
+/// The NAT path to a host's Pods, if any.
 pub(super) fn to_pods(view: &View, peer: &Peer, v4: bool) -> Option<Way> {
     hop_to_pods(view, peer, v4).ok().map(|hop| Way::Nat(name(&hop)))
 }
 
-/// The same where rules of the packet filter translate: connections come from this host's own address,
-/// from any port.
-pub(super) fn by_rules(view: &View, forwards: &Forwards, address: IpAddr) -> Way {
+/// The NAT path for the nftables data plane, which masquerades from any port of the host's address.
+pub(super) fn by_nftables(view: &View, forwards: &Forwards, address: IpAddr) -> Way {
     let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
     match obstacle.clone().map_or_else(|| hop(view, address), Err) {
         Ok(hop) => Way::Nat(name(&hop)),
@@ -72,7 +71,7 @@ pub(super) fn by_rules(view: &View, forwards: &Forwards, address: IpAddr) -> Way
     }
 }
 
-/// Whether such rules have backends on other hosts, over IPv4 and over IPv6.
+/// Whether nftables would forward to remote backends, as `[IPv4, IPv6]`.
 pub fn forwarded(config: &Config) -> [bool; 2] {
     let ways = [Forwarding::Local, Forwarding::Bypass];
     let balancers = config.load_balancers.iter();
@@ -92,14 +91,14 @@ fn hop_to(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, S
     }
 }
 
-/// What is sent to a Pod goes to its node, which knows the way; routers between need not.
+/// The next hop to a node's Pods. The node must be on-link, since routers may lack Pod routes.
 fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
     let Some(next) = first(peer, v4) else {
         return Err(format!("{} has no address of this family", peer.id));
     };
     match view.hops.get(&next) {
         Some(Hop::Routed { gateway, .. }) => Err(format!(
-            "{} is behind router {gateway}, which need not know the way to its Pods",
+            "{} is behind router {gateway}, which may have no route to its Pods",
             peer.id
         )),
         _ => hop(view, next),
@@ -114,23 +113,24 @@ fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
             Ok(NextHop { mac, interface, through: Through::Nat, mtu: full, full })
         }
         Some(Hop::Routed { gateway, mac: None, .. }) => {
-            Err(format!("router {gateway} on the way to {address} does not answer"))
+            Err(format!("no ARP/NDP reply from router {gateway}, the next hop to {address}"))
         }
         Some(Hop::Here) => Err(format!(
-            "{address} is no peer's address: add it to localPeer's address (a comma list)"
+            "local address {address} is not configured: add it to localPeer.address \
+             (comma-separated)"
         )),
         Some(Hop::Unreachable) => Err(format!("no route to {address}")),
-        Some(Hop::Unresolved { .. }) | None => Err(nobody(address)),
+        Some(Hop::Unresolved { .. }) | None => Err(unresolved_error(address)),
     }
 }
 
-/// Backends behind one router share its entry. No peer has an id that begins with a space.
+/// Names a next hop, so that backends behind one router share it. The leading space avoids collisions with peer ids.
 fn name(hop: &NextHop) -> String {
     format!(" {} on {}", hop.mac, hop.interface)
 }
 
-/// The next hops of all ways that are taken, and of those that may be at any time: to the Pods of hosts without
-/// agent, `digest` being this host's.
+/// The NAT next hops in use, plus those to nodes without a usable agent, where Pods may start at any time. `digest`
+/// is this host's.
 pub(super) fn hops(frontends: &Frontends, view: &View, digest: u64) -> BTreeMap<String, NextHop> {
     let backends = frontends.values().flat_map(|frontend| &frontend.backends);
     let nat = backends.filter(|(_, backend)| matches!(backend.way, Way::Nat(_)));

@@ -1,4 +1,4 @@
-//! This host's part in DHCP and UPnP, and the links that it creates for them and for VLANs.
+//! Plans this host's DHCP clients, UPnP searches, macvlans and VLAN links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,22 +30,20 @@ pub struct NetworkPlan {
 pub struct Attachment {
     /// The uplink's index.
     pub interface: u32,
-    /// Their source address.
+    /// The source MAC address of DHCP frames.
     pub mac: Mac,
 }
 
 /// A link above one of the host's interfaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sublink {
-    /// That interface's index.
+    /// The parent interface's index.
     pub parent: u32,
-    /// Its type and settings.
     pub kind: SublinkKind,
-    /// Its index and whether it is up, if it exists.
+    /// The link's index and whether it is up, if it exists.
     pub found: Option<(u32, bool)>,
 }
 
-/// The types of [`Sublink`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SublinkKind {
     /// For a leased address.

@@ -1,5 +1,5 @@
-//! The networks that Services' backends are in. A new VIP outside them is no backend's address, which spares a look at a
-//! hundred thousand backends.
+//! Indexes the subnets of Service backends, to rule out that a new VIP is a backend's address without scanning all
+//! backends.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,19 +9,19 @@ use kube_vip_base::CowMap;
 
 use crate::config::{LoadBalancer, ServicePorts};
 
-/// Each /16 or /64 with a backend in it, and how many backends of all ports are there.
+/// The number of backends in each /16 or /64.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackendNetworks(CowMap<IpNet, usize>);
 
 impl BackendNetworks {
-    /// Those of the ports `now`, where these are of the ports `before`.
+    /// Returns the index updated from the ports `before` to `now`.
     pub(super) fn after(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
         let mut networks = self.clone();
         before.changes(now).for_each(|change| networks.exchange(change.old, change.new));
         networks
     }
 
-    /// Counts the backends of one port in place of another's.
+    /// Replaces the counts of `old`'s backends with those of `new`'s.
     pub(super) fn exchange(
         &mut self,
         old: Option<&Arc<LoadBalancer>>,
@@ -43,7 +43,7 @@ impl BackendNetworks {
     }
 }
 
-/// Backends are in order, so neighbours are counted together.
+/// Counts consecutive backends per subnet; they are sorted, so runs are long.
 fn runs(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
     let runs =
         balancer.backends.chunk_by(|one, next| network(one.address) == network(next.address));

@@ -1,4 +1,4 @@
-//! The hosts that take part, and how this one reaches them.
+//! Plans the next hop to each member host.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -9,9 +9,8 @@ use super::{NextHop, Node, Through, paths, uplinks};
 use crate::config::{Backend, Config, Peer, ServicePorts};
 use crate::view::{Hop, Mac, PathState, Probe, View};
 
-/// The smallest MTU of IPv6 (RFC 8200 §5): a smaller one is not believed, because anybody can send
-/// the error that it is learnt from.
-const SMALLEST_MTU: u32 = 1280;
+/// The IPv6 minimum MTU (RFC 8200 §5). Lower path MTUs are ignored, since ICMP errors can be forged.
+const MIN_MTU: u32 = 1280;
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     let uplink = view.links.get(&view.config.interface).map(|link| NextHop {
@@ -30,7 +29,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
         linked: true,
     };
     let remote = view.config.remote_peers.iter().map(|peer| {
-        // On one link with it its Ethernet address is enough for both families.
+        // An on-link peer's MAC address serves both IP families.
         let link = peer.addresses.iter().find_map(|address| link(view, *address));
         let hop = |v4| match &link {
             Some(link) => {
@@ -47,16 +46,15 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     std::iter::once((view.config.local_peer.id.clone(), local)).chain(remote).collect()
 }
 
-/// Whether a peer finds this host over the link that it is reached by: it may know this host by addresses on other
-/// links alone, and go by a router and a tunnel.
+/// Whether the hop's link has one of this host's configured addresses. If not, the peer may reach this host through a
+/// router and a tunnel.
 fn knows(view: &View, hop: &NextHop) -> bool {
     let mut links = view.links.values().filter(|link| link.index == hop.interface);
     let own = &view.config.local_peer.addresses;
     links.any(|link| link.addresses.iter().any(|net| own.contains(&net.addr())))
 }
 
-/// The Ethernet addresses that frames of each host may come from: it may send through another
-/// interface than the one it is reached at.
+/// Host ids by source MAC address. A host may send from a different interface than it receives on.
 pub(super) fn senders(view: &View) -> BTreeMap<Mac, String> {
     let config = &view.config;
     let own = config.interfaces().filter_map(|name| view.links.get(name));
@@ -73,10 +71,10 @@ pub(super) fn senders(view: &View) -> BTreeMap<Mac, String> {
     own.chain(config.remote_peers.iter().flat_map(of_peer)).collect()
 }
 
-/// The way to a host over the link that one of its addresses is on with this host.
+/// The direct next hop to an address, if it is a resolved neighbour on an uplink.
 pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
     match view.hops.get(&address) {
-        Some(Hop::Neighbour { mac, interface }) if uplinks::is_one(view, *interface) => {
+        Some(Hop::Neighbour { mac, interface }) if uplinks::is_uplink_index(view, *interface) => {
             let full = mtu(view, *interface);
             let (mac, interface) = (*mac, *interface);
             Some(NextHop { mac, interface, through: Through::Link, mtu: full, full })
@@ -86,14 +84,14 @@ pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
 }
 
 fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
-    // Its ends are the first addresses of the family on both hosts.
+    // The tunnel endpoints are both hosts' first addresses of the family.
     first(&view.config.local_peer, v4)?;
     let end = first(peer, v4)?;
     match view.hops.get(&end) {
         Some(Hop::Routed { mac: Some(mac), interface, mtu: learnt, .. })
-            if uplinks::is_one(view, *interface) =>
+            if uplinks::is_uplink_index(view, *interface) =>
         {
-            let learnt = learnt.map_or(u32::MAX, |mtu| mtu.max(SMALLEST_MTU));
+            let learnt = learnt.map_or(u32::MAX, |mtu| mtu.max(MIN_MTU));
             let full = learnt.min(mtu(view, *interface));
             let mtu = tunnel_mtu(view, end, full);
             let (mac, interface) = (*mac, *interface);
@@ -113,58 +111,57 @@ fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option
 
 fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
     match view.probes.get(&end) {
-        Some(Probe::Answered(answer)) if answer.narrow => full.min(SMALLEST_MTU),
+        Some(Probe::Answered(answer)) if answer.narrow => full.min(MIN_MTU),
         _ => full,
     }
 }
 
 pub(super) fn mtu(view: &View, interface: u32) -> u32 {
     let link = view.links.values().find(|link| link.index == interface);
-    link.map_or(SMALLEST_MTU, |link| link.mtu)
+    link.map_or(MIN_MTU, |link| link.mtu)
 }
 
-/// The address of a family that a host is known by.
+/// A host's primary address in an IP family.
 pub(super) fn first(peer: &Peer, v4: bool) -> Option<IpAddr> {
     peer.addresses.iter().copied().find(|address| address.is_ipv4() == v4)
 }
 
-/// Why packets of this family cannot be forwarded to a peer, in words for people.
+/// Explains why there is no next hop to a peer in this IP family.
 pub(super) fn obstacle(view: &View, peer: &Peer, v4: bool) -> String {
     let Some(address) = first(peer, v4) else {
         return format!("{} has no address of this family", peer.id);
     };
     match view.hops.get(&address) {
         Some(Hop::Neighbour { interface, .. } | Hop::Routed { interface, .. })
-            if !uplinks::is_one(view, *interface) =>
+            if !uplinks::is_uplink_index(view, *interface) =>
         {
-            beside_uplinks(view, address, *interface)
+            non_uplink_error(view, address, *interface)
         }
         Some(Hop::Routed { gateway, mac: None, .. }) => {
-            format!("{address} is behind router {gateway}, and nobody answers for that")
+            format!("no ARP/NDP reply from router {gateway}, the next hop to {address}")
         }
         Some(Hop::Routed { gateway, .. }) => format!(
-            "{address} is behind router {gateway}, and localPeer has no address of its family \
-             for the tunnel to begin at"
+            "{address} is behind router {gateway}, and localPeer has no address of the same \
+             IP family to use as the tunnel source"
         ),
         Some(Hop::Unreachable) => format!("no route to {address}"),
         Some(Hop::Here) => format!("{address} is an address of this host, not of {}", peer.id),
-        Some(Hop::Unresolved { .. } | Hop::Neighbour { .. }) | None => nobody(address),
+        Some(Hop::Unresolved { .. } | Hop::Neighbour { .. }) | None => unresolved_error(address),
     }
 }
 
-/// The same of what is reached through another interface.
-pub(super) fn beside_uplinks(view: &View, address: IpAddr, interface: u32) -> String {
+/// The error for an address that is routed through a non-uplink interface.
+pub(super) fn non_uplink_error(view: &View, address: IpAddr, interface: u32) -> String {
     let name = view.links.iter().find(|(_, link)| link.index == interface);
     let name = name.map_or("an interface", |(name, _)| name.as_str());
-    format!("{address} is reached through {name}, which is no uplink: add it to `uplinks`")
+    format!("{address} is reached through {name}, which is not an uplink: add it to `uplinks`")
 }
 
-pub(super) fn nobody(address: IpAddr) -> String {
-    format!("nobody answers for {address}")
+pub(super) fn unresolved_error(address: IpAddr) -> String {
+    format!("no ARP/NDP reply from {address}")
 }
 
-/// Every address the way to which is needed: those of peers, and of backends without agent. What runs on a
-/// known host is reached by way of that.
+/// The addresses whose next hops must be resolved: peers, and backends that are not on a known host.
 pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     let of_services = ports.values().map(Arc::as_ref);
     let backends =
@@ -181,7 +178,7 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// Whether all of these run on hosts that take part, so that no other way is needed.
+/// Whether all backends run on member hosts, and so need no next hops of their own.
 pub fn run_on_peers(config: &Config, backends: &[Backend]) -> bool {
     let is_peer = |node: &str| config.peers().any(|peer| peer.id == node);
     backends.iter().all(|backend| backend.node.as_deref().is_some_and(is_peer))

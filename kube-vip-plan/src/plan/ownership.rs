@@ -1,4 +1,4 @@
-//! What follows from who owns what. Pods may come and go without touching it.
+//! Plans the state that depends on VIP ownership: addresses, announcements, statuses and events.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use super::{
 use crate::config::{Service, ServicePorts};
 use crate::view::View;
 
-/// Parts of the plan.
+/// The ownership-dependent parts of the plan.
 pub(super) struct Ownership {
     pub(super) addresses: CowSet<HeldAddress>,
     pub(super) announcements: Announcements,
@@ -36,7 +36,7 @@ pub(super) fn plan(view: &View) -> Ownership {
     }
 }
 
-/// The same where little has changed.
+/// Updates the last plan for the changed addresses and Services.
 pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Ownership {
     let Last { view: old, desired } = *last;
     let before = &desired.dataplane.vips;
@@ -52,12 +52,12 @@ pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Own
     let (mut statuses, mut news) = (desired.statuses.clone(), desired.news.clone());
     for (name, service) in &changes.services {
         statuses.set(name, service.and_then(|it| statuses::of(view, &vips, it)));
-        news.set(name, service.filter(|it| events::tells(view, &vips, it)).cloned());
+        news.set(name, service.filter(|it| events::emits_events(view, &vips, it)).cloned());
     }
     Ownership { addresses, announcements, vips, statuses, news }
 }
 
-/// The VIP as an address of this host, where it is to be one.
+/// The interface assignment of a VIP, if this host should have it.
 fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = vips.get(vip)?;
     let owns = planned.grant.is_some();
@@ -70,7 +70,7 @@ fn hold(view: &View, vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     Some(HeldAddress { interface: interface.into(), address: *vip })
 }
 
-/// Those that no port of a Service is balanced at.
+/// The assigned addresses that have no Service port.
 pub fn unbalanced(addresses: &CowSet<HeldAddress>, ports: &ServicePorts) -> CowSet<HeldAddress> {
     let balanced: HashSet<IpAddr> = ports.keys().map(|(address, ..)| *address).collect();
     addresses.iter().filter(|held| !balanced.contains(&held.address)).cloned().collect()

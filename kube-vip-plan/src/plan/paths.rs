@@ -1,4 +1,4 @@
-//! Which paths to peers are probed, and what the results mean: direct, else a tunnel, else no forwarding.
+//! Selects the peer paths to probe, and chooses direct, tunnelled or no forwarding from the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,12 +8,12 @@ use super::{DataPlane, NextHop, Way, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, Probes, View};
 
-/// VIPs probed per IP family, of the configuration and of Services each.
+/// Maximum VIPs probed per IP family, separately for configured and Service VIPs.
 const MAX_VIPS: usize = 4;
-/// Service ports searched for them, so that the cost of a plan does not grow with the number of Services.
+/// Maximum Service ports searched for VIPs to probe, which bounds the cost of a plan.
 const MAX_PORTS: usize = 256;
 
-/// The results for a family. Where it cannot be probed, the other family stands in.
+/// The probe results for an IP family, or for the other family if this one is not probed.
 pub(super) fn of(probes: &Probes, peer: &Peer, v4: bool) -> Paths {
     match probe(probes, peer, v4).or_else(|| probe(probes, peer, !v4)) {
         Some(Probe::Answered(answer)) => answer.paths,
@@ -55,7 +55,7 @@ pub(super) fn obstacle(probes: &Probes, peer: &Peer, v4: bool) -> Option<String>
     }
 }
 
-/// The slower path that the network forces on packets to a peer, with cause and remedy.
+/// Describes the fallback path to a peer, if any, with cause and remedy.
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
     probe(probes, peer, v4)?;
@@ -140,7 +140,7 @@ fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAdd
     sample(local.map(|port| port.0), v4)
 }
 
-/// With traffic policy Cluster, a Pod may start replying from this host at any time.
+/// Samples Service VIPs to probe. Policy Cluster needs no local Pod, since one may start at any time.
 fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let here = Some(view.config.local_peer.id.as_str());

@@ -1,5 +1,5 @@
-//! Which of the other hosts are peers: those whose data plane answers, would do the same as this one,
-//! and has an agent. What is sent to any other would vanish there.
+//! Decides which hosts are usable peers: their data plane responds, hashes identically and has a running agent.
+//! Packets forwarded to other hosts would be lost.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,26 +11,25 @@ use super::{DataPlane, Node, Through, paths};
 use crate::config::{Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
-/// Why a host is no peer for this family's packets, in words for people; nothing where it is one.
-/// One that has not been asked for long enough is taken for one.
+/// Why a host is not a usable peer for this IP family, if so. A host with probes still pending counts as usable.
 pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
-    // Where this host has no address of the family to ask from, the other one tells as much.
+    // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| first(peer, v4));
     let (address, probe) = addresses.find_map(|ip| Some((ip, probes.get(&ip)?)))?;
     let id = &peer.id;
     match probe {
         Probe::Pending => None,
         Probe::Silent => Some(format!(
-            "no data plane answers for {id} at {address}, UDP port {} (not started, or filtered)",
+            "no probe reply from {id} at {address}, UDP port {} (not started, or filtered)",
             peer.port
         )),
         Probe::Left => Some(format!("the agent of {id} has been stopped")),
         Probe::Answered(answer) if answer.hash != HASH_VERSION => Some(format!(
-            "{id} hashes by version {}, this host by {HASH_VERSION}; run the same version on both",
+            "{id} uses hash version {}, this host {HASH_VERSION}; run the same version on both",
             answer.hash
         )),
         Probe::Answered(answer) if answer.digest != digest => Some(format!(
-            "{id} has another list of hosts, or another secret: they must be the same on all"
+            "{id} has a different peer list or secret; both must match on all hosts"
         )),
         Probe::Answered(answer) if !answer.has_agent() => {
             Some(format!("the agent of {id} has not been running for {} s or more", answer.age))
@@ -39,17 +38,16 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
     }
 }
 
-/// Why a peer does not take packets to a VIP that the configuration has ports for: there is one where an
-/// address is changed host by host.
+/// An error if the peer has no frontend for a configured VIP, as during a rolling change of the address.
 pub(super) fn lacks(
     view: &View,
     balancer: &LoadBalancer,
     peer: &Peer,
     vip: IpAddr,
 ) -> Option<String> {
-    // Services come to all hosts at once, and are too many to be told of.
-    let is_told = || view.config.load_balancers.iter().any(|it| std::ptr::eq(it, balancer));
-    if !balancer.bind_to_vip || !is_told() {
+    // Peers do not report Service VIPs: there are too many, and all hosts learn them at once.
+    let is_configured = || view.config.load_balancers.iter().any(|it| std::ptr::eq(it, balancer));
+    if !balancer.bind_to_vip || !is_configured() {
         return None;
     }
     let probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
@@ -58,23 +56,23 @@ pub(super) fn lacks(
         _ => None,
     });
     let served = served.next()?;
-    (!served.contains(vip)).then(|| format!("{} has no port for {vip} yet", peer.id))
+    (!served.contains(vip)).then(|| format!("{} has no frontend for {vip} yet", peer.id))
 }
 
-/// The VIPs that this host has ports of the configuration for.
+/// The VIPs for which this host has configured (non-Service) frontends.
 fn served(config: &Config, desired: &DataPlane) -> Option<Served> {
     let balancers = config.load_balancers.iter().filter(|it| it.bind_to_vip);
     let vips = balancers.flat_map(|it| it.on(&config.vips)).copied();
     Served::new(vips.filter(|vip| desired.vips.contains_key(vip)))
 }
 
-/// The IP versions in which data planes answer each other.
+/// The IP families to probe; `true` is IPv4.
 fn versions(config: &Config) -> impl Iterator<Item = bool> + use<> {
     let ipv6 = config.limits.ipv6;
     [true, false].into_iter().filter(move |v4| *v4 || ipv6)
 }
 
-/// Each host with each address that is asked, and why it is no peer there.
+/// Each peer's id and probed address, with the reason if it is unusable.
 pub fn standings<'a>(
     config: &'a Config,
     digest: u64,
@@ -89,7 +87,7 @@ pub fn standings<'a>(
     .collect()
 }
 
-/// Who is to be asked, and how.
+/// The peers and paths to probe.
 pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let local = &view.config.local_peer;
     let remote = &view.config.remote_peers;
@@ -97,7 +95,7 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let mut peers = BTreeMap::new();
     for peer in remote {
         for v4 in versions(&view.config) {
-            // What this host has no address for cannot be asked.
+            // Probing needs an address of the family on both hosts.
             let (Some(address), Some(_)) = (first(peer, v4), first(local, v4)) else { continue };
             let size = desired.nodes.get(&peer.id).and_then(|node| size(node, v4));
             peers.insert(address, Target { port: peer.port, size });
@@ -108,7 +106,7 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     Targets { from, port: local.port, peers, paths, served: served(&view.config, desired) }
 }
 
-/// In a tunnel packets of full size have to get through.
+/// The probe size for a tunnelled peer: the full MTU, to detect black holes.
 fn size(node: &Node, v4: bool) -> Option<u16> {
     let hop = node.hop(v4).filter(|hop| hop.through == Through::Tunnel)?;
     Some(hop.full.min(u16::MAX.into()) as u16)

@@ -1,27 +1,24 @@
-//! What was known last, and what was planned then. Whatever depends on nothing that has changed stays the same object,
-//! which spares all that comes after from looking at thousands of them.
+//! Compares against the previous plan. Unchanged entries keep their `Arc`, so that drivers can skip them by pointer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::backend_paths::Places;
+use super::backend_paths::Topology;
 use super::{Desired, Frontend, peers};
 use crate::config::{LoadBalancer, TransportAddr};
 use crate::view::View;
 
-/// The last plan.
+/// The previous plan and the view that it was computed from.
 #[derive(Clone, Copy)]
 pub struct Last<'a> {
-    /// What was known.
     pub view: &'a View,
-    /// What it came to.
     pub desired: &'a Desired,
 }
 
 impl<'a> Last<'a> {
-    /// Whether nothing has changed but Services themselves that the ways to their backends depend on.
-    pub(super) fn has_same_ways(&self, places: &Places<'_>) -> bool {
-        let Places { view, seed, nodes, detours, .. } = *places;
+    /// Whether all inputs to backend paths are unchanged, apart from the Services.
+    pub(super) fn has_same_paths(&self, places: &Topology<'_>) -> bool {
+        let Topology { view, seed, nodes, detours, .. } = *places;
         let (old, new, dataplane) = (&self.view.config, &view.config, &self.desired.dataplane);
         let has_moved = |vip: &IpAddr| {
             let records = old.vips.get(vip).zip(new.vips.get(vip));
@@ -47,18 +44,18 @@ impl<'a> Last<'a> {
             && obstacles(self.view) == obstacles(view)
     }
 
-    /// Whether an address that serves somebody has become a virtual IP since, or was one.
-    pub(super) fn moves_backend(&self, places: &Places<'_>) -> bool {
+    /// Whether a backend's address has become, or stopped being, a VIP.
+    pub(super) fn moves_backend(&self, places: &Topology<'_>) -> bool {
         let changes = self.desired.dataplane.vips.changes(places.vips);
         let moved = changes.filter(|it| it.old.is_none() || it.new.is_none());
-        // Ports with other backends than last time are planned anew in any case.
+        // The old index suffices, because ports with changed backends are replanned anyway.
         let moved = moved.map(|it| *it.key).filter(|it| self.desired.networks.may_have(*it));
         let moved: Vec<IpAddr> = moved.collect();
         let mut backends = places.view.ports.values().flat_map(|it| it.backends.iter());
         !moved.is_empty() && backends.any(|it| moved.binary_search(&it.address).is_ok())
     }
 
-    /// Whether the same serve a port of a Service.
+    /// Whether a Service port is unchanged, by pointer comparison.
     pub(super) fn has_same_pods(
         &self,
         place: &TransportAddr,
@@ -67,20 +64,20 @@ impl<'a> Last<'a> {
         self.view.ports.get(place).is_some_and(|known| Arc::ptr_eq(known, balancer))
     }
 
-    /// A Service's port as it was.
+    /// The previous frontend of a Service port.
     pub(super) fn frontend(&self, place: &TransportAddr) -> Option<&'a Arc<Frontend>> {
         let known = self.desired.dataplane.frontends.get(place);
-        // What is balanced on a host's own address comes before a Service there.
+        // A host-address frontend shadows a Service on the same port, and must not be reused for it.
         known.filter(|known| !known.host_address)
     }
 }
 
-/// What ways depend on of interfaces.
+/// The interface properties that affect paths: name, index and MTU.
 fn links(view: &View) -> Vec<(&String, u32, u32)> {
     view.links.iter().map(|(name, link)| (name, link.index, link.mtu)).collect()
 }
 
-/// Which of its addresses this host really has.
+/// Whether each configured local address is assigned to an interface.
 fn here(view: &View) -> Vec<bool> {
     let is_here = |own: &IpAddr| {
         view.links.values().any(|link| link.addresses.iter().any(|net| net.addr() == *own))

@@ -1,4 +1,4 @@
-//! HTTP ports that this host listens on itself, and who serves them.
+//! Plans HTTP proxy listeners and their upstreams.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -8,7 +8,7 @@ use super::{Proxy, Upstream, checks};
 use crate::config::{AllDown, HttpBalancer};
 use crate::view::View;
 
-/// Every address that is proxied: the VIPs, or all of the host's.
+/// Plans a proxy on each VIP, or on the wildcard address.
 pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     let config = &view.config;
     let mut proxies = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Which VIPs this host asks routers to send it, and where it holds them.
+//! Plans the routes that this host announces, and the devices that routed VIPs are assigned to.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,16 +13,14 @@ use crate::config::{
 };
 use crate::view::{Hop, View};
 
-/// What routers are told.
+/// The desired BGP sessions and routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routing {
-    /// The BGP sessions.
     pub peerings: Vec<Peering>,
-    /// The routes for them.
+    /// The routes to advertise by BGP.
     pub bgp: Arc<Routes>,
-    /// The kernel's table.
     pub table: Option<RoutingTable>,
-    /// The routes in there: each VIP with the index of its interface, in ascending order.
+    /// Kernel routes as VIP and interface index, sorted.
     pub table_routes: Arc<Vec<(IpAddr, u32)>>,
     /// While false, nothing is announced or withdrawn: see [`View::converged`].
     pub converged: bool,
@@ -40,17 +38,17 @@ impl Routing {
 /// Why this host does not announce a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Withheld {
-    /// The VIP has one owner at a time.
+    /// The VIP is elected, and this host is not its owner.
     NotOwner,
-    /// There is no interface for it here.
+    /// This host lacks the VIP's interface.
     NoInterface,
     /// [`Config::local_server`](config::Config::local_server) has not passed its check.
     ServerDown,
-    /// Its Services have no endpoint of its family.
+    /// The VIP's Services have no endpoint of its IP family.
     NoEndpoint,
-    /// Its Services have `externalTrafficPolicy: Local`, and their endpoints are elsewhere.
+    /// The VIP's Services have `externalTrafficPolicy: Local` and no local endpoint.
     NoLocalEndpoint,
-    /// The address comes before the route.
+    /// The VIP is not assigned locally yet.
     NotHeld,
     /// See [`Routing::drained`].
     Drained,
@@ -59,12 +57,12 @@ pub enum Withheld {
 }
 
 impl Withheld {
-    /// The reason, for people.
+    /// The human-readable reason.
     pub fn words(self) -> &'static str {
         match self {
             Self::NotOwner => "only its owner announces it",
             Self::NoInterface => "this node lacks its interface",
-            Self::ServerDown => "this node's API server does not pass its check",
+            Self::ServerDown => "this node's API server fails its health check",
             Self::NoEndpoint => "it has no endpoint of this IP version",
             Self::NoLocalEndpoint => "no endpoint on this node (externalTrafficPolicy: Local)",
             Self::NotHeld => "the address is not on this node yet",
@@ -97,7 +95,7 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&Last<'_>>) -> Option<
     })
 }
 
-/// Why a routed VIP is not announced by a plan with these `vips`; nothing where it is.
+/// Why a routed VIP is not announced; `None` if it is.
 pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
     let vip = view.config.vips.get(address)?;
     let drained = view.drained.then_some(Withheld::Drained);
@@ -129,7 +127,8 @@ fn obstacle(view: &View, vips: &Vips, address: &IpAddr, vip: &config::Vip) -> Op
     lacks.all(|it| it.is_some()).then_some(first)
 }
 
-/// What a port lacks here. A terminating Pod counts while it serves, so a rolling update always leaves a path.
+/// Checks that a port has a usable endpoint. Terminating Pods count while they serve, so rolling updates keep a
+/// route.
 fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     // Pods may need egress to become ready.
     if balancer.backends.is_empty() && view.config.vips.get(vip).is_some_and(|it| it.egress) {
@@ -141,11 +140,11 @@ fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> 
         return (!backends.any(|it| it.node.as_deref() == own))
             .then_some(Withheld::NoLocalEndpoint);
     }
-    // A Service without any endpoint is here because it asks to be.
+    // A Service without endpoints only gets here if it opted in to being announced.
     (!balancer.backends.is_empty() && backends.next().is_none()).then_some(Withheld::NoEndpoint)
 }
 
-/// Whether these ports, served by other Pods than in the view, may be announced differently.
+/// Whether the `changed` ports' new endpoints may change the announced routes.
 pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
     view.config.routing.is_some()
         && changed.iter().any(|(port, new)| {
@@ -154,8 +153,8 @@ pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
         })
 }
 
-/// The device on which a routed VIP is to be a local address. Without it, this host's own clients follow the routers to a
-/// host whose server is up.
+/// The device to assign a routed VIP to. `None` while the local server is down, so that local clients are routed to a
+/// healthy host.
 pub(super) fn device<'a>(
     view: &'a View,
     address: &IpAddr,
@@ -172,7 +171,7 @@ pub(super) fn device<'a>(
     }
 }
 
-/// The verdict on this host's own server; nothing until there is one.
+/// The local server's health; `None` until the check has a result.
 pub fn is_server_up(view: &View) -> Option<bool> {
     let Some(check) = checks::local_server(&view.config) else { return Some(true) };
     view.health.get(&check).filter(|health| health.sure).map(|health| health.up)
@@ -183,8 +182,8 @@ fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
     Some(view.links.get(device.or_else(|| view.config.interface_of(address))?)?.index)
 }
 
-/// Whether a host with routed VIPs has a way to none of its peers. Of a single one it is as likely that the peer has died,
-/// whose clients are to be told.
+/// Whether a host with routed VIPs can reach none of its peers. False with a single peer: it may have died, and its
+/// clients should get resets.
 pub fn has_lost_all_peers(view: &View) -> bool {
     let is_lost = |hop: &Hop| {
         matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)

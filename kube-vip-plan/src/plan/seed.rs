@@ -1,4 +1,4 @@
-//! The seed of all tables: what all hosts know alike.
+//! Derives the Maglev hash seed, which must be equal on all hosts.
 
 use kube_vip_common::hash::FlowHash;
 
@@ -7,8 +7,8 @@ use crate::view::View;
 /// "kube-vip" as a number, so that an empty list is not a weak key.
 const START: u64 = u64::from_be_bytes(*b"kube-vip");
 
-/// A number from the secret that the hosts share, which stays when hosts come and go; from the sorted
-/// list of hosts where they share none. The same on each of them, and after every restart.
+/// Derives the seed from the shared secret, so that it survives membership changes, or else from the sorted host
+/// list.
 pub(super) fn of(view: &View) -> u64 {
     if let Some(secret) = view.secret {
         return secret;
@@ -19,14 +19,14 @@ pub(super) fn of(view: &View) -> u64 {
         .iter()
         .flat_map(|(id, addresses)| {
             let addresses = addresses.iter().flat_map(|ip| ip.to_string().into_bytes());
-            // 0 separates: no name and no address contains it.
+            // NUL is a safe separator: no name or address contains it.
             id.bytes().chain([0]).chain(addresses).chain([0])
         })
         .collect();
     from(&text)
 }
 
-/// The number that a text stands for.
+/// Hashes bytes to a seed.
 pub fn from(text: &[u8]) -> u64 {
     let word = |chunk: &[u8]| {
         let mut bytes = [0; 8];

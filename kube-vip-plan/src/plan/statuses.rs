@@ -1,4 +1,4 @@
-//! What Kubernetes Services should say whose addresses this host owns, or owned last.
+//! Plans the statuses of Services whose VIPs this host owns, or owned last.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,21 +6,20 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_kubernetes::services::{Ingress, Name, Wanted};
 
-use super::reporter::{speaks_for, speaks_for_all};
+use super::reporter::{is_reporter, is_anycast_reporter};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;
 
-/// What a Service should say.
+/// The desired status of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// It.
     pub service: Arc<Service>,
-    /// Clients find it at its addresses. Otherwise only what is true stays.
+    /// Publish the Service's VIPs. If false, only remove stale addresses.
     pub served: bool,
-    /// This host's id, where it is the one that answers.
+    /// This host's id, if it owns one of the VIPs.
     pub host: Option<Symbol>,
-    /// What DHCP and UPnP add; few Services have any.
+    /// DHCP and UPnP results, which few Services have.
     pub extras: Option<Arc<Extras>>,
 }
 
@@ -67,12 +66,12 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
     services.filter_map(|it| Some((it.name.clone(), of(view, vips, it)?))).collect()
 }
 
-/// What one Service should say, where that is for this host to tell.
+/// A Service's desired status, if this host is responsible for writing it.
 pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let is_here = service.vips.iter().any(|vip| is_owned(vips, vip));
-    let is_cleared = || service.true_status.is_some() && speaks_for(view, service);
+    let is_cleared = || service.true_status.is_some() && is_reporter(view, service);
     let host = || is_here.then(|| Symbol::from(&view.config.local_peer.id));
-    let served = is_here || speaks_for_all(view, service);
+    let served = is_here || is_anycast_reporter(view, service);
     (served || is_cleared()).then(|| Status {
         service: Arc::clone(service),
         served,

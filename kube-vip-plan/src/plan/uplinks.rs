@@ -1,4 +1,4 @@
-//! Where packets arrive, and where replies leave besides.
+//! Plans the interfaces that eBPF programs attach to: uplinks and reply devices.
 //!
 //! A bridge's program is on the bridge, not on its ports: the bridge has the addresses and knows each host's port.
 //! Reply devices are chosen by kind or name, because choosing by routes would select every interface of a router.
@@ -11,7 +11,7 @@ use super::{Uplink, choose_hooks, network, wireguard};
 use crate::config::{Config, LinkGroups, XdpMode};
 use crate::view::{Link, Mac, View};
 
-/// Kinds of devices that overlay networks of clusters are made of.
+/// Link types used by overlay networks.
 const OVERLAYS: [&str; 4] = ["vxlan", "geneve", "ipip", "wireguard"];
 
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
@@ -19,7 +19,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let names = config.interfaces().chain(wireguard::uplinks(view));
     let mut uplinks = choose_hooks(config.xdp_mode, names, &view.links);
     let is_stacked_macvlan =
-        |link: &Link| link.kind == "macvlan" && link.parent.is_some_and(|it| is_one(view, it));
+        |link: &Link| link.kind == "macvlan" && link.parent.is_some_and(|it| is_uplink_index(view, it));
     for (name, uplink) in
         uplinks.iter_mut().filter(|(name, _)| is_stacked_macvlan(&view.links[*name]))
     {
@@ -64,8 +64,8 @@ pub(super) fn mirror(view: &View) -> Option<Mirror> {
     Some(Mirror { source: index(&names.source)?, target: index(&names.target)? })
 }
 
-/// Whether packets arrive there.
-pub(super) fn is_one(view: &View, interface: u32) -> bool {
+/// Whether an interface index belongs to an uplink.
+pub(super) fn is_uplink_index(view: &View, interface: u32) -> bool {
     let links = view.config.interfaces().filter_map(|name| view.links.get(name));
     links.into_iter().any(|link| link.index == interface)
 }

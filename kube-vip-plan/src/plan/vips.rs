@@ -1,4 +1,4 @@
-//! Addresses that are ours to judge.
+//! Plans the data plane state of VIPs and load-balanced host addresses.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ pub(super) fn plan(view: &View) -> Vips {
         (*address, vip(view, own_id, address, here.map(|(_, link)| *link)))
     });
     let host = |held: bool| {
-        // A host's own address is nobody else's.
+        // A host always owns its own addresses.
         let owner = held.then_some(own_id);
         Vip { host_address: true, held, owner, ..Vip::default() }
     };
@@ -28,11 +28,11 @@ pub(super) fn plan(view: &View) -> Vips {
         hosts.extend(super::nodes::remote_addresses(config).map(|address| (address, host(false))));
         hosts.extend(host_addresses(view).map(|address| (address, host(true))));
     }
-    // Of those that are there twice the last counts.
+    // For duplicate addresses, the last entry wins.
     hosts.into_iter().chain(virtual_ips).collect()
 }
 
-/// What is true of one address; nothing where it is no VIP.
+/// Plans one address; `None` if it is not a VIP.
 pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
     let config = &view.config;
     let own_id = Symbol::from(&config.local_peer.id);
@@ -40,7 +40,7 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
     config.vips.contains(address).then(|| vip(view, own_id, address, here))
 }
 
-/// `here`: the numbers of the interfaces that have it.
+/// `here` yields the indices of the interfaces that have the address.
 fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item = u32>) -> Vip {
     let config = &view.config;
     let standing = view.standings.get(address);
@@ -50,7 +50,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
         Some(Standing::Owner { .. }) if macvlan.is_some_and(|it| !network::is_up(view, it)) => {
             (None, None)
         }
-        // This host has no interface for it.
+        // A host without the VIP's interface cannot own it.
         Some(Standing::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
         Some(Standing::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
         Some(Standing::Follower { owner }) => (None, *owner),
@@ -74,13 +74,13 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
             owner,
         };
     }
-    // It stays with its last owner, for that one's own processes and for clients that have yet to hear of another
-    // owner. The fence keeps this host silent about it.
+    // The last owner keeps the address, for local processes and clients with stale ARP caches. The fence stops it
+    // from announcing the VIP.
     let stays = config.election == (Election::Lease { keeps_address: true })
         && view.fenced
         && standing == Some(&Standing::Follower { owner: None });
     let its_link = link(view, address).map(|link| link.index);
-    // Only what the kernel really has may be left to it.
+    // Pass traffic to the kernel only if the address is actually assigned.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
     Vip { host_address: false, held, guarded, routed: false, has_virtual_mac, egress, grant, owner }
 }
@@ -103,13 +103,13 @@ pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
     view.links.get(view.config.interface_of(vip)?)
 }
 
-/// This host's addresses, and the numbers of the interfaces that have them.
+/// All local addresses with their interface indices.
 fn own_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
     let links = view.links.values();
     links.flat_map(|link| link.addresses.iter().map(|net| (net.addr(), link.index)))
 }
 
-/// This host's own addresses that clients may use: as the file names them, and the uplinks'.
+/// The non-VIP addresses that clients may use: those of `localPeer` and of the uplinks.
 pub(super) fn host_addresses(view: &View) -> impl Iterator<Item = IpAddr> {
     let uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
     let linked = uplinks.flat_map(|link| &link.addresses).map(ipnet::IpNet::addr);

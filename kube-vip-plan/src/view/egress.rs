@@ -11,7 +11,7 @@ use super::Mac;
 /// The local Pods of Services with egress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EgressPods {
-    /// `None` until they have been listed.
+    /// `None` until the Pods have been listed.
     pub pods: Option<Vec<EgressPod>>,
     /// The discovered Pod and Service networks.
     pub networks: ClusterNetworks,
@@ -22,11 +22,11 @@ pub struct EgressPods {
 /// A selected Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EgressPod {
-    /// Its UID and restart count, which change whenever it gets a new network namespace.
+    /// The Pod's UID and restart count, which change whenever it gets a new network namespace.
     pub sandbox: (String, i64),
     /// The Services that select it, oldest first.
     pub services: Vec<Name>,
-    /// Its addresses, each with its MAC address and the host's interface index once they are confirmed.
+    /// The Pod's addresses, each with its MAC address and the host's interface index once they are confirmed.
     pub addresses: BTreeMap<IpAddr, Option<(Mac, u32)>>,
 }
 
@@ -45,7 +45,7 @@ pub struct EgressPorts {
 /// The port blocks of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortClaim {
-    /// Its eBPF programs can send and receive replies through a tunnel.
+    /// The node's eBPF programs can send and receive replies through a tunnel.
     pub tunnels: bool,
     /// The blocks for new connections, by VIP.
     pub active: BTreeMap<IpAddr, Blocks>,

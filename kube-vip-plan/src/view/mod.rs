@@ -1,4 +1,4 @@
-//! Everything that is known on this host at one moment, as plain data.
+//! A snapshot of this host's configuration and observed state.
 
 mod egress;
 mod paths;
@@ -21,26 +21,25 @@ use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 /// The input of the plan.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The configuration in force; a refused change never gets here.
+    /// The active configuration; rejected changes never appear here.
     pub config: Arc<Config>,
-    /// Ports of Services. Those on addresses that the configuration does not have are left out.
+    /// Service ports. The planner ignores those whose address is not a configured VIP.
     pub ports: ServicePorts,
     /// This host's interfaces by name.
     pub links: BTreeMap<String, Link>,
-    /// How each peer's address is reached, for every address the configuration names.
+    /// Resolved next hops of peers and backends.
     pub hops: BTreeMap<IpAddr, Hop>,
-    /// What the data plane at each peer's address answers; addresses not asked yet are not there.
+    /// Peer probe results; unprobed addresses are absent.
     pub probes: Probes,
-    /// What this host's own probes say of backends. A check that is not there yet says nothing.
+    /// Local health check results; checks that have not started are absent.
     pub health: BTreeMap<Check, Health>,
-    /// What the hosts have agreed to leave out, by [`Check::question`]; nothing where they agree on
-    /// nothing, so that each goes by its own probes.
+    /// The backends that the cluster agrees are down, by [`Check::question`]. If `None`, local results apply.
     pub unready: Option<BTreeSet<String>>,
-    /// A number that stands for the secret that the hosts share, where they share one.
+    /// The hash seed derived from the shared secret, if any.
     pub secret: Option<u64>,
-    /// Where this host stands; a VIP that is not there is nobody's.
+    /// Election state by VIP; an absent VIP has no owner.
     pub standings: Standings,
-    /// Whether this host has the Lease for all VIPs; nothing where there is none.
+    /// Whether this host holds the main Lease; `None` if there is no such Lease.
     pub leads: Option<bool>,
     /// The Leases of DHCP clients that this host holds.
     pub held_leases: BTreeSet<Option<LeaseName>>,
@@ -52,22 +51,22 @@ pub struct View {
     pub egress_pods: Arc<EgressPods>,
     /// The source ports that each node uses for egress.
     pub egress_ports: Arc<EgressPorts>,
-    /// The kernel keeps this host silent about a VIP that it does not own.
+    /// The kernel fence stops this host from announcing VIPs that it does not own.
     pub fenced: bool,
     /// This host forwards as the others do, so routers may send it connections that began elsewhere.
     pub converged: bool,
-    /// This host has no way to the others, or had none a moment ago: it resets no connection that routers send it.
+    /// This host is, or recently was, isolated from its peers, and must not reset routed connections.
     pub cut_off: bool,
     /// kube-proxy or a replacement runs on this node, and knows the addresses of Services.
     pub has_service_proxy: bool,
-    /// This host is to attract no routed VIP.
+    /// This host should withdraw all its routes.
     pub drained: bool,
-    /// Where rules of the packet filter balance instead of kernel programs: what they can do.
+    /// IP forwarding status if the nftables data plane is in use; `None` with eBPF.
     pub forwards: Option<Forwards>,
 }
 
 impl View {
-    /// What a host knows of itself before it knows anything of others.
+    /// The view at startup, before any probe or election result.
     pub fn beginning(
         config: Arc<Config>,
         ports: ServicePorts,
@@ -99,31 +98,27 @@ impl View {
     }
 }
 
-/// Why the kernel passes nothing on to other hosts, by IP version; nothing where it does.
+/// Why kernel IP forwarding is unavailable, per IP version; `None` if it works.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forwards {
-    /// IPv4.
     pub v4: Option<String>,
-    /// IPv6.
     pub v6: Option<String>,
 }
 
-/// A look at a backend, from time to time.
+/// A periodic health check of one backend.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Check {
-    /// The backend.
     pub backend: SocketAddr,
-    /// How it is looked at.
     pub how: HealthCheck,
 }
 
 impl Check {
-    /// Where it is looked at.
+    /// The address to probe.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.backend.ip(), self.how.port.unwrap_or(self.backend.port()))
     }
 
-    /// What is asked of whom, the same on all hosts, however often they ask and whomever they trust.
+    /// A key that identifies the check across hosts, independent of timers and CA settings.
     pub fn question(&self) -> String {
         let address = self.address();
         match &self.how.probe {
@@ -149,16 +144,15 @@ impl std::fmt::Display for Check {
     }
 }
 
-/// What a check says.
+/// The state of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// The backend serves, as far as is known.
     pub up: bool,
-    /// It has been looked at often enough to say so.
+    /// Enough probes have completed for `up` to be reliable.
     pub sure: bool,
-    /// Since when it does, or does not.
+    /// When `up` last changed.
     pub since: Instant,
-    /// Why the last look failed, where it did.
+    /// The last probe's error, if it failed.
     pub error: Option<String>,
 }
 
@@ -171,7 +165,7 @@ impl Health {
         !self.up && self.error.as_ref().is_some_and(|it| it.starts_with(Self::CONNECT))
     }
 
-    /// Before the first look: up, so that the start of an agent drops nothing that works.
+    /// The initial state: up, so that an agent restart drops no working backend.
     pub fn unknown(now: Instant) -> Self {
         Self { up: true, sure: false, since: now, error: None }
     }
@@ -180,144 +174,139 @@ impl Health {
 /// An interface of this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// The kernel's number for it.
     pub index: u32,
     /// Hardware address; all zero where the link has none.
     pub mac: Mac,
-    /// What the kernel calls its kind (`veth`, `bridge`, `bond` …); empty for a device of its own.
+    /// The link type, such as `veth` or `bond`; empty for a physical device.
     pub kind: String,
     /// Largest packet in bytes, without the Ethernet header.
     pub mtu: u32,
     /// Administratively up.
     pub up: bool,
-    /// Something is plugged in (`IFF_LOWER_UP`).
+    /// `IFF_LOWER_UP`.
     pub carrier: bool,
     /// Addresses with their prefix lengths, as the kernel lists them.
     pub addresses: Vec<ipnet::IpNet>,
-    /// What it is called besides (`ip link property`, Linux 5.5).
+    /// Alternative names (`ip link property`, Linux 5.5).
     pub other_names: Vec<String>,
-    /// The number of the interface that it stands on, where that is in the same network namespace.
+    /// The parent interface's index, if it is in the same network namespace.
     pub parent: Option<u32>,
     /// The index of the bond or bridge that it is a port of.
     pub controller: Option<u32>,
     /// The driver of a physical device; empty if unknown.
     pub driver: String,
-    /// Its packets begin with the IP header.
+    /// An L3 device: packets begin with the IP header.
     pub lacks_ethernet: bool,
-    /// Its device group (`IFLA_GROUP`).
+    /// The device group (`IFLA_GROUP`).
     pub group: u32,
-    /// Its VLAN ID, if it is a VLAN link.
+    /// The VLAN ID of a VLAN link.
     pub vlan: Option<u16>,
 }
 
-/// The way to an address, as routes and neighbours have it now.
+/// The next hop to an address, from the kernel's route and neighbour tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hop {
-    /// It is one of this host's own addresses.
+    /// A local address.
     Here,
-    /// On a network this host is on, with a known hardware address.
+    /// On-link, with a resolved MAC address.
     Neighbour {
-        /// Its hardware address.
         mac: Mac,
-        /// The interface it is reached through.
+        /// Index of the outgoing interface.
         interface: u32,
     },
-    /// On a network this host is on, but nobody answers for it (yet).
+    /// On-link, but without an ARP or NDP reply so far.
     Unresolved {
-        /// The interface it would be reached through.
+        /// Index of the outgoing interface.
         interface: u32,
     },
     /// Behind a router.
     Routed {
-        /// The router.
         gateway: IpAddr,
-        /// The interface it is reached through.
+        /// Index of the outgoing interface.
         interface: u32,
-        /// The router's hardware address; absent while it does not answer.
+        /// The gateway's MAC address; `None` while unresolved.
         mac: Option<Mac>,
-        /// Largest packet in bytes that the route says fits, a learnt path MTU included; absent
-        /// where it says nothing, so that the interface's counts.
+        /// The route's MTU, including a learnt path MTU. If `None`, the interface MTU applies.
         mtu: Option<u32>,
     },
     /// No route.
     Unreachable,
 }
 
-/// What is known of each address that is asked.
+/// Probe results by peer address.
 pub type Probes = BTreeMap<IpAddr, Probe>;
 
-/// Who is asked, and from where.
+/// The configuration of the peer prober.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Targets {
-    /// This host's addresses, one of each family; the others know it by these.
+    /// Source addresses: this host's primary address in each IP family.
     pub from: Vec<IpAddr>,
-    /// The port that notices come to, and questions from.
+    /// The local UDP port for sending probes and receiving notices.
     pub port: u16,
-    /// The addresses that are asked.
+    /// The peer addresses to probe.
     pub peers: BTreeMap<IpAddr, Target>,
-    /// The paths to verify, by those addresses.
+    /// The paths to verify, by peer address.
     pub paths: BTreeMap<IpAddr, PathTarget>,
-    /// The VIPs that this host's data plane has ports of the configuration for, as the others are told.
+    /// The VIPs with configured frontends, to advertise to peers.
     pub served: Option<Served>,
 }
 
-/// How an address is asked.
+/// Probe parameters for one peer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its UDP port.
+    /// The peer's UDP port.
     pub port: u16,
-    /// Largest packet that is sent there, in bytes, if it is to be seen whether such packets arrive.
+    /// The packet size in bytes for path MTU probing, if needed.
     pub size: Option<u16>,
 }
 
-/// What is known of another host's data plane.
+/// The result of probing a peer's data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// It has not been asked for long enough to be judged.
+    /// No result yet.
     Pending,
-    /// It answers.
     Answered(Answer),
-    /// It does not answer.
+    /// Probes timed out.
     Silent,
-    /// Its agent has said that it leaves.
+    /// The peer's agent announced its shutdown.
     Left,
 }
 
-/// What a data plane says of itself.
+/// A peer's probe reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// When it said so last.
+    /// When the last reply arrived.
     pub at: Instant,
-    /// Version of its program: major, minor, patch.
+    /// The peer's version: major, minor, patch.
     pub version: [u8; 3],
-    /// Version of its flow hash.
+    /// The peer's flow hash version.
     pub hash: u16,
-    /// Of what its seeds come from.
+    /// Digest of the inputs to the peer's hash seed.
     pub digest: u64,
-    /// Seconds since its agent last moved the clock.
+    /// Seconds since the peer's agent last updated its data plane clock.
     pub age: u32,
-    /// It has no agent, and has missed the removal of a local backend.
+    /// The peer has no agent, and has missed the removal of a local backend.
     pub stale: bool,
-    /// Packets of full size do not get there, and nobody says so.
+    /// Full-sized packets are lost without ICMP errors (an MTU black hole).
     pub narrow: bool,
-    /// Which packets the network carries to and from it.
+    /// Path verification results.
     pub paths: Paths,
-    /// The VIPs that it has ports of the configuration for, as far as its agent says so.
+    /// The VIPs for which the peer reports configured frontends.
     pub served: Option<Served>,
 }
 
-/// A data plane without an agent works, but of what changes it learns nothing.
-const AGENT_GONE: u32 = 30;
+/// Seconds without an agent after which a peer's data plane is considered outdated.
+const AGENT_TIMEOUT_SECS: u32 = 30;
 
 impl Answer {
     /// Whether there is an agent that keeps the data plane up to date.
     pub fn has_agent(&self) -> bool {
-        self.age <= AGENT_GONE && !self.stale
+        self.age <= AGENT_TIMEOUT_SECS && !self.stale
     }
 }
 
 impl Probe {
-    /// Whether it says the same, whenever it said so.
+    /// Whether two results are equal, ignoring timestamps.
     pub fn says(&self, other: &Self) -> bool {
         let timeless = |probe: &Self| match *probe {
             Self::Answered(answer) => {
@@ -332,20 +321,19 @@ impl Probe {
     }
 }
 
-/// Where this host stands, by VIP: each has a lease of its own, so that hosts can share them.
+/// This host's election state per VIP; VIPs may have different owners.
 pub type Standings = CowMap<IpAddr, Standing>;
 
-/// What the election says of this host and a VIP.
+/// This host's role in the election for a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// This host holds it, and owns its VIPs.
     Owner {
-        /// Number of the grant; a later grant has a higher one.
+        /// Increases with each new grant.
         epoch: u64,
     },
-    /// Somebody else does, or nobody.
+    /// Another host owns the VIP, or none does.
     Follower {
-        /// The owner's id, where it is known.
+        /// The owner's id, if known.
         owner: Option<Symbol>,
     },
 }

@@ -11,7 +11,7 @@ pub struct PathTarget {
     pub source: IpAddr,
     /// The default next hop to the peer.
     pub hop: ProbeHop,
-    /// That hop is the peer itself, not a router.
+    /// `hop` is the peer itself, not a router.
     pub on_link: bool,
     /// Next hops on other links that have VIPs.
     pub other_links: Vec<ProbeHop>,
@@ -26,7 +26,7 @@ pub struct PathTarget {
 pub struct ProbeHop {
     /// Index of the outgoing interface.
     pub interface: u32,
-    /// That interface's address.
+    /// The outgoing interface's MAC address.
     pub source: Mac,
     /// The peer's address, or a router's.
     pub destination: Mac,
@@ -49,7 +49,7 @@ pub enum PathState {
 pub struct Paths {
     /// Frames with a client's source address, on the default link.
     pub direct: PathState,
-    /// The same on [`PathTarget::other_links`].
+    /// Frames with a client's source address, on [`PathTarget::other_links`].
     pub other_links: PathState,
     /// Encapsulated packets; probed only where there is no direct path.
     pub tunnel: PathState,
@@ -59,7 +59,7 @@ pub struct Paths {
     pub report: Option<PathReport>,
 }
 
-/// What a host's peer must know of that host's probes.
+/// The probe results that a host reports to its peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PathReport {
     /// The host has no direct path, so the peer must accept its tunnel.

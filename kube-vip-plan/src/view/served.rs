@@ -1,37 +1,36 @@
-//! Which VIPs a host's data plane has ports for, as agents tell each other: while an address is changed host by host,
-//! those that do not have it yet would lose what is sent to them for it.
+//! The set of VIPs with frontends that agents advertise to each other. During a rolling VIP change, it stops peers
+//! from forwarding to hosts that lack the new address.
 
 use std::net::IpAddr;
 
 use kube_vip_common::hash::FlowHash;
 
-/// So many fit into a notice.
-const MOST: usize = 8;
+/// The number of VIPs that fit in a notice.
+const MAX_VIPS: usize = 8;
 
-/// Bytes of a notice behind its message.
-pub const LENGTH: usize = MOST * 4;
+/// The encoded size in bytes, appended to a notice.
+pub const LENGTH: usize = MAX_VIPS * 4;
 
-/// Some VIPs, each by a number that follows from it. 0 is none.
+/// A set of 32-bit VIP hashes; 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Served([u32; MOST]);
+pub struct Served([u32; MAX_VIPS]);
 
 impl Served {
-    /// These VIPs; nothing where they are too many to be told.
+    /// Returns `None` if the VIPs do not fit in a notice.
     pub fn new(vips: impl Iterator<Item = IpAddr>) -> Option<Self> {
         let mut numbers: Vec<u32> = vips.map(number).collect();
         numbers.sort_unstable();
         numbers.dedup();
-        let mut all = [0; MOST];
+        let mut all = [0; MAX_VIPS];
         all.get_mut(..numbers.len())?.copy_from_slice(&numbers);
         Some(Self(all))
     }
 
-    /// Whether the VIP is one of them.
     pub fn contains(&self, vip: IpAddr) -> bool {
         self.0.contains(&number(vip))
     }
 
-    /// As they travel.
+    /// Encodes the set in wire format.
     pub fn bytes(&self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
         for (to, number) in bytes.chunks_exact_mut(4).zip(self.0) {
@@ -40,10 +39,10 @@ impl Served {
         bytes
     }
 
-    /// Out of what travelled.
+    /// Decodes the wire format.
     pub fn read(bytes: &[u8; LENGTH]) -> Self {
         let (words, _) = bytes.as_chunks::<4>();
-        let mut all = [0; MOST];
+        let mut all = [0; MAX_VIPS];
         all.iter_mut().zip(words).for_each(|(to, word)| *to = u32::from_be_bytes(*word));
         Self(all)
     }
@@ -79,7 +78,7 @@ mod tests {
 
     #[test]
     fn more_than_fit_are_not_told_of() {
-        assert!(Served::new(vips(MOST as u8)).is_some());
-        assert_eq!(Served::new(vips(MOST as u8 + 1)), None);
+        assert!(Served::new(vips(MAX_VIPS as u8)).is_some());
+        assert_eq!(Served::new(vips(MAX_VIPS as u8 + 1)), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The reader of the typed view: it names what does not fit together and goes on.
+//! Converts resolved settings to a typed [`Manager`], collecting all validation errors.
 
 mod network;
 mod routing;
@@ -17,35 +17,35 @@ use super::manager::{
 };
 use super::peers::named_peers;
 use super::resolve::{Origin, Problem, Settings};
-use crate::config::rules::LOWEST_PAGE_PORT;
+use crate::config::rules::MIN_HEALTH_PORT;
 use crate::config::{Forwarding, SecretSource, VipInterface, XdpMode};
 use crate::text::hosts::listen_address;
 use crate::text::{host_name, looks_like_a_name, quote, words};
 
 impl Settings {
-    /// What they tell the agent to do.
+    /// Validates the settings and converts them to typed form.
     ///
     /// # Errors
-    /// Everything that is wrong, and everything asked for that does not exist yet.
+    /// Lists every invalid, conflicting or unsupported setting.
     pub fn manager(&self) -> Result<Manager, Vec<Problem>> {
         let mut reader = Reader { settings: self, problems: self.problems.clone() };
         let manager = reader.manager();
         if reader.problems.is_empty() { Ok(manager) } else { Err(reader.problems) }
     }
 
-    /// How much is to be logged, where somebody says so.
+    /// The log level, if set explicitly.
     pub fn log_level(&self) -> Option<&'static str> {
         let value = self.value("vip_loglevel");
         (value.origin != Origin::Default).then(|| match self.number::<i64>("vip_loglevel") {
             ..0 => "debug",
-            // 4 was information once and is warnings now, 5 was debugging: too much does no harm.
+            // In Go kube-vip, 4 changed from info to warn, and 5 was debug. Prefer logging too much.
             0..8 => "info",
             _ => "error",
         })
     }
 
-    /// What tells this agent apart from others on the host. Static Pods for the control plane and a
-    /// DaemonSet for Services are usual on one node, and neither has a name.
+    /// The instance name. The default depends on the role, because unnamed control plane and Service agents often
+    /// share a node.
     pub fn instance(&self) -> &str {
         match self.text("instance_name") {
             "" if self.is_on("svc_enable") => "default",
@@ -66,11 +66,11 @@ impl Reader<'_> {
         let s = self.settings;
         let mode = self.mode();
         let control_plane = s.is_on("cp_enable").then(|| self.control_plane(mode));
-        // Those that agree in another way have no Lease that Services' addresses could hang on.
+        // Services need Kubernetes Leases, so Raft and etcd elections disable them.
         let by_lease = control_plane.as_ref().is_none_or(|it| it.agreement == Agreement::Lease);
         let services = (s.is_on("svc_enable") && by_lease).then(|| self.services(mode));
         if control_plane.is_none() && services.is_none() {
-            self.refuse("cp_enable", "there is nothing to do; switch it on (--controlplane)");
+            self.refuse("cp_enable", "no feature is enabled; set --controlplane or --services");
         }
         self.times();
         let node = s.text("vip_nodename");
@@ -158,13 +158,13 @@ impl Reader<'_> {
         match on.collect::<Vec<_>>()[..] {
             [(_, mode)] => mode,
             [] => {
-                let message = "nothing says how the network learns of the virtual IP; switch it on \
-                               (--arp)";
+                let message = "no announcement mode is enabled; set --arp, --bgp, --table or \
+                               --wireguard";
                 self.refuse("vip_arp", message);
                 Mode::Arp
             }
             [(one, mode), (other, _), ..] => {
-                self.refuse(other, format!("only one way can be on, and {one} is on too"));
+                self.refuse(other, format!("conflicts with {one}; enable only one mode"));
                 mode
             }
         }
@@ -185,7 +185,7 @@ impl Reader<'_> {
         let address = listen_address(&text);
         if address.is_none() {
             let shown = quote(&text);
-            let message = format!("{shown} is not an address with a port; write one like :2112");
+            let message = format!("{shown} is invalid: expected IP:PORT or :PORT, e.g. :2112");
             self.refuse("prometheus_server", message);
         }
         address
@@ -194,23 +194,23 @@ impl Reader<'_> {
     fn health_check_port(&mut self, prometheus: Option<SocketAddr>) -> Option<u16> {
         let name = "health_check_port";
         let port = Some(self.settings.number::<u16>(name)).filter(|port| *port > 0)?;
-        if u32::from(port) < LOWEST_PAGE_PORT {
-            self.refuse(name, format!("{port} is too low; take one from {LOWEST_PAGE_PORT} on"));
+        if u32::from(port) < MIN_HEALTH_PORT {
+            self.refuse(name, format!("{port} is too low: the minimum is {MIN_HEALTH_PORT}"));
         }
         if prometheus.is_some_and(|server| server.port() == port) {
-            self.refuse(name, "is the port of prometheus_server, which has the same pages");
+            self.refuse(name, "conflicts with prometheus_server, which serves the same endpoints");
         }
         Some(port)
     }
 
-    /// An agent for Services and one for the control plane are usual on one node: each kind has its port.
+    /// The default port depends on the role, because control plane and Service agents often share a node.
     fn peer_port(&self, serves_services: bool) -> u16 {
         let port: u16 = self.settings.number("vip_peerport");
-        let is_said = self.settings.value("vip_peerport").origin != Origin::Default;
-        if serves_services && !is_said { port + 1 } else { port }
+        let is_explicit = self.settings.value("vip_peerport").origin != Origin::Default;
+        if serves_services && !is_explicit { port + 1 } else { port }
     }
 
-    /// As in the Go program: always with ARP, on request with BGP, never with a table. Who names raft or etcd wants one.
+    /// As in Go kube-vip, ARP always elects, BGP on request, and table mode never. Raft or etcd implies an election.
     fn elects_control_plane(&self) -> bool {
         let s = self.settings;
         let is_routed = s.is_on("bgp_enable") || s.is_on("vip_routingtable");
@@ -224,9 +224,9 @@ impl Reader<'_> {
         let agreement = self.agreement();
         let balances = match &agreement {
             Agreement::Lease => s.is_on("lb_enable") || mode == Mode::WireGuard,
-            // The owner need not be a node whose API server answers.
+            // The Raft-elected owner's own API server may be down.
             Agreement::Raft(_) => true,
-            // Nobody says which nodes there are.
+            // etcd provides no node list to balance across.
             Agreement::Etcd(_) => false,
         };
         let (vips, names) = self.vips();
@@ -244,42 +244,42 @@ impl Reader<'_> {
         }
     }
 
-    /// Addresses, and names of others.
+    /// Splits the configured VIPs into IP addresses and DNS names.
     fn vips(&mut self) -> (Vec<IpAddr>, Vec<String>) {
         let name = if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
         let (mut vips, mut names): (Vec<IpAddr>, Vec<String>) = (Vec::new(), Vec::new());
         for word in words::list(self.settings.text(name)) {
             match word.parse::<IpAddr>() {
                 Ok(vip) if vip.is_unspecified() => {
-                    self.refuse(name, "for an address by DHCP, write a DNS name and set vip_ddns");
+                    self.refuse(name, "to get the VIP by DHCP, use a DNS name and set vip_ddns");
                 }
                 Ok(vip) if vips.contains(&vip) => {
-                    self.refuse(name, format!("{vip} is there twice; write it once"));
+                    self.refuse(name, format!("{vip} is listed twice; remove one"));
                 }
                 Ok(vip) => vips.push(vip),
                 Err(_) if looks_like_a_name(word) => names.push(word.to_owned()),
                 Err(_) => {
                     let message =
-                        format!("{} is neither an IP address nor a DNS name", quote(word));
+                        format!("{} is invalid: expected an IP address or DNS name", quote(word));
                     self.refuse(name, message);
                 }
             }
         }
         if self.settings.text(name).is_empty() {
-            self.refuse("address", "missing; write the virtual IP of the control plane");
+            self.refuse("address", "missing; set the virtual IP of the control plane");
         }
         self.subnet();
         (vips, names)
     }
 
-    /// The address is always held as a host's; what is written must still be a prefix.
+    /// Validates `vip_subnet`, although VIPs are always assigned as /32 or /128.
     fn subnet(&mut self) {
         let fits = |word: &str| {
             let length = word.trim_start_matches('/').parse::<u8>();
             word == "auto" || length.is_ok_and(|length| length <= 128)
         };
         if let Some(word) = words::list(self.settings.text("vip_subnet")).find(|it| !fits(it)) {
-            let message = format!("{} is not a prefix length, like 32", quote(word));
+            let message = format!("{} is invalid: expected a prefix length, like 32", quote(word));
             self.refuse("vip_subnet", message);
         }
     }
@@ -301,7 +301,7 @@ impl Reader<'_> {
             annotations: serde_json::from_str(annotations).unwrap_or_default(),
         };
         if name.is_empty() || lease.namespace.as_ref().is_some_and(String::is_empty) {
-            let message = format!("{} is not a Lease's name, or NAMESPACE/NAME", quote(text));
+            let message = format!("{} is invalid: expected NAME or NAMESPACE/NAME", quote(text));
             self.refuse(setting, message);
         }
         lease
@@ -319,14 +319,14 @@ impl Reader<'_> {
         let urls = words::list(self.settings.text("etcdEndpoints")).map(ToOwned::to_owned);
         let urls: Vec<String> = urls.collect();
         if urls.is_empty() {
-            let message = "missing; write where etcd is, like https://10.0.0.1:2379";
+            let message = "missing; set the etcd endpoints, e.g. https://10.0.0.1:2379";
             self.refuse("etcdEndpoints", message);
         }
         let file = |name| self.some(name).map(PathBuf::from);
         let (certificate, key) = (file("etcdCert"), file("etcdKey"));
         let authority = file("etcdCACert");
         if certificate.is_some() != key.is_some() {
-            self.refuse("etcdCert", "a certificate and its key go together (--etcdKey)");
+            self.refuse("etcdCert", "must be set together with --etcdKey");
         }
         Endpoints { urls, authority, certificate, key }
     }
@@ -340,7 +340,7 @@ impl Reader<'_> {
         });
         let state_dir = PathBuf::from(s.text("vip_statedir"));
         if !state_dir.is_absolute() {
-            let message = format!("{} is not an absolute path", quote(s.text("vip_statedir")));
+            let message = format!("{} is invalid: expected an absolute path", quote(s.text("vip_statedir")));
             self.refuse("vip_statedir", message);
         }
         let secret = match s.text("vip_secret") {
@@ -363,14 +363,14 @@ impl Reader<'_> {
         Raft { first, peers, secret, secret_object, state_dir }
     }
 
-    /// An owner must have given up before others take over, and have had time for a second attempt.
+    /// Validates the Lease timers: an owner must have time to retry, and must give up before others take over.
     fn times(&mut self) {
         let [lease, renew, retry] = ["vip_leaseduration", "vip_renewdeadline", "vip_retryperiod"]
             .map(|name| self.settings.number::<u64>(name));
         if retry == 0 {
             self.refuse("vip_retryperiod", "must be at least 1 second");
         }
-        // Attempts are up to a fifth further apart, so that hosts do not keep step.
+        // Retries have up to 20% jitter.
         if renew * 5 <= retry * 6 {
             let message = format!("{renew} s must be more than 1.2 × vip_retryperiod, {retry} s");
             self.refuse("vip_renewdeadline", message);
@@ -393,7 +393,7 @@ impl Reader<'_> {
         let url = self.some(name)?;
         if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
             let message =
-                format!("{} is not a URL; it begins with http:// or https://", quote(&url));
+                format!("{} is invalid: expected a URL starting with http:// or https://", quote(&url));
             self.refuse(name, message);
         }
         Some(HealthCheck {
@@ -405,7 +405,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Words with commas between them; nothing where there are none.
+    /// Reads a comma-separated list; `None` if it is empty.
     fn names(&self, name: &str) -> Option<Vec<String>> {
         let names: Vec<String> = words::list(self.settings.text(name)).map(str::to_owned).collect();
         (!names.is_empty()).then_some(names)
@@ -418,7 +418,7 @@ impl Reader<'_> {
                 Some(network) => networks.push(network),
                 None => {
                     let message =
-                        format!("{} is no network; write it like 10.0.0.0/24", quote(&word));
+                        format!("{} is invalid: expected a CIDR, e.g. 10.0.0.0/24", quote(&word));
                     self.refuse(name, message);
                 }
             }
@@ -430,7 +430,7 @@ impl Reader<'_> {
         let s = self.settings;
         // A tunnel must follow its Service's Pods under policy Local.
         let elect_each = s.is_on("svc_election") || mode == Mode::WireGuard;
-        // As in the Go program.
+        // As in Go kube-vip.
         let elected =
             !mode.is_routed() || mode == Mode::RoutingTable && s.is_on("vip_leaderelection");
         Services {
@@ -465,9 +465,9 @@ impl Reader<'_> {
     }
 }
 
-/// The ways to backends that a word of the old program stands for.
+/// Parses Go kube-vip's `lb_fwdmethod`.
 pub(super) fn forwarding(word: &str) -> Option<Forwarding> {
-    // Its default, in each manifest it wrote with a load balancer: to whoever is there.
+    // `local` is the default in Go-generated manifests, where it does not mean local backends only.
     if word == "local" {
         return Some(Forwarding::Auto);
     }

@@ -8,7 +8,7 @@ use crate::config::{Password, Router, RouterAddress, RoutingTable, Speaker};
 use crate::settings::manager::Bgp;
 use crate::settings::routers::{OtherFamily, parse, router_address, routers, system};
 
-/// What the Go program's library takes for a hold time of 0.
+/// The hold time that Go kube-vip's BGP library substitutes for 0.
 const UNSET_HOLD_TIME: Duration = Duration::from_secs(90);
 
 /// `RT_TABLE_MAIN` and `RTN_UNICAST` (include/uapi/linux/rtnetlink.h), which 0 stands for.
@@ -30,14 +30,14 @@ impl Reader<'_> {
             problems.into_iter().for_each(|problem| self.refuse("bgp_peers", problem));
             Vec::new()
         });
-        // Manifests of the Go program may have a router in both places.
+        // Go kube-vip manifests may list a peer in both `bgp_peers` and `bgp_peeraddress`.
         let single = self.single_router().filter(|new| !routers.iter().any(|it| it.is_at(new)));
         routers.extend(single.map(|router| other_family.apply(router)));
         let (annotations, secret) = (self.some("annotation"), self.some("bgp_secretname"));
         let is_named = is_listed || self.some("bgp_peeraddress").is_some();
         if !is_named && annotations.is_none() && secret.is_none() {
             let message =
-                "missing; name a router, like 10.0.0.1:65000, or set bgp_secretname or annotation";
+                "missing; add a BGP peer, e.g. 10.0.0.1:65000, or set bgp_secretname or annotation";
             self.refuse("bgp_peers", message);
         }
         let router_interface = self.some("bgp_routerinterface");
@@ -71,7 +71,7 @@ impl Reader<'_> {
             self.optional("bgp_sourceip", |it| parse::<IpAddr>(it, "an IP address"));
         let source_interface = self.some("bgp_sourceif");
         if source_address.is_some() && source_interface.is_some() {
-            self.refuse("bgp_sourceif", "bgp_sourceip is set too; take one of them out");
+            self.refuse("bgp_sourceif", "conflicts with bgp_sourceip; remove one of them");
         }
         let restart_time =
             Some(self.seconds("bgp_graceful_restart_time")).filter(|it| !it.is_zero());
@@ -79,7 +79,7 @@ impl Reader<'_> {
         let elects = elections.iter().any(|name| self.settings.is_on(name))
             || self.settings.is_on("cp_enable") && self.elects_control_plane();
         if restart_time.is_some() && elects {
-            let message = "would keep a former owner's routes; use it without an election";
+            let message = "conflicts with leader election: routers would keep stale routes";
             self.refuse("bgp_graceful_restart_time", message);
         }
         let router_id = self.optional("bgp_routerid", |text| parse(text, "an IPv4 address"));
@@ -112,7 +112,7 @@ impl Reader<'_> {
         }
     }
 
-    /// What a setting says, where it is set and right.
+    /// Parses an optional setting. Records an error and returns `None` if it is invalid.
     fn optional<T>(
         &mut self,
         name: &str,

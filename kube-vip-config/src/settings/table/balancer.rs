@@ -1,59 +1,59 @@
-//! What the virtual IP of the control plane leads to, and whether that is well.
+//! Settings of the control plane's load balancer and health check.
 
 use crate::settings::setting::{Group, Kind, number, setting, switch, text};
 
 pub(super) const BALANCER: Group = Group {
-    title: "Load balancer of the control plane",
-    about: "Without it the owner of the virtual IP serves all connections itself.",
+    title: "Control plane load balancer",
+    about: "Without it, the VIP's owner serves all connections itself.",
     settings: &[
         switch("lb_enable")
             .flag("enableLoadBalancer")
             .key("enableLoadBalancer")
-            .does("Spread connections over the API servers of all control plane nodes"),
+            .does("Balance connections across all API servers"),
         setting("lb_port", Kind::Number(1, 65535), "6443")
             .flag("lbPort")
             .key("loadBalancerPort")
-            .does("Port of the virtual IP that is balanced"),
+            .does("VIP port to load-balance"),
         text("lb_fwdmethod")
             .default("local")
             .flag("lbForwardingMethod")
             .key("loadBalancerForwardingMethod")
-            .does("Way to other nodes: local (the best), masquerade, tunnel, directroute, bypass"),
+            .does("Forwarding method: local (automatic), masquerade, tunnel, directroute, bypass"),
         number("backend_health_check_interval", "5")
             .key("backendHealthCheckInterval")
-            .does("Seconds between two looks at an API server; 0 is 5"),
+            .does("API server health check interval in seconds; 0 means 5"),
     ],
 };
 
 const CHECK: &str = "control_plane_health_check_address";
 
 pub(super) const HEALTH: Group = Group {
-    title: "Health check of the control plane",
-    about: "Where every node announces the virtual IP, one whose API server fails it stops.",
+    title: "Control plane health check",
+    about: "When all nodes announce the VIP, a node that fails the check withdraws it.",
     settings: &[
         text("control_plane_health_check_address")
             .flag("controlPlaneHealthCheckAddress")
             .key("controlPlaneHealthCheck.address")
-            .does("URL that answers with status 200 while this node's API server is well"),
+            .does("Health check URL of the local API server; must return 200"),
         number("control_plane_health_check_period_seconds", "5")
             .flag("controlPlaneHealthCheckPeriodSeconds")
             .key("controlPlaneHealthCheck.periodSeconds")
-            .does("Seconds between two checks")
+            .does("Health check interval in seconds")
             .of(CHECK),
         number("control_plane_health_check_timeout_seconds", "3")
             .flag("controlPlaneHealthCheckTimeoutSeconds")
             .key("controlPlaneHealthCheck.timeoutSeconds")
-            .does("Seconds until a check without answer has failed")
+            .does("Health check timeout in seconds")
             .of(CHECK),
         number("control_plane_health_check_failure_threshold", "3")
             .flag("controlPlaneHealthCheckFailureThreshold")
             .key("controlPlaneHealthCheck.failureThreshold")
-            .does("Failures in a row after which the API server counts as down")
+            .does("Consecutive failures before the API server is marked down")
             .of(CHECK),
         text("control_plane_health_check_ca_path")
             .flag("controlPlaneHealthCheckCAPath")
             .key("controlPlaneHealthCheck.caPath")
-            .does("File with certificates that are trusted besides the system's")
+            .does("CA bundle to trust in addition to the system's")
             .of(CHECK),
     ],
 };

@@ -1,23 +1,23 @@
-//! The virtual IP in front of the API servers.
+//! Settings of the control plane VIP.
 
 use crate::settings::setting::{Group, Kind, State, number, setting, switch, text};
 
 pub(super) const CONTROL_PLANE: Group = Group {
-    title: "Virtual IP of the control plane",
+    title: "Control plane VIP",
     about: "One address in front of all API servers.",
     settings: &[
         switch("cp_enable")
             .flag("controlplane")
             .key("enableControlPlane")
-            .does("Hold a virtual IP for the API servers"),
+            .does("Enable the control plane VIP"),
         text("address")
             .flag("address")
             .key("address")
-            .does("The virtual IP or its DNS name; for dual stack two with a comma between"),
+            .does("VIP or its DNS name; two, comma-separated, for dual stack"),
         text("vip_address")
             .flag("vip")
             .key("vip")
-            .does("Older name of --address; where both are set, --address counts"),
+            .does("Older name of --address, which takes precedence"),
         text("vip_subnet")
             .flag("vipSubnet")
             .key("vipSubnet")
@@ -25,35 +25,35 @@ pub(super) const CONTROL_PLANE: Group = Group {
         setting("port", Kind::Number(1, 65535), "6443")
             .flag("port")
             .key("port")
-            .does("Port on which the API servers listen"),
+            .does("API server port"),
         text("vip_interface")
             .flag("interface")
             .key("interface")
-            .does("Interface that virtual IPs live on; that of the default route unless said"),
+            .does("Interface for VIPs; defaults to that of the default route"),
         switch("vip_allow_interface_not_up")
             .flag("allowInterfaceNotUp")
             .key("allowInterfaceNotUp")
-            .does("Own a virtual IP that nobody else owns although the interface is down"),
+            .does("Take an unowned VIP even if the interface is down"),
         setting("vip_conflictdetection", Kind::Bool, "true")
             .flag("conflictDetection")
             .key("conflictDetection")
             .does(
-                "Before any node has owned the virtual IP, ask the network whether somebody else has it, \
-                 and leave it to them",
+                "Probe for a duplicate address before a VIP's first use, and skip the VIP if \
+                 it is taken",
             ),
         switch("vip_interfaceloglobal")
             .flag("loInterfaceGlobalScope")
             .key("loInterfaceGlobalScope")
-            .does("On the interface lo, give addresses global instead of host scope"),
+            .does("Use global instead of host scope for VIPs on lo"),
         switch("vip_skipdad")
             .key("skipDAD")
-            .does("Add IPv6 addresses without looking for duplicates")
-            .state(State::Needless("this is always so")),
+            .does("Skip IPv6 duplicate address detection")
+            .state(State::Needless("DAD is always skipped")),
         setting("dns_mode", Kind::Word(&["first", "ipv4", "ipv6", "dual"]), "first")
             .flag("dnsMode")
             .key("dnsMode")
             .does(
-                "Which addresses of a name count: the first, those of one family, or one of each",
+                "Addresses of a DNS name to use: first, ipv4, ipv6 or dual",
             ),
         switch("vip_ddns")
             .flag("ddns")
@@ -66,6 +66,6 @@ pub(super) const CONTROL_PLANE: Group = Group {
         number("dhcp_backoff_attempts", "3")
             .flag("dhcpBackoffAttempts")
             .key("dhcpBackoffAttempts")
-            .does("Attempts of 30 s at a first DHCP lease before a 5-minute pause; 0 never pauses"),
+            .does("Initial DHCP attempts (30 s each) before a 5-minute backoff; 0 disables backoff"),
     ],
 };

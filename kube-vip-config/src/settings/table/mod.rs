@@ -1,7 +1,6 @@
-//! The table of settings: all of them, by purpose. Parsing, help, documentation and tests go by it.
+//! The table of all settings, which drives parsing, help, documentation and tests.
 //!
-//! A new setting is a row here and, where the agent is to use it, a field of [`super::Manager`]. A
-//! feature that comes to exist has the `state` of its rows changed.
+//! To add a setting, add a row here and, if the agent uses it, a field to [`super::Manager`].
 
 mod balancer;
 mod bgp;
@@ -16,7 +15,7 @@ pub use old::{NameKind, OLD, Old};
 
 use super::setting::{Group, Setting};
 
-/// All settings, in the order in which they are shown.
+/// All setting groups, in display order.
 pub const GROUPS: [Group; 11] = [
     modes::MODES,
     control_plane::CONTROL_PLANE,

@@ -1,39 +1,37 @@
-//! Names that were settings once. They are accepted, so that old manifests start, and do nothing.
+//! Obsolete settings. They are accepted and ignored, so that old manifests still start.
 
-/// A name of the past.
+/// An obsolete flag, variable or file key.
 #[derive(Clone, Copy, Debug)]
 pub struct Old {
     /// The variable, the key in the configuration file, or the flag without dashes.
     pub name: &'static str,
-    /// Where it stood.
     pub place: NameKind,
-    /// Why it does nothing.
+    /// The notice that explains why the setting is ignored.
     pub why: &'static str,
 }
 
-/// Where an old name stood.
+/// Whether an obsolete name is a variable, a file key or a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameKind {
-    /// In the environment.
     Variable,
-    /// In the configuration file.
+    /// A configuration file key.
     Key,
-    /// On the command line, with a value.
+    /// A flag that takes a value.
     Flag,
-    /// On the command line, as a switch.
+    /// A boolean flag.
     Switch,
 }
 
-const PREFIX: &str = "the prefix length follows from the address, or is in vip_subnet";
-const SLICES: &str = "EndpointSlices are always read, unless enable_endpoints is set";
-const EQUINIX: &str = "Equinix Metal is gone and its API with it";
-const HOSTS: &str = "belongs to hosts without Kubernetes; `kube-vip start` reads it";
-const BALANCER: &str = "belongs to hosts without Kubernetes; here lb_enable and lb_port say it all";
+const PREFIX: &str = "the prefix length comes from the address or vip_subnet";
+const SLICES: &str = "EndpointSlices are always used";
+const EQUINIX: &str = "Equinix Metal has shut down";
+const HOSTS: &str = "only used by `kube-vip start`, without Kubernetes";
+const BALANCER: &str = "only used without Kubernetes; use lb_enable and lb_port";
 const UNUSED: &str = "has no effect";
 
 use NameKind::{Flag, Key, Switch, Variable};
 
-/// All old names.
+/// All obsolete settings.
 pub const OLD: &[Old] = &[
     old("vip_cidr", Variable, PREFIX),
     old("cidr", Flag, PREFIX),
@@ -72,8 +70,8 @@ pub const OLD: &[Old] = &[
     old("lb_backends", Variable, BALANCER),
     old("lbBackends", Flag, BALANCER),
     old("loadBalancers", Key, BALANCER),
-    old("bgp_source_if", Variable, "it is bgp_sourceif now"),
-    old("bgp_source_ip", Variable, "it is bgp_sourceip now"),
+    old("bgp_source_if", Variable, "renamed to bgp_sourceif"),
+    old("bgp_source_ip", Variable, "renamed to bgp_sourceip"),
     old("vip_configmap", Variable, UNUSED),
     old("iptables_backend", Variable, UNUSED),
     old("iptablesBackend", Key, UNUSED),

@@ -1,16 +1,16 @@
-//! Services of type LoadBalancer, and what leaves by their addresses.
+//! Settings for LoadBalancer Services and egress.
 
 use crate::settings::setting::{Empty, Group, Kind, State, setting, switch, text};
 
 pub(super) const SERVICES: Group = Group {
     title: "Services",
-    about: "Virtual IPs for Services of type LoadBalancer. The variables of this section are read \
-            only where svc_enable is set too, as always; flags are not tied to it.",
+    about: "VIPs for Services of type LoadBalancer. These variables are read only if svc_enable is \
+     also set; the flags are always read.",
     settings: &[
         switch("svc_enable")
             .flag("services")
             .key("enableServices")
-            .does("Hold virtual IPs for Services"),
+            .does("Enable VIPs for Services"),
         switch("svc_election")
             .flag("servicesElection")
             .key("enableServicesElection")
@@ -25,98 +25,98 @@ pub(super) const SERVICES: Group = Group {
         setting("svc_leases", Kind::Number(1, 64), "1")
             .flag("servicesLeases")
             .key("servicesLeases")
-            .does("Spread Services' addresses over so many Leases, and so over the nodes; same on all")
+            .does("Number of Leases that spread Service VIPs over nodes; must match on all nodes")
             .service(),
         switch("svc_announce_only")
             .flag("servicesAnnounceOnly")
             .key("servicesAnnounceOnly")
-            .does("Only hold and announce Services' addresses; leave balancing to the service proxy")
+            .does("Only announce Service VIPs; leave load balancing to the service proxy")
             .service(),
         text("svc_namespace")
             .key("serviceNamespace")
-            .does("Serve only this namespace; generated manifests are for this one too")
+            .does("Serve only this namespace; generated manifests use it too")
             .service(),
         text("vip_servicesinterface")
             .flag("serviceInterface")
             .key("servicesInterface")
-            .does("Interface for Services' addresses; auto is the one whose network they are in")
+            .does("Interface for Service VIPs; auto selects it by subnet")
             .of("svc_enable"),
         setting("svc_allowed_networks", Kind::List, "")
             .flag("servicesAllowedNetworks")
             .key("servicesAllowedNetworks")
             .does(
-                "Networks that Services may have addresses of, unless the annotation \
-                 kube-vip.io/allowed-networks of their Namespace names others; any unless said",
+                "CIDRs allowed for Service VIPs (default: any); the Namespace annotation \
+                 kube-vip.io/allowed-networks overrides them",
             )
             .service(),
         setting("svc_allowed_interfaces", Kind::List, "")
             .flag("servicesAllowedInterfaces")
             .key("servicesAllowedInterfaces")
             .does(
-                "Interfaces that Services may name; any unless said, or with svc_allowed_networks \
-                 those that are named here",
+                "Interfaces that Services may request; by default any, or with \
+                 svc_allowed_networks only configured ones",
             )
             .service(),
         setting("svc_dhcp_limit", Kind::Number(0, 512), "256")
             .flag("servicesDhcpLimit")
             .key("servicesDhcpLimit")
-            .does("Most DHCP leases per namespace; the default is 16 with svc_allowed_networks")
+            .does("Maximum DHCP leases per namespace; defaults to 16 with svc_allowed_networks")
             .service(),
         switch("lb_class_only")
             .flag("lbClassOnly")
             .key("loadBalancerClassOnly")
-            .does("Serve only Services that name the class below")
+            .does("Serve only Services of class --lbClassName")
             .service(),
         text("lb_class_name")
             .default("kube-vip.io/kube-vip-class")
             .flag("lbClassName")
             .key("loadBalancerClassName")
-            .does("The loadBalancerClass that is served; may be empty")
+            .does("loadBalancerClass to serve; may be empty")
             .service()
             .empty(Empty::Counts),
         switch("lb_class_legacy_handling")
             .default("true")
             .flag("lbClassNameLegacyHandling")
             .key("loadBalancerClassLegacyHandling")
-            .does("Serve those without a class too; false: only those whose class is this one")
+            .does("Also serve Services without a loadBalancerClass")
             .service(),
         switch("pools_enable")
             .flag("pools")
             .key("enablePools")
-            .does("Give Services addresses from pools, as kube-vip-cloud-provider does")
+            .does("Allocate Service IPs from pools, like kube-vip-cloud-provider")
             .service(),
         text("KUBEVIP_CONFIG_MAP")
             .default("kubevip")
-            .does("Name of the ConfigMap with the pools")
+            .does("Name of the address pool ConfigMap")
             .of("pools_enable"),
-        text("KUBEVIP_NAMESPACE").default("kube-system").does("Its namespace").of("pools_enable"),
+        text("KUBEVIP_NAMESPACE").default("kube-system").does("Namespace of the address pool ConfigMap").of("pools_enable"),
         switch("enable_service_security")
             .flag("onlyAllowTrafficServicePorts")
             .key("enableServiceSecurity")
-            .does("Drop what comes to other ports of a Service's address")
+            .does("Drop traffic to a Service VIP except on the Service's ports")
             .service(),
         switch("disable_service_updates")
             .flag("disableServiceUpdates")
             .key("disableServiceUpdates")
-            .does("Write neither status nor annotations of Services")
+            .does("Do not update Service status or annotations")
             .of("svc_enable"),
         switch("enable_endpoints")
             .flag("enableEndpoints")
             .key("enableEndpoints")
             .does("Read Endpoints instead of EndpointSlices")
-            .state(State::Needless("EndpointSlices say the same, and more")),
+            .state(State::Needless("EndpointSlices are always used")),
         setting("debounce_time", Kind::Duration, "0s")
             .flag("debounceTime")
             .key("debounceTime")
-            .does("Take changes of an object together for this time; less than 200ms is not at all")
-            .state(State::Needless("changes cost little")),
+            .does("Debounce interval for object changes; below 200ms disables it")
+            .state(State::Needless("updates are cheap")),
         switch("per_service_election_on_demand")
             .flag("perServiceElectionOnDemand")
-            .does("Elect an owner of their own for Services annotated with forcePerServiceElection")
+            .does("Run a separate election for Services annotated with forcePerServiceElection")
             .of("svc_enable"),
         switch("enable_upnp")
             .key("enableUPNP")
-            .does("Have the router forward the ports of Services with kube-vip.io/forwardUPNP")
+            .does("Request UPnP port mappings for Services with kube-vip.io/forwardUPNP")
             .of("svc_enable"),
     ],
 };

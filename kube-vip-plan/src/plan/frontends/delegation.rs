@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::config::{Forwarding, LoadBalancer, Peer};
-use crate::plan::backend_paths::Places;
+use crate::plan::backend_paths::Topology;
 use crate::plan::vips::Vips;
 use crate::plan::{Backend, Detour, Frontend, Way, nat, peers};
 use crate::view::{Hop, Probe, View};
@@ -24,7 +24,7 @@ pub(in crate::plan) fn needs_frontend(vips: &Vips, balancer: &LoadBalancer, vip:
 
 /// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.
 pub(super) fn apply(
-    places: &Places<'_>,
+    places: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
     frontend: &mut Frontend,
@@ -60,11 +60,11 @@ pub(in crate::plan) fn stopped(
     names.cloned().collect()
 }
 
-/// Why the service proxy serves a port better.
+/// The reason to delegate a port to the service proxy, if any.
 ///
 /// NAT counts as no path: it goes around the network plugin with the VIP as its source, which NetworkPolicies and
 /// port security reject, and no probe can tell whether they do.
-fn reason(places: &Places<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
+fn reason(places: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
     let backends = frontend.served_by();
     let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !places.is_virtual(&at.ip()));
     let has_path = |backend: &Backend| !matches!(backend.way, Way::Nat(_) | Way::None(_));

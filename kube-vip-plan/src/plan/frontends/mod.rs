@@ -1,4 +1,4 @@
-//! Balanced ports and the ways to their backends.
+//! Plans frontends and their backends.
 
 mod delegation;
 
@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
 pub(super) use self::delegation::{needs_frontend, stopped};
-use super::backend_paths::Places;
+use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::vips::{Vips, host_addresses, is_owned};
 use super::{Backend, DataPlane, Frontend, Last, NextHop, Pods, Way, checks, nat};
@@ -21,22 +21,22 @@ use crate::view::View;
 
 pub(super) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
 
-/// Some of them.
+/// A subset of the frontends.
 type Part = BTreeMap<TransportAddr, Arc<Frontend>>;
 
-/// Where packets go next that are translated, by a name for each.
+/// NAT next hops by name.
 type Hops = BTreeMap<String, NextHop>;
 
-/// All balanced ports, and the next hops of translated packets.
+/// Plans all frontends and NAT next hops.
 pub(super) fn plan(
-    places: &Places<'_>,
+    places: &Topology<'_>,
     last: Option<Last<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = places.view;
     let same = last.filter(|last| {
         last.view.has_service_proxy == view.has_service_proxy
-            && last.has_same_ways(places)
+            && last.has_same_paths(places)
             && !last.moves_backend(places)
     });
     let of_service = |(place, balancer): (&TransportAddr, &Arc<LoadBalancer>)| {
@@ -51,10 +51,10 @@ pub(super) fn plan(
         };
         is_served
             .then(|| (*place, frontend()))
-            .filter(|(_, it)| !by_rules(view) || it.delegated.is_none())
+            .filter(|(_, it)| !by_nftables(view) || it.delegated.is_none())
     };
     // Like Go kube-vip, WireGuard mode needs no service proxy.
-    let is_left_to_proxy = by_rules(view) && view.config.wireguard.is_none();
+    let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
     let services = if is_left_to_proxy { &ServicePorts::default() } else { &view.ports };
     if let (Some(last), Some(changes)) = (same, changes)
         && let Some(changed) = changes.places(&last, view)
@@ -64,16 +64,16 @@ pub(super) fn plan(
         now.extend(of_config(places));
         return replan(places, &last, changed, &now);
     }
-    // They are in order, and a map that is made of them at once is made sooner.
+    // Building the map in bulk from sorted input is faster than inserting.
     let mut frontends: Frontends = services.iter().filter_map(of_service).collect();
     frontends.extend(of_config(places));
     let hops = nat::hops(&frontends, view, places.seed);
     (frontends, hops)
 }
 
-/// The same where only these are different: `changed`, as `now` has them, and whatever else is there.
+/// Updates the last plan's frontends: inserts those in `now`, and removes the other `changed` ones.
 fn replan(
-    places: &Places<'_>,
+    places: &Topology<'_>,
     last: &Last<'_>,
     mut changed: BTreeSet<TransportAddr>,
     now: &Part,
@@ -83,7 +83,7 @@ fn replan(
     let mut has_same_hops = last.view.ports.is_empty() == places.view.ports.is_empty();
     changed.extend(now.keys());
     let config = &places.view.config;
-    // Their frontends come and go with the backends' health.
+    // With `AllDown::Local`, backend health adds and removes frontends.
     for it in config.load_balancers.iter().filter(|it| it.all_down == AllDown::Local) {
         changed.extend(it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
     }
@@ -101,8 +101,8 @@ fn is_balanced(balancer: &LoadBalancer) -> bool {
     balancer.forwarding != Forwarding::Bypass
 }
 
-/// Ports that the configuration names, on VIPs that this host owns, where no backend here listens at the same number.
-pub(super) fn unheard(
+/// The configured ports on owned VIPs that have no local backend on the same port number.
+pub(super) fn without_listener(
     config: &Config,
     frontends: &Frontends,
     vips: &Vips,
@@ -112,15 +112,15 @@ pub(super) fn unheard(
         let owned = balancer.on(&config.vips).filter(|vip| is_owned(vips, vip));
         owned.map(|vip| (*vip, balancer.port, balancer.protocol))
     });
-    let is_heard = |port: &TransportAddr| {
+    let has_listener = |port: &TransportAddr| {
         let backends = frontends.get(port).into_iter().flat_map(|it| &it.backends);
         backends.into_iter().any(|(at, it)| it.way == Way::Here && at.port() == port.1)
     };
-    ports.filter(|port| !is_heard(port)).collect()
+    ports.filter(|port| !has_listener(port)).collect()
 }
 
-/// Ports that the configuration names.
-fn of_config(places: &Places<'_>) -> Part {
+/// The frontends of configured load balancers, excluding Services.
+fn of_config(places: &Topology<'_>) -> Part {
     let (view, config) = (places.view, &places.view.config);
     let mut frontends = Part::new();
     let whole =
@@ -135,7 +135,7 @@ fn of_config(places: &Places<'_>) -> Part {
             frontends.extend(vips.map(|address| (key(*address), whole(balancer, address))));
             continue;
         }
-        // Each host's known addresses: a peer must know them too, to deliver what is sent on.
+        // Include the peers' addresses, to deliver the packets that they forward.
         let known = config.peers().flat_map(|peer| &peer.addresses);
         frontends.extend(known.map(|address| (key(*address), whole(balancer, address))));
         // An address that no peer knows is served by this host alone.
@@ -151,21 +151,20 @@ fn of_config(places: &Places<'_>) -> Part {
     frontends
 }
 
-/// Whether rules of the packet filter balance. What kube-proxy serves is left to it then: its rules are as
-/// good.
-pub(super) fn by_rules(view: &View) -> bool {
+/// Whether the nftables data plane is in use. Services are then left to kube-proxy, whose rules are equivalent.
+pub(super) fn by_nftables(view: &View) -> bool {
     view.forwards.is_some()
 }
 
 /// See [`DataPlane::service_proxy_ports`].
 pub(super) fn service_proxy_ports(view: &View, vips: &Vips) -> BTreeSet<TransportAddr> {
-    let ports = by_rules(view).then(|| view.ports.keys()).into_iter().flatten();
+    let ports = by_nftables(view).then(|| view.ports.keys()).into_iter().flatten();
     ports.filter(|port| vips.get(&port.0).is_some_and(|vip| vip.guarded)).copied().collect()
 }
 
-/// A port of a Service on an address.
+/// Plans the frontend of a Service port on one VIP.
 pub(super) fn of_service(
-    places: &Places<'_>,
+    places: &Topology<'_>,
     balancer: &Arc<LoadBalancer>,
     vip: IpAddr,
 ) -> Frontend {
@@ -175,7 +174,7 @@ pub(super) fn of_service(
 }
 
 /// A Service port with this host's own paths to its Pods.
-fn with_pods(places: &Places<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
+fn with_pods(places: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
     let (v4, ways) = (vip.is_ipv4(), places.ways(balancer, vip));
     let is_usual = |it: &config::Backend| {
         let is_known = it.node.as_deref().is_some_and(|node| ways.contains_key(node));
@@ -188,7 +187,7 @@ fn with_pods(places: &Places<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> 
         && !nat::is_from_node(balancer);
     if !is_plain || !backends.all(is_usual) {
         let mut frontend = frontend(places, balancer, vip);
-        // Two that led to each other would send packets round and round.
+        // VIPs as backends could form a forwarding loop.
         for (place, backend) in &mut frontend.backends {
             if places.is_virtual(&place.ip()) {
                 backend.way = Way::None(format!("{} is a virtual IP itself", place.ip()));
@@ -200,8 +199,8 @@ fn with_pods(places: &Places<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> 
     Frontend { pods: Some(pods), ..unserved(places, balancer, vip) }
 }
 
-/// A port on an address.
-fn frontend(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+/// Plans a load balancer's frontend on one address.
+fn frontend(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let view = places.view;
     let unready = view.unready.as_ref();
     let is_same = |it: &&config::Backend| it.address.is_ipv4() == address.is_ipv4();
@@ -212,7 +211,7 @@ fn frontend(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
                 let identity = SocketAddr::new(backend.address, backend.port);
                 let check = checks::of(balancer, backend);
                 let agreed = unready.zip(check.as_ref()).map(|(unready, check)| {
-                    // Mostly there is none.
+                    // Avoids formatting the key in the common case.
                     unready.is_empty() || !unready.contains(&check.question())
                 });
                 let health = check.and_then(|check| view.health.get(&check)).cloned().map(Box::new);
@@ -229,8 +228,8 @@ fn frontend(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
     frontend
 }
 
-/// The same without backends.
-fn unserved(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+/// Plans a frontend without its backends.
+fn unserved(places: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let of_version = |range: &IpNet| range.addr().is_ipv4() == address.is_ipv4();
     let sources = |ranges: &Vec<IpNet>| ranges.iter().copied().filter(of_version).collect();
     let routed = places.vips.get(&address).is_some_and(|vip| vip.routed);
@@ -251,7 +250,7 @@ fn unserved(places: &Places<'_>, balancer: &LoadBalancer, address: IpAddr) -> Fr
     }
 }
 
-/// Leaves out what is down, unless that would leave nothing.
+/// Excludes unhealthy backends, unless all are down and the policy fails open.
 fn exclude(frontend: &mut Frontend, all_down: AllDown, owned: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
     let some = usable.peek().is_some();

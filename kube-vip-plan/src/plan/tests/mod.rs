@@ -88,7 +88,7 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
     }
 }
 
-/// What decides a table, without the way from this host.
+/// The inputs of each Maglev table, without host-specific paths.
 fn recipe(desired: &Desired) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
     let frontends = desired.dataplane.frontends.iter();
     frontends
@@ -153,7 +153,7 @@ fn a_peer_without_an_answer_is_left_out_and_says_why() {
     assert_eq!(way_of(&view, "10.0.0.1:80"), Way::Here);
     assert_eq!(way_of(&view, "10.0.0.2:80"), Way::Peer);
     view.hops.insert(address(2), Hop::Unresolved { interface: 2 });
-    assert_eq!(way_of(&view, "10.0.0.2:80"), Way::None("nobody answers for 10.0.0.2".into()));
+    assert_eq!(way_of(&view, "10.0.0.2:80"), Way::None("no ARP/NDP reply from 10.0.0.2".into()));
     view.hops.insert(
         address(2),
         Hop::Routed { gateway: address(254), interface: 2, mac: None, mtu: None },
@@ -174,7 +174,7 @@ fn a_peer_behind_a_router_is_reached_through_a_tunnel() {
         assert_eq!(way_of(&view, "10.0.0.2:80"), Way::Peer);
         let node = plan(&view).dataplane.nodes["n2"].clone();
         let hop = NextHop { mac: router, interface: 2, through: Through::Tunnel, mtu, full: mtu };
-        // It has no IPv6 address for a tunnel to end at.
+        // The peer has no IPv6 tunnel endpoint.
         assert_eq!((node.hop4, node.hop6), (Some(hop), None));
     }
 }
@@ -212,12 +212,12 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         (Probe::Pending, None),
         (answered(good), None),
         (answered(Answer { age: 30, version: [9, 9, 9], ..good }), None),
-        (Probe::Silent, Some("no data plane answers for n2 at 10.0.0.2, UDP port 10000")),
+        (Probe::Silent, Some("no probe reply from n2 at 10.0.0.2, UDP port 10000")),
         (Probe::Left, Some("stopped")),
-        (answered(Answer { hash: HASH_VERSION + 1, ..good }), Some("hashes by version")),
+        (answered(Answer { hash: HASH_VERSION + 1, ..good }), Some("uses hash version")),
         (
             answered(Answer { digest: good.digest ^ 1, ..good }),
-            Some("another list of hosts, or another secret"),
+            Some("different peer list or secret"),
         ),
         (answered(Answer { age: 31, ..good }), Some("has not been running for 31 s")),
     ] {
@@ -227,11 +227,11 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         };
         match (way_of(&view, "10.0.0.2:80"), expected, reason) {
             (Way::Peer, None, None) => {}
-            // It is a host without agent, then.
+            // An unusable peer is reached by NAT.
             (Way::Nat(_), Some(words), Some(reason)) => assert!(reason.contains(words), "{reason}"),
             (way, ..) => panic!("{probe:?}: {way:?}"),
         }
-        // Where only peers will do it is left out.
+        // `directroute` has no NAT fallback.
         let mut direct = view.clone();
         Arc::make_mut(&mut direct.config).load_balancers[0].forwarding = Forwarding::DirectRoute;
         match (way_of(&direct, "10.0.0.2:80"), expected) {
@@ -239,7 +239,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
             (Way::None(reason), Some(words)) => assert!(reason.contains(words), "{reason}"),
             (way, _) => panic!("{probe:?}: {way:?}"),
         }
-        // What it sends on meanwhile is still known for an agent's.
+        // The node entry stays, so that packets it forwards are still recognised.
         assert!(plan(&view).dataplane.nodes["n2"].hop4.is_some());
     }
 }
@@ -249,7 +249,7 @@ fn a_peer_that_does_not_have_a_vip_yet_is_a_host_without_agent_for_it() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let good = answer(&view);
     let served = |vips: &[u8]| Served::new(vips.iter().map(|host| address(*host)));
-    // Older versions do not say what they have.
+    // Older versions do not report their VIPs.
     for (served, is_peer) in
         [(None, true), (served(&[100]), true), (served(&[99, 100]), true), (served(&[99]), false)]
     {
@@ -284,7 +284,7 @@ fn every_peer_is_asked_and_in_a_tunnel_with_full_size() {
         served: Served::new([address(100)].into_iter()),
     };
     assert_eq!(targets(&view, &plan(&view).dataplane), expected);
-    // Where large packets vanish it is asked on, and less is sent.
+    // An MTU black hole lowers the MTU, but probes stay full-sized.
     let narrow = Answer { narrow: true, ..answer(&view) };
     view.probes = [(address(3), Probe::Answered(narrow))].into();
     let desired = plan(&view).dataplane;
@@ -318,7 +318,7 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
     let (plain, router) = (Mac([2, 0, 0, 0, 0, 7]), Mac([2, 0, 0, 0, 0, 254]));
     let routed = |mac| Hop::Routed { gateway: address(254), interface: 2, mac, mtu: None };
     let mut view = view(1, &[1, 2], &[(7, 80), (8, 80), (9, 80)], true);
-    assert_eq!(way_of(&view, "10.0.0.7:80"), Way::None("nobody answers for 10.0.0.7".into()));
+    assert_eq!(way_of(&view, "10.0.0.7:80"), Way::None("no ARP/NDP reply from 10.0.0.7".into()));
     view.hops.insert(address(7), Hop::Neighbour { mac: plain, interface: 2 });
     view.hops.insert(address(8), routed(Some(router)));
     view.hops.insert(address(9), routed(Some(router)));
@@ -336,7 +336,7 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
         (routed(None), "router 10.0.0.254"),
         (Hop::Unreachable, "no route"),
         (Hop::Here, "localPeer"),
-        (Hop::Unresolved { interface: 2 }, "nobody answers"),
+        (Hop::Unresolved { interface: 2 }, "no ARP/NDP reply"),
     ] {
         view.hops.insert(address(7), hop);
         assert!(matches!(way_of(&view, "10.0.0.7:80"), Way::None(reason) if reason.contains(word)));
@@ -392,7 +392,7 @@ fn a_frontend_is_for_the_networks_of_its_ip_version() {
     };
     balancers(&mut view, &ranges);
     assert_eq!(sources(&view), [Some(2)].into());
-    // That is nobody, not everybody.
+    // An empty set denies all clients.
     balancers(&mut view, &ranges[2..]);
     assert_eq!(sources(&view), [Some(0)].into());
 }
@@ -428,7 +428,7 @@ fn a_link_without_carrier_is_not_announced_on() {
     assert!(!desired.addresses.is_empty(), "the address stays: the lease says who owns it");
 }
 
-/// What the checks say of these backends: down.
+/// Marks the backends on these hosts down, and the others up.
 fn down(view: &mut View, hosts: &[u8]) {
     for check in checks(&view.config) {
         let up = !hosts.iter().any(|host| check.backend.ip() == address(*host));
@@ -453,7 +453,7 @@ fn what_fails_its_checks_is_left_out_unless_all_do() {
     assert_eq!(excluded(&view), (vec![2], false));
     down(&mut view, &[1, 2, 3]);
     assert_eq!(excluded(&view), (vec![], true));
-    // One that cannot be reached is none to be kept.
+    // A healthy but unreachable backend does not prevent failing open.
     down(&mut view, &[1, 2]);
     view.hops.insert(address(3), Hop::Unresolved { interface: 2 });
     assert_eq!(excluded(&view), (vec![], true));
@@ -463,7 +463,7 @@ fn what_fails_its_checks_is_left_out_unless_all_do() {
     assert_eq!(excluded(&view), (vec![1, 2], false));
 }
 
-/// These backends are left out by all hosts.
+/// Marks the backends on these hosts down in the cluster-wide verdict.
 fn agree(view: &mut View, hosts: &[u8]) {
     view.unready = Some(hosts.iter().map(|host| format!("tcp://10.0.0.{host}:80")).collect());
 }
@@ -507,7 +507,7 @@ fn hosts_are_told_what_is_sure_and_name_a_backend_alike() {
     assert_eq!(told(&view), all(Sight::Unsure, Sight::Unsure));
     down(&mut view, &[2]);
     assert_eq!(told(&view), all(Sight::Up, Sight::Down));
-    // Asked more often elsewhere, and there it is up: still one backend, and down.
+    // A second check with another threshold reports up; the merged result stays down.
     let config = Arc::make_mut(&mut view.config);
     let mut second = config.load_balancers[0].clone();
     second.port = 81;
@@ -546,7 +546,7 @@ fn link(index: u32, kind: &str) -> Link {
     }
 }
 
-/// A host with these further links, and with this at the end of its file.
+/// A view with extra links, and with `more` appended to its file.
 fn host_with(links: &[(&str, u32, &str)], more: &str) -> View {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let text = file(1, &[1, 2], &[(1, 80), (2, 80)], true) + more;
@@ -580,7 +580,7 @@ fn a_peer_is_reached_through_any_uplink_but_nothing_else() {
     assert_eq!(way_of(&at(3), "10.0.0.2:80"), Way::Peer);
     let Way::None(reason) = way_of(&at(4), "10.0.0.2:80") else { panic!("through eth2") };
     assert!(reason.contains("eth2") && reason.contains("`uplinks`"), "{reason}");
-    // Its own ones are known as its own, whatever arrives from there.
+    // The MAC addresses of all local uplinks map to this host.
     let senders = &desired.dataplane.senders;
     assert_eq!(senders[&Mac([2, 0, 0, 0, 1, 3])], "n1");
     assert_eq!(senders[&Mac([2, 0, 0, 0, 0, 2])], "n2");
@@ -597,7 +597,7 @@ fn replies_are_looked_for_on_overlays_and_where_the_file_says() {
     ];
     let devices = |more: &str| {
         let mut view = host_with(&links, more);
-        // No Ethernet there.
+        // An IPIP device has no MAC address.
         view.links.get_mut("tunl7").expect("it").mac = Mac::default();
         plan(&view).dataplane.reply_devices.into_keys().collect::<Vec<_>>()
     };
@@ -642,7 +642,7 @@ fn service(last_owner: Option<&str>, vips: &[IpAddr]) -> config::Service {
     }
 }
 
-/// As `host` sees it while only these are there; `leader` has the Lease for all, if there is one.
+/// The view of `host` while only the hosts in `there` run; `leader` holds the main Lease.
 fn beside(host: u8, there: &[u8], leader: Option<u8>) -> View {
     let mut view = view(host, &[1, 2, 3], &[], false);
     let probe = |host| if there.contains(&host) { Probe::Pending } else { Probe::Silent };

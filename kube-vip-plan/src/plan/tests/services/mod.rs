@@ -1,11 +1,11 @@
-//! Plans of many Services, and what is left to do where few have changed.
+//! Tests of incremental planning with many Services.
 
 mod delegation;
 
 use super::*;
 use crate::config::NatSource;
 
-/// With a Service of two Pods at each of these ports.
+/// A view with a two-Pod Service on each port.
 fn with_services(ports: &[u16]) -> View {
     let mut view = view(1, &[1, 2, 3], &[(2, 1), (3, 1)], true);
     let balancer = LoadBalancer { health_check: None, ..view.config.load_balancers[0].clone() };
@@ -18,7 +18,7 @@ fn place(view: &View, port: u16) -> TransportAddr {
     (*view.config.vips.addresses().next().expect("a VIP"), port, config::Protocol::Tcp)
 }
 
-/// Has a Service's port served by Pods on these hosts, and no others.
+/// Replaces a Service port's backends with one Pod on each of `hosts`.
 fn serve(view: &mut View, place: TransportAddr, hosts: &[u8]) {
     let balancer = view.ports.get_mut(&place).expect("a Service's port");
     let backend = |host: &u8| config::Backend {
@@ -33,7 +33,7 @@ fn serve(view: &mut View, place: TransportAddr, hosts: &[u8]) {
 #[test]
 fn to_follow_pods_comes_to_the_same_as_a_new_plan() {
     let mut view = with_services(&[81, 82]);
-    // It has no agent.
+    // n2 has no agent.
     view.probes.insert(address(2), Probe::Silent);
     let [first, second] = [81, 82].map(|port| place(&view, port));
     serve(&mut view, first, &[1]);
@@ -43,7 +43,7 @@ fn to_follow_pods_comes_to_the_same_as_a_new_plan() {
         (second, &[1, 2][..], true),
         (first, &[3], true),
         (second, &[], true),
-        // It runs on a host that is not known, whose next hop is everybody's business.
+        // A Pod on an unknown host needs a NAT next hop, which requires a full plan.
         (first, &[1, 9], false),
         (first, &[1, 2, 3], false),
         (first, &[1, 3], true),
@@ -98,7 +98,7 @@ fn pods_are_reached_the_same_way_whether_all_are_on_known_hosts_or_not() {
 fn pods_that_are_to_see_their_clients_get_none_by_translation() {
     let mut view = with_services(&[81]);
     let place = place(&view, 81);
-    // It has no agent.
+    // n2 has no agent.
     view.probes.insert(address(2), Probe::Silent);
     for hosts in [&[1, 2, 3][..], &[1, 2, 3, 9]] {
         view.hops.insert([10, 1, 9, 1].into(), Hop::Neighbour { mac: Mac([9; 6]), interface: 2 });
@@ -137,7 +137,7 @@ fn a_virtual_ip_serves_nobody_whichever_was_there_first() {
 
 #[test]
 fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
-    // Whoever speaks for it clears its status: n3, while its agent is there.
+    // The last owner, n3, clears the status as long as its agent runs.
     let gone = config::Service { true_status: Some(Vec::new()), ..service(Some("n3"), &[]) };
     let mut view = with_services(&[81, 82]);
     view.probes.insert(address(3), Probe::Pending);
@@ -159,10 +159,10 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
         (changed, same)
     };
     assert_eq!(step(&view), ([false, false], true));
-    // One Service has other Pods.
+    // Change one Service's Pods.
     serve(&mut view, second, &[2]);
     assert_eq!(step(&view), ([false, true], true));
-    // Whatever the way to a backend depends on concerns all.
+    // A next hop change affects all frontends.
     view.hops.remove(&address(2));
     assert_eq!(step(&view), ([true, true], true));
     assert_eq!(plan(&view).statuses.len(), 0);
@@ -173,7 +173,7 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
     step(&view);
     Arc::make_mut(&mut view.config).remote_peers.pop();
     step(&view);
-    // Who owns what concerns no backend.
+    // VIP and ownership changes affect no frontend.
     let vip = *view.config.vips.addresses().next().expect("a VIP");
     Arc::make_mut(&mut view.config).vips.update(&vip, |vip| vip.guarded = true);
     assert_eq!(step(&view), ([false, false], false));
@@ -207,7 +207,7 @@ fn pods_of_one_in_ten_thousand_services_are_followed_within_two_milliseconds() {
     assert!(late <= std::time::Duration::from_millis(2), "{late:?}");
 }
 
-/// So many Services with an address each, all owned by this host.
+/// A view with `count` Services, each with a VIP owned by this host.
 fn with_addresses(count: u16) -> View {
     let mut view = with_services(&[80]);
     let balancer = view.ports.values().next().cloned().expect("a port");
@@ -230,13 +230,13 @@ fn with_addresses(count: u16) -> View {
     view
 }
 
-/// A Service that is called as its address.
+/// A Service named after its VIP.
 fn at(vip: IpAddr) -> config::Service {
     let name = Name { namespace: "shop".into(), name: vip.to_string().into() };
     config::Service { name, ..service(None, &[vip]) }
 }
 
-/// What happens to one of many Services, or to all.
+/// A change to one Service or to the whole view.
 #[derive(Clone, Debug)]
 enum Event {
     Comes,
@@ -335,7 +335,7 @@ impl Event {
                 balancer.bind_to_vip = !balancer.bind_to_vip;
             }
             (Self::OnlyIpv4, _) if config.limits.ipv6 => {
-                // It stands for all of IPv6.
+                // This address stands in for the IPv6 VIPs.
                 let lost = IpAddr::from([10, 2, 0, 1]);
                 config.vips.remove(&lost);
                 config.limits.ipv6 = false;
