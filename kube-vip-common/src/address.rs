@@ -1,4 +1,4 @@
-//! Addresses as the maps have them.
+//! IP and MAC addresses as stored in the eBPF maps.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,12 +6,10 @@ use crate::assert_size;
 
 /// An IPv6 address, or an IPv4 address in its mapped form (`::ffff:a.b.c.d`), in network order.
 ///
-/// Aligned, like everything that programs keep on their stack: there the verifier takes no word at
-/// an odd place.
+/// Aligned to 8 bytes because the verifier rejects misaligned stack access.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// As they travel.
     pub octets: [u8; 16],
 }
 
@@ -24,20 +22,19 @@ impl Address {
         Self { octets: [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, a, b, c, d] }
     }
 
-    /// An IPv6 address.
     #[inline(always)]
     pub const fn from_v6(octets: [u8; 16]) -> Self {
         Self { octets }
     }
 
-    /// The last four bytes: the address itself where it is IPv4.
+    /// The last four bytes, which hold the address if it is IPv4-mapped.
     #[inline(always)]
     pub const fn v4(self) -> [u8; 4] {
         let [.., a, b, c, d] = self.octets;
         [a, b, c, d]
     }
 
-    /// The address as the standard library has it, unmapped.
+    /// Converts to an `IpAddr`, unmapping IPv4-mapped addresses.
     pub const fn to_ip(self) -> IpAddr {
         let v6 = Ipv6Addr::from_octets(self.octets);
         match v6.to_ipv4_mapped() {
@@ -68,16 +65,13 @@ impl From<IpAddr> for Address {
     }
 }
 
-/// An Ethernet address.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddress {
-    /// As they travel.
     pub octets: [u8; 6],
 }
 
 impl MacAddress {
-    /// That address.
     #[inline(always)]
     pub const fn new(octets: [u8; 6]) -> Self {
         Self { octets }

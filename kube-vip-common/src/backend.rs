@@ -1,17 +1,16 @@
-//! `BACKENDS`: id → where a server listens.
+//! `BACKENDS`: backend addresses and ports by backend id.
 
 use crate::address::Address;
 use crate::assert_size;
 
-/// Value of `BACKENDS`. An id stands for one protocol, address and port as long as any table names it.
+/// Value of `BACKENDS`. An id is not reused while any table refers to it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backend {
-    /// Where it listens.
     pub address: Address,
-    /// Where it listens, host order.
+    /// Host byte order.
     pub port: u16,
-    /// [`IN_USE`] while the id is taken; [`DOWN`].
+    /// Any of [`IN_USE`] and [`DOWN`].
     pub flags: u16,
     /// IP protocol number.
     pub protocol: u8,
@@ -19,14 +18,14 @@ pub struct Backend {
     pub pad: [u8; 3],
 }
 
-/// The id that is never a backend: flows that lead to a closed port carry it.
+/// Reserved backend id for flows that are redirected to the closed port.
 pub const NOBODY: u32 = 0;
 
-/// Flag of [`Backend`].
+/// Flag of [`Backend`]: the id is allocated.
 pub const IN_USE: u16 = 1;
 
-/// Flag of [`Backend`]: this host's own probes say that it does not serve. No table leads to it;
-/// UDP flows move on, TCP connections are left to themselves.
+/// Flag of [`Backend`]: it fails this host's health checks and is in no table. UDP flows move to another backend; TCP
+/// connections stay.
 pub const DOWN: u16 = 1 << 2;
 
 assert_size!(Backend: 24);

@@ -1,28 +1,26 @@
 //! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 //!
-//! All values are 16-bit words as they lie in memory, read in the host's order: the sum does not
-//! care for byte order (RFC 1071 §2(B)), so nothing is ever swapped.
+//! Words are read from memory in host order and never swapped, because the sum is independent of byte order (RFC 1071
+//! §2(B)).
 
 /// A one's complement sum that is not folded yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum(u64);
 
 impl Sum {
-    /// Adds a 32-bit word.
     #[inline(always)]
     #[must_use]
     pub const fn add(self, word: u32) -> Self {
         Self(self.0 + word as u64)
     }
 
-    /// Takes a 32-bit word out that was part of the sum (RFC 1624 §3, eqn. 3: add its complement).
+    /// Subtracts a word by adding its complement (RFC 1624 §3, eqn. 3).
     #[inline(always)]
     #[must_use]
     pub const fn remove(self, word: u32) -> Self {
         Self(self.0 + !word as u64)
     }
 
-    /// Adds another sum.
     #[inline(always)]
     #[must_use]
     pub const fn join(self, other: Self) -> Self {
@@ -38,13 +36,13 @@ impl Sum {
         ((sum & 0xffff) + (sum >> 16)) as u16
     }
 
-    /// The checksum of what was added.
+    /// The complement of the folded sum.
     #[inline(always)]
     pub const fn checksum(self) -> u16 {
         !self.fold()
     }
 
-    /// The checksum of a message whose checksum was `old` after this change (RFC 1624 §3, eqn. 3).
+    /// Applies this sum as a delta to the checksum `old` (RFC 1624 §3, eqn. 3).
     #[inline(always)]
     pub const fn update(self, old: u16) -> u16 {
         !Self(self.0 + (!old) as u64).fold()
@@ -85,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn update_equals_computing_anew(
+        fn update_equals_recomputation(
             mut words in proptest::collection::vec(any::<u32>(), 1..40),
             changes: Vec<(proptest::sample::Index, u32)>,
         ) {

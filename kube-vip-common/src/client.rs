@@ -1,19 +1,20 @@
-//! `CLIENTS`: where sockets of this host were led, so that they see the VIP they asked for.
+//! `CLIENTS`: records the backend that each local socket was redirected to, so that it still sees the VIP as its
+//! peer.
 //!
 //! This is one LRU map, not per-socket storage, because a socket may talk to several VIPs.
 
 use crate::address::Address;
 use crate::assert_size;
 
-/// Key of `CLIENTS`: a socket and an address that it names or is answered from.
+/// Key of `CLIENTS`: a socket and a remote address.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientKey {
-    /// The kernel's number of the socket, never used twice.
+    /// Socket cookie; the kernel never reuses one.
     pub cookie: u64,
-    /// By [`ClientKey::direction`] the VIP or the backend.
+    /// The VIP or the backend, depending on [`ClientKey::direction`].
     pub address: Address,
-    /// Its port, host order.
+    /// Host byte order.
     pub port: u16,
     /// IP protocol number.
     pub protocol: u8,
@@ -23,13 +24,12 @@ pub struct ClientKey {
     pub pad: u32,
 }
 
-/// Value of `CLIENTS`: what the key's address is to the socket.
+/// Value of `CLIENTS`: the address that replaces the one in the key.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientEnd {
-    /// The address.
     pub address: Address,
-    /// Its port, host order.
+    /// Host byte order.
     pub port: u16,
     /// Always 0.
     pub pad: u16,
@@ -44,8 +44,7 @@ pub const TO_VIP: u8 = 1;
 
 assert_size!(ClientKey: 32, ClientEnd: 24);
 
-/// Names of the programs for sockets, in the order they are attached in: what shows the VIP comes
-/// before what leads away from it.
+/// Names of the cgroup programs in attach order: reverse translation must be active before sockets are redirected.
 pub const PROGRAMS: [&str; 8] = [
     "getpeername4",
     "getpeername6",

@@ -1,9 +1,8 @@
-//! `CLOCK`: the time as programs may use it for each packet, one element.
+//! `CLOCK`: a coarse clock that is cheap enough to read for every packet.
 
 use crate::assert_size;
 
-/// Value of `CLOCK`. The agent sets it once a second as long as its main loop comes round, so it
-/// also tells whether there is one.
+/// Value of `CLOCK`. The agent's main loop updates it every second, so it is also the agent's heartbeat.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clock {
@@ -13,12 +12,12 @@ pub struct Clock {
 
 assert_size!(Clock: 4);
 
-/// Where the clock is so many seconds old there is no agent: the programs stop judging for it. One that is only slow
-/// sets it again, and takes back what they did.
+/// Seconds without a clock update after which the eBPF programs consider the agent dead. If it was only stalled, it
+/// reverts their changes when it resumes.
 pub const SILENCE: u32 = 5;
 
-/// Where the clock is so many seconds old the kernel has taken away the VIPs that the agent had put on interfaces, if
-/// [they expire](crate::settings::ADDRESSES_EXPIRE).
+/// Seconds without a clock update after which the kernel has removed the agent's VIPs from the interfaces, if [they
+/// expire](crate::settings::ADDRESSES_EXPIRE).
 pub const EXPIRY: u32 = 20;
 
 /// Seconds after which routers have dropped a dead agent's routes: the longest graceful restart, or the default hold

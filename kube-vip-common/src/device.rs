@@ -12,7 +12,7 @@ pub struct Device {
     pub flags: u32,
 }
 
-/// Its packets begin with the IP header.
+/// An L3 device: packets begin with the IP header.
 pub const NO_ETHERNET: u32 = 1;
 /// A VLAN or macvlan device above it is an uplink too.
 pub const HAS_UPPER_UPLINK: u32 = 2;

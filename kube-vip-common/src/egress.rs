@@ -5,10 +5,9 @@
 
 use crate::assert_size;
 
-/// The most Services with egress.
+/// Maximum number of Services with egress.
 pub const MAX_SERVICES: usize = 1024;
 
-/// The block of a port.
 #[inline(always)]
 pub const fn block(port: u16) -> u8 {
     (port >> 8) as u8

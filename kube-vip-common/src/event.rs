@@ -1,4 +1,4 @@
-//! `EVENTS`: rare things the agent should know at once.
+//! `EVENTS`: a ring buffer of rare events from the eBPF programs to the agent.
 
 use crate::address::{Address, MacAddress};
 use crate::assert_size;
@@ -11,11 +11,11 @@ pub struct Event {
     pub time: u64,
     /// One of [`CLIENT_ELSEWHERE`], [`ARP_CONFLICT`], [`ND_CONFLICT`], [`PORTS_EXHAUSTED`], [`LOG_LINE`].
     pub kind: u32,
-    /// Interface it arrived on.
+    /// Ingress interface of the packet.
     pub ifindex: u32,
-    /// The VIP; of [`PORTS_EXHAUSTED`] the backend, of [`CLIENT_ELSEWHERE`] the client.
+    /// The backend for [`PORTS_EXHAUSTED`], the client for [`CLIENT_ELSEWHERE`], otherwise the VIP.
     pub address: Address,
-    /// Who did it.
+    /// MAC address of the sender.
     pub mac: MacAddress,
     /// Always 0.
     pub pad: u16,
@@ -29,21 +29,21 @@ pub struct EventTime {
     pub time: u64,
 }
 
-/// A packet of a translated connection has come from another place on the link than its client's.
+/// A packet of a NAT flow arrived from a different next hop than the one recorded for its client.
 pub const CLIENT_ELSEWHERE: u32 = 0;
-/// Somebody else claims a VIP by ARP.
+/// Another host claims a VIP by ARP.
 pub const ARP_CONFLICT: u32 = 1;
-/// Somebody else claims a VIP by neighbour discovery.
+/// Another host claims a VIP by neighbour discovery.
 pub const ND_CONFLICT: u32 = 2;
-/// No port was found for another translated connection to a backend.
+/// No source port was free for a new NAT flow.
 pub const PORTS_EXHAUSTED: u32 = 3;
 /// A line for the log; the lower bits are a [`Reason`](crate::stats::Reason). Not limited by [`INTERVAL`].
 pub const LOG_LINE: u32 = 1 << 16;
 
-/// Two events of one kind are at least this far apart, in nanoseconds; the rest is only counted.
+/// Minimum nanoseconds between events of one kind. Excess events are only counted.
 pub const INTERVAL: u64 = 100_000_000;
 
-/// Kinds, for the array that keeps the time of the last one.
+/// Number of rate-limited event kinds, and the size of `EVENT_TIMES`.
 pub const KINDS: usize = 4;
 
 assert_size!(EventTime: 8, Event: 40);

@@ -1,5 +1,5 @@
-//! `FILTER`: one bit per hashed address or port, so that a packet that is not ours costs one array
-//! access. A set bit means "maybe": the maps have the last word.
+//! `FILTER`: bitmaps of hashed addresses and ports, so that unrelated packets cost only one array access. False
+//! positives are resolved by the hash maps.
 
 use crate::assert_size;
 
@@ -16,43 +16,41 @@ pub const WORDS: usize = 1024;
 
 /// Element of `FILTER` with the addresses in `VIPS`.
 pub const ADDRESSES: u32 = 0;
-/// Element of `FILTER` with the addresses and ports of backends here.
+/// Element of `FILTER` with the addresses and ports of local backends.
 pub const BACKENDS: u32 = 1;
-/// Element of `FILTER` with what concerns plain TCP and UDP: addresses all of whose ports are ours to
-/// judge, and single ports of others. A host's own address is in [`ADDRESSES`] for what else comes
-/// there, and its own servers should not pay for that.
+/// Element of `FILTER` for plain TCP and UDP: addresses whose ports are all handled, and individual address/port
+/// pairs. Unlike [`ADDRESSES`], it does not match a host address as a whole, so the host's own servers stay fast.
 pub const TRANSPORT: u32 = 2;
 
-/// Elements of `FILTER`.
+/// Number of elements in `FILTER`.
 pub const FILTERS: usize = 3;
 
 assert_size!(Filter: 8192);
 
-/// A place in a filter.
+/// Index of a bit in a [`Filter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bit(u16);
 
 impl Bit {
-    /// The place of an IPv4 address, given as its bytes read as a number in the host's order.
+    /// Hashes an IPv4 address, given as `u32::from_ne_bytes` of its octets.
     #[inline(always)]
     pub const fn of_v4(address: u32) -> Self {
         Self((address.wrapping_mul(0x9e37_79b1) >> 16) as u16)
     }
 
-    /// The place of an IPv6 address, given as two halves read in the host's order.
+    /// Hashes an IPv6 address, given as two native-endian halves.
     #[inline(always)]
     pub const fn of_v6(high: u64, low: u64) -> Self {
         let folded = high.rotate_left(23) ^ low;
         Self((folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16)
     }
 
-    /// The place of an address with a port.
+    /// Mixes a port into an address hash.
     #[inline(always)]
     pub const fn with_port(self, port: u16) -> Self {
         Self(self.0 ^ port.wrapping_mul(0x9e37))
     }
 
-    /// The place of an address in either family.
     pub const fn of_ip(ip: core::net::IpAddr) -> Self {
         match ip {
             core::net::IpAddr::V4(v4) => Self::of_v4(u32::from_ne_bytes(v4.octets())),
@@ -69,20 +67,17 @@ impl Bit {
         }
     }
 
-    /// Whether the bit is set.
     #[inline(always)]
     pub const fn is_set(self, filter: &Filter) -> bool {
         filter.words[self.0 as usize / 64] >> (self.0 % 64) & 1 == 1
     }
 
-    /// Sets the bit.
     pub const fn set(self, filter: &mut Filter) {
         filter.words[self.0 as usize / 64] |= 1 << (self.0 % 64);
     }
 }
 
 impl Filter {
-    /// Nothing is ours.
     pub const EMPTY: Self = Self { words: [0; WORDS] };
 }
 

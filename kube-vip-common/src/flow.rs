@@ -1,24 +1,23 @@
-//! `FLOWS4`, `FLOWS6`: connections delivered on this host; `REVERSE4`, `REVERSE6`: their replies;
-//! `HALF4`, `HALF6`: both directions of those whose client has not yet proved that it exists.
+//! Flow tables: `FLOWS4` and `FLOWS6` for connections to local backends, `REVERSE4` and `REVERSE6` for their replies,
+//! and `HALF4` and `HALF6` for both directions of half-open connections.
 //!
-//! All are keyed by the full tuple of the packets they are looked up for: a flow by
-//! client → VIP, its reply by backend → client. A connection that a client made straight to the
-//! backend has another tuple and is never touched.
+//! Keys are 5-tuples: client → VIP for a flow, backend → client for its replies. Direct connections to the backend
+//! have a different tuple and are never rewritten.
 //!
 //! A record holds the backend's address as well as its id, because the id may be reused.
 //!
-//! A record stops counting two seconds after a FIN or RST, since another host may have the next connection with the
-//! same ports. A port that is reused sooner, while its slot moves away and back, can meet the old record.
+//! A record expires two seconds after the connection closes, since another host may serve the next connection with
+//! the same ports. A port that is reused sooner, while its slot moves away and back, can match the old record.
 
 use crate::assert_size;
 
-/// A connection's direction, IPv4.
+/// IPv4 5-tuple.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Tuple4 {
-    /// Source address.
+    /// Source address, network order.
     pub source: [u8; 4],
-    /// Destination address.
+    /// Destination address, network order.
     pub destination: [u8; 4],
     /// Source port, host order.
     pub source_port: u16,
@@ -28,13 +27,13 @@ pub struct Tuple4 {
     pub protocol: u32,
 }
 
-/// A connection's direction, IPv6.
+/// IPv6 5-tuple.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Tuple6 {
-    /// Source address.
+    /// Source address, network order.
     pub source: [u8; 16],
-    /// Destination address.
+    /// Destination address, network order.
     pub destination: [u8; 16],
     /// Source port, host order.
     pub source_port: u16,
@@ -46,7 +45,7 @@ pub struct Tuple6 {
 
 /// Value of `FLOWS4`, `REVERSE4` and `HALF4`.
 ///
-/// Under a flow's key the address and port of the backend, under a reply's those of the VIP.
+/// A flow record holds the backend's address and port; a reply record holds the VIP's.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Endpoint4 {
@@ -58,14 +57,15 @@ pub struct Endpoint4 {
     pub flags: u16,
     /// Index into `BACKENDS` and `BACKEND_STATS`.
     pub backend: u32,
-    /// The client's port, where the two sides know it under different numbers, host order: for a
-    /// flow as its backend knows it, for a reply as the client does. 0: it stays.
+    /// Client port to rewrite to, host order, or 0 to keep it. A flow record holds the substitute port; a reply
+    /// record holds the original.
     pub client_port: u16,
     /// Always 0.
     pub pad: u16,
-    /// Of UDP in `FLOWS4` and `REVERSE4`: when the last packet came, by `CLOCK`, in seconds. Of a
-    /// TCP reply in `HALF4`: the sequence number that the client will acknowledge. Of a TCP flow in
-    /// `FLOWS4`: when it began (0: not known), or was last heard of once it is over.
+    /// Depends on the record (times are `CLOCK` seconds):
+    /// * UDP in `FLOWS4` and `REVERSE4`: time of the last packet.
+    /// * TCP reply in `HALF4`: the acknowledgement number expected from the client.
+    /// * TCP flow in `FLOWS4`: start time (0 if unknown), or time of the last packet once closed.
     pub stamp: u32,
     /// Always 0.
     pub pad2: u32,
@@ -91,44 +91,43 @@ pub struct Endpoint6 {
     pub stamp: u32,
 }
 
-/// Flag of a reply's record: the client has sent a SYN straight to the backend from the same port,
-/// so the backend's SYN-ACK ends the record. What it sends until then still belongs to it.
+/// Reply record flag: the client sent a SYN directly to the backend from the same port. The backend's SYN-ACK deletes
+/// the record; earlier replies are still rewritten.
 pub const DIRECT: u16 = 1;
 
 /// Flag of a reply's record in `HALF4` and `HALF6`: the backend has answered.
 pub const ANSWERED: u16 = 2;
 
-/// Flag of a flow's record: the client has closed its direction of the connection.
+/// Flow record flag: the client sent a FIN.
 pub const CLIENT_DONE: u16 = 4;
-/// … the backend its own.
+/// Flow record flag: the backend sent a FIN.
 pub const BACKEND_DONE: u16 = 8;
-/// … one of them has reset it. What the client says after that takes it back: a reset may be forged.
+/// Flow record flag: either side sent an RST. Later client traffic clears it, because an RST may be forged.
 pub const RESET: u16 = 16;
 
-/// The flags of a connection that ends.
+/// Mask of the FIN and RST flags.
 pub const ENDS: u16 = CLIENT_DONE | BACKEND_DONE | RESET;
 
-/// For so many seconds the last of a connection may be said once more, and a forged reset taken back.
-const LINGERS: u32 = 2;
+/// Seconds that a closed flow stays valid, to allow for retransmitted final segments and forged RSTs.
+const LINGER_SECONDS: u32 = 2;
 
-/// Whether a connection with these flags, last heard of then, has ended: its tuple may be that of
-/// another one, which is elsewhere.
+/// Whether a closed connection has outlived its linger time, so that its tuple may now be in use on another host.
 #[inline(always)]
 pub const fn has_ended(flags: u16, seen: u32, now: u32) -> bool {
-    is_over(flags) && now.wrapping_sub(seen) > LINGERS
+    is_over(flags) && now.wrapping_sub(seen) > LINGER_SECONDS
 }
 
-/// For so many seconds whoever closed a connection first remembers it, and takes a new one with the same
-/// ports for the old one's (RFC 9293 §3.6.1; Linux' `TCP_TIMEWAIT_LEN`).
+/// Seconds in TIME-WAIT, during which a new connection with the same ports is mistaken for the old one (RFC 9293
+/// §3.6.1; `TCP_TIMEWAIT_LEN` in Linux).
 const TIME_WAIT: u32 = 60;
 
-/// Whether the backend of such a connection remembers nothing of it either.
+/// Whether a closed connection has also left TIME-WAIT on the backend.
 #[inline(always)]
 pub const fn is_forgotten(flags: u16, seen: u32, now: u32) -> bool {
     is_over(flags) && now.wrapping_sub(seen) > TIME_WAIT
 }
 
-/// Whether these flags say that nothing more is to be said.
+/// Whether the connection was reset or closed by both sides.
 #[inline(always)]
 pub const fn is_over(flags: u16) -> bool {
     const CLOSED: u16 = CLIENT_DONE | BACKEND_DONE;

@@ -1,8 +1,8 @@
-//! `FRONTENDS`: the balanced ports; `FRONTEND_IDS` and `FRONTEND_LIST`: a shorter way to them.
+//! `FRONTENDS`: the balanced ports. `FRONTEND_IDS` and `FRONTEND_LIST` form a lookup cache for it.
 //!
-//! Calling the kernel for a look-up in a hash costs more than all the rest of forwarding a packet;
-//! arrays are read without a call. So a key's [`place`] leads to an id, and the id to key and value.
-//! Where another key has that place or has left it, the key does not match and the hash decides.
+//! A hash map lookup costs more than the rest of forwarding, whereas array lookups are inlined. [`place`] hashes a
+//! key to an index that holds an id, and the id selects the cached key and value. If that key differs (a collision or
+//! stale entry), the lookup falls back to the hash map.
 
 use crate::address::Address;
 use crate::assert_size;
@@ -20,7 +20,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The name as people write it.
+    /// The lower-case protocol name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -30,10 +30,10 @@ impl Protocol {
     }
 }
 
-/// What is hashed to choose a backend.
+/// The packet fields that are hashed to select a backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Affinity {
-    /// Addresses, ports and protocol: every connection by itself.
+    /// The 5-tuple: each connection is balanced independently.
     #[default]
     None,
     /// The client's address: all connections of a client go to one backend.
@@ -58,16 +58,15 @@ pub struct FrontendKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Frontend {
-    /// Keys the flow hash; agreed among all hosts.
+    /// Seed of the flow hash, identical on all hosts.
     pub seed: u64,
     /// Index into `TABLES` or `TABLES_SIZED`, and into `FRONTEND_STATS`.
     pub id: u32,
-    /// Slots of its table. A change of size comes with a new id, so that the two always fit.
+    /// Table size. A resized table gets a new id, so that `id` and `slots` are always consistent.
     pub slots: u32,
     /// Any of [`CLIENT_AFFINITY`], [`HOST_ADDRESS`], [`FROM_NODE`], [`RESTRICTED`], [`SILENT`].
     pub flags: u32,
-    /// Nanoseconds from one new connection of a client to its next; 0 where they are not limited.
-    /// See [`rate`](crate::rate).
+    /// Per-client [`rate`](crate::rate) limit, in nanoseconds between new connections; 0 is unlimited.
     pub interval: u32,
 }
 
@@ -75,26 +74,23 @@ pub struct Frontend {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// As in `FRONTENDS`.
     pub key: FrontendKey,
-    /// As in `FRONTENDS`.
     pub frontend: Frontend,
 }
 
-/// Elements of `FRONTEND_IDS`.
+/// Number of elements in `FRONTEND_IDS`.
 pub const PLACES: usize = 1 << 16;
 
-/// Where in `FRONTEND_IDS` the id of a key is, plus one; given the key's three words in memory.
+/// Hashes [`FrontendKey::words`] to an index into `FRONTEND_IDS`, whose elements hold the frontend id plus one.
 #[inline(always)]
 pub const fn place([high, low, rest]: [u64; 3]) -> u32 {
-    // Of an IPv4 address the lower half of its word is always the same, and port and protocol are
-    // just there.
+    // For IPv4 the lower half of `low` is constant, so port and protocol can be mixed into it without collisions.
     let folded = high.rotate_left(23) ^ low ^ rest;
     (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32
 }
 
 impl FrontendKey {
-    /// Its three words in memory.
+    /// The key as three native-endian words.
     pub fn words(&self) -> [u64; 3] {
         let [a, b, c, d, e, f, g, h, address @ ..] = self.address.octets;
         let ([p, q], [r, s]) = (self.port.to_ne_bytes(), self.protocol.to_ne_bytes());
@@ -106,19 +102,17 @@ impl FrontendKey {
 /// Flag of [`Frontend`]: the client's address alone chooses the backend.
 pub const CLIENT_AFFINITY: u32 = 1;
 
-/// Flag of [`Frontend`]: it is on a host's own address, where the kernel may have connections of its
-/// own at that port: what has no flow here is left to it.
-/// A port that is left to a service proxy has this flag too.
+/// Flag of [`Frontend`]: packets of unknown flows pass to the kernel, which may have its own connections on the port.
+/// Set for host addresses and for ports that are left to a service proxy.
 pub const HOST_ADDRESS: u32 = 2;
 
-/// Flag of [`Frontend`]: connections that are translated come from this host's own address, with
-/// ports from `SETTINGS`, not from the VIP.
+/// Flag of [`Frontend`]: SNAT uses the host's address and the port range in `SETTINGS` instead of the VIP.
 pub const FROM_NODE: u32 = 4;
 
-/// Flag of [`Frontend`]: it is for those alone whom [`source`](crate::source) names.
+/// Flag of [`Frontend`]: only clients in its [`source`](crate::source) ranges are admitted.
 pub const RESTRICTED: u32 = 8;
 
-/// Flag of [`Frontend`]: a client that finds no backend is not answered.
+/// Flag of [`Frontend`]: drop instead of rejecting when there is no backend.
 pub const SILENT: u32 = 1 << 8;
 
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
@@ -142,7 +136,7 @@ mod tests {
 
     #[test]
     fn ports_and_neighbouring_addresses_have_places_of_their_own() {
-        // Of 1000 keys at random, 7 share a place with another one.
+        // About 7 of 1000 random keys collide.
         let v4 = |low: u16| IpAddr::from(Ipv4Addr::from_bits(0x0a00_0000 | u32::from(low)));
         let v6 = |low: u16| IpAddr::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, low));
         for address in [v4 as fn(u16) -> IpAddr, v6] {

@@ -1,15 +1,14 @@
-//! The flow hash: which slot of a table a packet belongs to.
+//! The flow hash, which maps a packet to a Maglev table slot.
 //!
-//! Hosts must agree on it to the bit, and it must be the same for a packet seen by any of them, so
-//! it depends on the packet's bytes and the agreed seed only. Two rounds of multiply and shift
-//! (the finisher of `MurmurHash3`, by constants) mix well and cost about 2 ns.
+//! All hosts must compute the same value, so it depends only on the packet and the shared seed. Two multiply-shift
+//! rounds with the constants of the `MurmurHash3` finaliser mix well and cost about 2 ns.
 
 use core::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Of this function: hosts with another one have other tables.
+/// Version of the hash function. Hosts with different versions compute different tables.
 pub const HASH_VERSION: u16 = 1;
 
-/// A hash under way.
+/// Incremental hash state.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowHash(u64);
 
@@ -31,31 +30,30 @@ impl FlowHash {
         Self(h ^ (h >> 29))
     }
 
-    /// The hash itself.
     pub const fn value(self) -> u64 {
         self.0
     }
 
-    /// The slot, below `slots`: the upper half scaled, which costs a multiplication, not a division.
+    /// Maps the hash to `0..slots` by multiplication, which is cheaper than a modulo.
     #[inline(always)]
     pub const fn slot(self, slots: u32) -> u32 {
         (((self.0 >> 32) * slots as u64) >> 32) as u32
     }
 }
 
-/// The word for ports and protocol.
+/// Packs ports and protocol into one hash input.
 #[inline(always)]
 pub const fn ports(source: u16, destination: u16, protocol: u8) -> u64 {
     (protocol as u64) << 32 | (source as u64) << 16 | destination as u64
 }
 
-/// The word for two IPv4 addresses, both as numbers (`u32::from_be_bytes`).
+/// Packs two IPv4 addresses (`u32::from_be_bytes`) into one hash input.
 #[inline(always)]
 pub const fn addresses4(source: u32, destination: u32) -> u64 {
     (source as u64) << 32 | destination as u64
 }
 
-/// What the programs make of a client's address, for user space.
+/// User-space equivalent of the eBPF programs' client address hash.
 pub fn of_client(seed: u64, client: IpAddr) -> FlowHash {
     let hash = FlowHash::new(seed);
     match client {
@@ -67,8 +65,7 @@ pub fn of_client(seed: u64, client: IpAddr) -> FlowHash {
     }
 }
 
-/// What the programs make of a packet's addresses and ports, for user space. Nothing where the
-/// addresses are not of one family.
+/// User-space equivalent of the eBPF programs' 5-tuple hash. `None` if the address families differ.
 pub fn of_flow(seed: u64, client: SocketAddr, vip: SocketAddr, protocol: u8) -> Option<FlowHash> {
     let hash = match (client.ip(), vip.ip()) {
         (IpAddr::V4(client), IpAddr::V4(vip)) => {
@@ -113,7 +110,7 @@ mod tests {
                     FlowHash::new(42).mix(addresses4(client, 0x0a00_0064)).mix(ports(port, 80, 6));
                 counts[hash.slot(slots) as usize] += 1;
             }
-            // 1000 expected in each; a Poisson count strays by more than 6 sigma once in 10^9.
+            // 1000 expected in each; a Poisson count deviates by more than 6 sigma once in 10^9.
             let (min, max) = (*counts.iter().min().unwrap(), *counts.iter().max().unwrap());
             assert!(min > 800 && max < 1200, "{slots} slots: {min}..{max}");
         }

@@ -1,11 +1,10 @@
-//! `LEASES`: until when this host owns what it owns.
+//! `LEASES`: the deadlines of this host's VIP ownership.
 //!
-//! A released lease keeps the moment of release as its end, so that people and tests can compare who owned what,
-//! and when.
+//! A released lease keeps its release time as the deadline, so that ownership periods can be compared across hosts.
 
 use crate::assert_size;
 
-/// Elements of `LEASES`.
+/// Capacity of `LEASES`.
 pub const LEASES: usize = 16384;
 
 /// Value of `LEASES`; times in nanoseconds of `CLOCK_BOOTTIME`, which `bpf_ktime_get_boot_ns`
@@ -13,11 +12,11 @@ pub const LEASES: usize = 16384;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// Ownership began.
+    /// Start of ownership.
     pub since: u64,
-    /// Ownership ends, or has ended; 0 where it never began, `u64::MAX` where it has no end.
+    /// End of ownership; 0 if never owned, `u64::MAX` if unlimited.
     pub until: u64,
-    /// Number of the grant.
+    /// Epoch of the grant.
     pub epoch: u64,
 }
 

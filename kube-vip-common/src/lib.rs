@@ -1,8 +1,8 @@
-//! The contract between the kernel programs and the agent: keys and values of the maps, the flow
-//! hash, the Maglev table. One code for both sides; no `std`, no allocation.
+//! Code shared by the eBPF programs and the agent: map keys and values, the flow hash and the Maglev table. It is
+//! `no_std` and does not allocate.
 //!
-//! Byte order: addresses are the bytes as they travel (network order); ports, ids and counters are
-//! numbers in the host's order. Maps never leave a host, so the two sides always agree.
+//! Addresses are in network byte order. Ports, ids and counters are in host byte order, since maps never leave a
+//! host.
 #![no_std]
 
 #[cfg(test)]
@@ -39,11 +39,11 @@ pub mod stray;
 pub mod table;
 pub mod vip;
 
-/// Changes whenever a key or value changes: pins carry it in their path, so that an agent never
-/// reads maps it would misunderstand.
+/// Incremented whenever a map key or value changes. It is part of the pin path, so an agent never opens incompatible
+/// maps.
 pub const LAYOUT_VERSION: u32 = 1;
 
-/// Fails the build when a type has not the size both sides rely on.
+/// Asserts at compile time that types have the size that the map ABI requires.
 macro_rules! assert_size {
     ($($type:ty: $size:literal),+ $(,)?) => {
         $(const _: () = assert!(size_of::<$type>() == $size);)+

@@ -10,20 +10,19 @@ use crate::table::{MAX_MEMBERS, TableSize};
 /// Index of a slot without a candidate.
 const NO_MEMBER: u16 = MAX_MEMBERS as u16;
 
-/// Where so few slots are free, it takes less time to work out which of them a candidate comes to first than to walk
-/// there: half of all steps would be for these.
-const FEW: usize = 16;
+/// With this few free slots, computing a candidate's next one is faster than walking its permutation, which would
+/// spend half of all steps on them.
+const DIRECT_SEARCH_SLOTS: usize = 16;
 
-/// A backend on its way into a table.
+/// A backend and its state while a table is filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its identity: the address …
+    /// Address and port identify the backend and determine its permutation.
     pub address: Address,
-    /// … and the port.
     pub port: u16,
-    /// Its share of the slots relative to the others'; 0 takes none.
+    /// Relative share of the slots; 0 gets none.
     pub weight: u16,
-    /// The caller's name for it; has no influence on the table.
+    /// Opaque value for the caller; does not affect the table.
     pub tag: u32,
     offset: u32,
     skip: u32,
@@ -58,8 +57,8 @@ impl Candidate {
     }
 }
 
-/// Fills `slots` with indices into `candidates`, which are brought into the order of their identity
-/// first. The length of `slots` must be the size the candidates were made for.
+/// Sorts `candidates` by address and port, then fills `slots` with indices into them. The length of `slots` must be
+/// the size passed to [`Candidate::new`].
 ///
 /// Without a candidate of positive weight every slot is [`MAX_MEMBERS`].
 pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
@@ -74,7 +73,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     }
     let size = slots.len() as u32;
     let mut free = slots.len();
-    let mut last = [0; FEW];
+    let mut last = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
             // The heaviest takes a slot in each round, the others in proportion.
@@ -84,7 +83,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
             }
             candidate.credit -= full;
             let Candidate { mut offset, skip, .. } = *candidate;
-            if free > FEW {
+            if free > DIRECT_SEARCH_SLOTS {
                 // The permutation visits every slot, so this ends while one is free.
                 while slots[offset as usize] != NO_MEMBER {
                     offset = step(offset, skip, size);
@@ -98,7 +97,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
             if free == 0 {
                 return;
             }
-            if free == FEW {
+            if free == DIRECT_SEARCH_SLOTS {
                 let empty = (0..size).filter(|slot| slots[*slot as usize] == NO_MEMBER);
                 last.iter_mut().zip(empty).for_each(|(last, slot)| *last = slot);
             }
@@ -106,7 +105,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     }
 }
 
-/// Takes the slot that a permutation comes to first, from `offset` on, and leaves the others before the end of `slots`.
+/// Returns the first of `slots` that the permutation reaches from `offset`, and swaps it to the end.
 fn take_first(slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
     let inverse = inverse(skip, size);
     let steps = |slot: u32| u64::from(slot + size - offset) * inverse % u64::from(size);
@@ -116,7 +115,7 @@ fn take_first(slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
     slots[end]
 }
 
-/// What a number is to be multiplied by for 1 to be left over `size`, which is a prime: by Euclid's algorithm.
+/// The inverse of `number` modulo the prime `size`, by the extended Euclidean algorithm.
 fn inverse(number: u32, size: u32) -> u64 {
     let (size, number) = (i64::from(size), i64::from(number));
     let (mut rest, mut next) = ((size, 0), (number, 1));
@@ -176,7 +175,7 @@ mod tests {
     }
 
     /// Size and a set of backends with at least 100 slots each.
-    fn roomy() -> impl Strategy<Value = (TableSize, Vec<Identity>)> {
+    fn sparse_backends() -> impl Strategy<Value = (TableSize, Vec<Identity>)> {
         size().prop_flat_map(|size| {
             let most = (size.slots() / 100).min(60) as usize;
             let backends = proptest::collection::btree_set(identity(), 1..=most);
@@ -184,7 +183,7 @@ mod tests {
         })
     }
 
-    /// The table as the paper has it, where every candidate walks to its next slot.
+    /// Reference implementation from the paper: every candidate walks its permutation.
     fn walked(candidates: &mut [Candidate], size: u32) -> Vec<u16> {
         let mut slots = vec![NO_MEMBER; size as usize];
         candidates.sort_unstable_by_key(|candidate| (candidate.address, candidate.port));
@@ -227,7 +226,7 @@ mod tests {
         }
 
         #[test]
-        fn every_slot_is_filled_and_load_is_even((size, backends) in roomy(), seed: u64) {
+        fn every_slot_is_filled_and_load_is_even((size, backends) in sparse_backends(), seed: u64) {
             let equal: Vec<_> = backends.iter().map(|identity| (*identity, 1)).collect();
             let loads = loads(&table(&equal, seed, size));
             let average = f64::from(size.slots()) / backends.len() as f64;
@@ -238,7 +237,7 @@ mod tests {
         }
 
         #[test]
-        fn order_of_the_list_does_not_matter((size, backends) in roomy(), seed: u64, turn: usize) {
+        fn order_of_the_list_does_not_matter((size, backends) in sparse_backends(), seed: u64, turn: usize) {
             let mut list: Vec<_> = backends.iter().map(|identity| (*identity, 3)).collect();
             let straight = table(&list, seed, size);
             list.reverse();

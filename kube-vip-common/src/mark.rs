@@ -1,63 +1,61 @@
-//! The mark on frames between agents: "from an agent, position n", in the TTL or hop limit.
+//! The TTL mark: a reserved TTL or hop limit range that identifies packets forwarded by a peer. The offset in the
+//! range, called the position, counts second-chance retries.
 //!
-//! It neither changes the source Ethernet address (virtual switches reject forged ones) nor
-//! lengthens the frame. A value in the range proves nothing by itself: it is believed only from a
-//! known agent's Ethernet address, for a client that is not that host.
+//! The mark adds no bytes and needs no forged source MAC, which virtual switches reject. It is trusted only if the
+//! source MAC is a known peer's and the source IP is not that peer's.
 //!
-//! What is not believed may come from far away, or from an agent that this host does not know yet.
-//! It goes on like a client's packet, but at the [`LAST`] position, so that nobody sends it further.
-//! That one is believed from anybody, but by the owner, to whom clients send: so however little
-//! hosts know of each other, a packet ends. [`history`](crate::history) counts the hosts it visits.
+//! An untrusted mark may come from a distant client or a still unknown peer. Such a packet is balanced like a
+//! client's, but forwarded at the [`LAST`] position. Every host except the VIP owner trusts that position from any
+//! sender, which prevents loops. See [`history`](crate::history) for the bound.
 //!
-//! The mark takes the place of what says how far a packet has come. It must not come out of this younger than it was, or
-//! two addresses that lead to each other, in two clusters for one, would send it round for ever. So it is delivered with
-//! [a small one](DELIVERED_TTL), and with the smallest where it had no more than that.
+//! The mark overwrites the original TTL. Delivery must never raise it, or two VIPs that point to each other (in two
+//! clusters, for example) would loop a packet forever. Packets are therefore delivered with [`DELIVERED_TTL`], or
+//! with a minimal TTL if they arrived with no more than that.
 
 /// First value of the reserved range. Senders start at 64, 128 or 255 (IANA IP Option Numbers,
 /// "IP TIME TO LIVE PARAMETER"), so a packet gets here only from 8 to 15 routers away.
 const FIRST: u8 = 240;
 
-/// Positions that fit into the range; [`history`](crate::history) says what they mean.
+/// Size of the reserved TTL range. See [`history`](crate::history) for the meaning of positions.
 pub const POSITIONS: u8 = 8;
 
-/// The position after which nobody follows.
+/// The final position: the receiver must not forward the packet again.
 pub const LAST: u8 = 4;
 
-/// The position of a packet that had little left of its TTL. Nobody sends it further.
+/// The position for packets that arrived with a low TTL. They are not forwarded again.
 pub const WORN: u8 = POSITIONS - 1;
 
-/// What the delivering host sets TTL and hop limit to: enough for the way to a backend within it.
+/// TTL or hop limit set on delivery; enough to reach a backend inside the host.
 pub const DELIVERED_TTL: u8 = 16;
 
-/// The same at the position [`WORN`]: enough for one hop. Only who looks for the way to a VIP sends such packets.
-const WORN_TTL: u8 = 2;
+/// TTL set on delivery at position [`WORN`]: one hop. In practice this affects only traceroute.
+const MIN_DELIVERED_TTL: u8 = 2;
 
-/// What packets begin with that are made here.
+/// Initial TTL of packets that the eBPF programs generate.
 pub const ORDINARY_TTL: u8 = 64;
 
-/// The TTL of an agent's own packets to backends, which are not to be balanced; believed where the
-/// mark is, but from the agent's own address. Below the range: routers only lead away from it.
+/// TTL that exempts an agent's own packets to backends from balancing. Trusted only from a peer's MAC and IP address.
+/// It is below the mark range, so routers cannot decrement it into a mark.
 pub const PROBE_TTL: u8 = FIRST - 1;
 
-/// What is left of the mark where a host had no agent's programs for the address yet: its kernel has routed
-/// the frame back, which takes one off.
+/// TTL of a marked packet that a peer's kernel routed back because its eBPF programs did not know the VIP yet.
 pub const RETURNED_TTL: u8 = FIRST - 1;
 
-/// The priority (`SO_PRIORITY`) of an agent's sockets to backends, by which programs at cgroups know
-/// them: no class of any queue, and best effort where only its lower bits count.
+/// `SO_PRIORITY` by which the cgroup programs recognise the agent's sockets to backends. It matches no qdisc class,
+/// and its low bits mean best effort.
 pub const PROBE_PRIORITY: u32 = 0x6b70;
 
-/// The priority of the socket by which an agent with kernel programs speaks for its VIPs: what it was about to say
-/// when it stood still is never taken for another program's word. No class of any queue either.
+/// `SO_PRIORITY` of the agent's ARP and NA socket, so that the fence never mistakes a stalled agent's announcement
+/// for another program's. It matches no qdisc class.
 pub const AGENT_PRIORITY: u32 = 0x6b71;
 
-/// The TTL of a frame on its way to the agent at `position`.
+/// Encodes a position as a TTL.
 #[inline(always)]
 pub const fn ttl(position: u8) -> u8 {
     FIRST + (position & (POSITIONS - 1))
 }
 
-/// The position that a TTL names, if it is in the range.
+/// Decodes a TTL; `None` if it is outside the mark range.
 #[inline(always)]
 pub const fn position(ttl: u8) -> Option<u8> {
     match ttl.wrapping_sub(FIRST) {
@@ -66,7 +64,7 @@ pub const fn position(ttl: u8) -> Option<u8> {
     }
 }
 
-/// The position of a packet that no agent is known to have sent, on its way to the first.
+/// The position for first forwarding a packet that has no trusted mark.
 #[inline(always)]
 pub const fn entry(ttl: u8) -> u8 {
     match position(ttl) {
@@ -76,19 +74,19 @@ pub const fn entry(ttl: u8) -> u8 {
     }
 }
 
-/// The TTL of a packet from an agent once it is where that one sent it: never more than a client's had before.
+/// The TTL that replaces the mark on delivery. It never exceeds the client's original TTL.
 #[inline(always)]
 pub const fn delivered(ttl: u8) -> u8 {
     match position(ttl) {
-        Some(WORN) => WORN_TTL,
+        Some(WORN) => MIN_DELIVERED_TTL,
         _ => DELIVERED_TTL,
     }
 }
 
-/// Whether a packet may not be sent on, as by a router (RFC 1812 §5.3.1).
+/// Whether the TTL is too low to forward the packet (RFC 1812 §5.3.1).
 #[inline(always)]
 pub const fn is_spent(ttl: u8) -> bool {
-    ttl < WORN_TTL
+    ttl < MIN_DELIVERED_TTL
 }
 
 #[cfg(test)]
@@ -109,15 +107,15 @@ mod tests {
     }
 
     #[test]
-    fn no_packet_is_younger_after_its_way_than_before() {
+    fn forwarding_never_raises_the_ttl() {
         for before in (0..=u8::MAX).filter(|ttl| !is_spent(*ttl)) {
             let after = delivered(ttl(entry(before)));
             assert!(after <= before && after > 1, "{before} becomes {after}");
         }
-        // However far it could still go, it is over soon.
+        // Even the maximum TTL expires within three loops.
         let mut left = u8::MAX;
         for _ in 0..3 {
-            // A router takes one off on each round.
+            // A router decrements the TTL in each loop.
             left = delivered(ttl(entry(left))) - 1;
         }
         assert!(is_spent(left), "{left}");

@@ -1,8 +1,7 @@
-//! `NAT4`, `NAT6`: connections to hosts without agent, which the owner translates.
+//! `NAT4`, `NAT6`: the VIP owner's NAT flows to backends on hosts without an agent.
 //!
-//! Both directions of a connection are elements of one map, each keyed by the full tuple of the
-//! packets it is looked up for: client → VIP, and backend → source address. What a packet is
-//! rewritten to, turned round, is the key of the other direction.
+//! One map holds both directions, keyed by 5-tuple: client → VIP, and backend → SNAT address. Reversing an entry's
+//! rewritten tuple gives the key of the other direction.
 
 use crate::assert_size;
 
@@ -24,12 +23,11 @@ pub struct Nat4 {
     pub seen: u32,
     /// Interface the packet leaves through; 0 while that is unknown.
     pub ifindex: u32,
-    /// Where frames go, and own Ethernet address on that interface: the first twelve bytes of a
-    /// frame, read as words in the host's order.
+    /// Next-hop and source MAC addresses: the frame's first twelve bytes as native-endian words.
     pub link: [u32; 3],
-    /// What the connection has been through: [`REPLIED`] and others.
+    /// Connection state bits, such as [`REPLIED`].
     pub state: u16,
-    /// [`REPLY`].
+    /// [`REPLY`] or 0.
     pub flags: u16,
 }
 
@@ -51,61 +49,55 @@ pub struct Nat6 {
     pub seen: u32,
     /// Interface the packet leaves through; 0 while that is unknown.
     pub ifindex: u32,
-    /// Where frames go, and own Ethernet address on that interface: the first twelve bytes of a
-    /// frame, read as words in the host's order.
+    /// Next-hop and source MAC addresses: the frame's first twelve bytes as native-endian words.
     pub link: [u32; 3],
-    /// What the connection has been through: [`REPLIED`] and others.
+    /// Connection state bits, such as [`REPLIED`].
     pub state: u16,
-    /// [`REPLY`].
+    /// [`REPLY`] or 0.
     pub flags: u16,
 }
 
 assert_size!(Nat4: 40, Nat6: 64);
 
-/// Flag of a value: it translates what the backend sends.
+/// Flag: the entry is for the reply direction.
 pub const REPLY: u16 = 1;
 
 /// State: the backend has answered.
 pub const REPLIED: u16 = 1;
 /// State: the client has acknowledged the answer.
 pub const ESTABLISHED: u16 = 1 << 1;
-/// State: the client has said that it is done.
+/// State: the client sent a FIN.
 pub const CLIENT_DONE: u16 = 1 << 2;
-/// State: the backend has said that it is done.
+/// State: the backend sent a FIN.
 pub const BACKEND_DONE: u16 = 1 << 3;
 /// State: either end has reset the connection.
 pub const RESET: u16 = 1 << 4;
 
-/// Seconds until a connection counts as gone when nothing is sent.
+/// Idle timeouts of NAT flows, in seconds.
 pub mod idle {
-    /// A TCP connection that is still being opened. RFC 5382 §5 asks routers for four minutes; here
-    /// that would keep the port of each SYN of a flood, and clients try again every few seconds.
+    /// A half-open TCP connection. RFC 5382 §5 requires four minutes, but a SYN flood would then exhaust the ports,
+    /// and clients retry every few seconds.
     pub const OPENING: u32 = 60;
     /// An open TCP connection: two hours and four minutes (RFC 5382 §5, REQ-5).
     pub const ESTABLISHED: u32 = 7440;
-    /// A TCP connection of which one end is done, the other still may send for long.
+    /// A TCP connection after one FIN; the other side may keep sending.
     pub const HALF_CLOSED: u32 = 240;
-    /// A TCP connection of which both ends are done: as long as Linux keeps TIME-WAIT
-    /// (`TCP_TIMEWAIT_LEN`).
+    /// A TCP connection after both FINs; equals `TCP_TIMEWAIT_LEN` in Linux.
     pub const CLOSED: u32 = 60;
     /// A TCP connection that was reset.
     pub const RESET: u32 = 10;
-    /// UDP that nobody has answered yet.
+    /// A UDP flow without a reply.
     pub const UDP_UNANSWERED: u32 = 30;
     /// UDP: two minutes (RFC 4787 §4.3, REQ-5).
     pub const UDP: u32 = 120;
 }
 
-/// Which connection states a packet changes.
+/// The TCP flags that affect connection state; all false for UDP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Signs {
-    /// TCP's SYN.
     pub syn: bool,
-    /// TCP's ACK; UDP has none.
     pub ack: bool,
-    /// TCP's FIN.
     pub fin: bool,
-    /// TCP's RST.
     pub rst: bool,
 }
 
@@ -117,7 +109,7 @@ pub const fn next(state: u16, reply: bool, signs: Signs) -> u16 {
         return state | RESET;
     }
     if signs.ack {
-        // The RST was not for this connection any more, or not believed (RFC 5961 §3).
+        // The earlier RST was stale or rejected by its receiver (RFC 5961 §3).
         state &= !RESET;
     }
     if reply {
@@ -131,7 +123,7 @@ pub const fn next(state: u16, reply: bool, signs: Signs) -> u16 {
     state
 }
 
-/// Seconds without a packet after which a connection counts as gone.
+/// The idle timeout in seconds for a connection state.
 #[inline(always)]
 pub const fn patience(state: u16, tcp: bool) -> u32 {
     const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
@@ -150,61 +142,58 @@ pub const fn patience(state: u16, tcp: bool) -> u32 {
     }
 }
 
-/// Whether a SYN of the same client begins another connection, because this one has ended.
+/// Whether the connection is closed or reset, so that a SYN with its tuple starts a new one.
 #[inline(always)]
 pub const fn has_ended(state: u16) -> bool {
     const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
     state & RESET != 0 || state & DONE == DONE
 }
 
-/// Whether nothing was sent for so long that the connection counts as gone.
+/// Whether the idle timeout has passed.
 #[inline(always)]
 pub const fn is_idle(seen: u32, now: u32, state: u16, tcp: bool) -> bool {
     now.wrapping_sub(seen) > patience(state, tcp)
 }
 
-/// Tries to find a free port for a connection; then it is dropped, and the client tries again.
+/// Attempts to find a free SNAT port before the packet is dropped.
 pub const PORT_TRIES: u32 = 64;
 
-/// The first port that is used with a VIP: those below are services' (RFC 6335 §6).
+/// Lowest SNAT port on a VIP; excludes the system ports (RFC 6335 §6).
 pub const FIRST_PORT: u16 = 1024;
 
 /// A range of ports, host order.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortRange {
-    /// The lowest; 0 where there is none.
+    /// 0 if the range is empty.
     pub first: u16,
-    /// The highest.
+    /// Inclusive.
     pub last: u16,
 }
 
 assert_size!(PortRange: 4);
 
 impl PortRange {
-    /// All that are used with a VIP.
+    /// The SNAT ports of a VIP.
     pub const OF_VIP: Self = Self { first: FIRST_PORT, last: u16::MAX };
 
-    /// Whether it is one of them.
     #[inline(always)]
     pub const fn contains(self, port: u16) -> bool {
         self.first <= port && port <= self.last && self.first != 0
     }
 
-    /// How many there are.
     #[inline(always)]
     pub const fn len(self) -> u32 {
         if self.is_empty() { 0 } else { self.last as u32 - self.first as u32 + 1 }
     }
 
-    /// Whether there is none.
     #[inline(always)]
     pub const fn is_empty(self) -> bool {
         self.first == 0 || self.last < self.first
     }
 
-    /// The port of the n-th try. Consecutive tries are far apart, so that ports which clients have
-    /// brought along, often one beside the other, are not met one after the other.
+    /// The port for attempt `n`. Successive attempts are far apart, because preserved client ports often form
+    /// consecutive runs.
     #[inline(always)]
     pub const fn nth(self, n: u32) -> u16 {
         // The golden ratio of 2^32: the fractions of its multiples spread evenly.
@@ -225,7 +214,7 @@ mod tests {
     const FIN: Signs = Signs { fin: true, ..ACK };
     const RST: Signs = Signs { rst: true, ..ACK };
 
-    /// Packets of both directions, and how long the connection is kept after each.
+    /// Applies each packet and checks the resulting idle timeout.
     fn run(packets: &[(bool, Signs, u32)]) {
         let mut state = 0;
         for (index, (reply, signs, expected)) in packets.iter().enumerate() {
@@ -257,11 +246,11 @@ mod tests {
             (true, SYN_ACK, idle::OPENING),
             (false, ACK, idle::ESTABLISHED),
             (false, RST, idle::RESET),
-            // A challenge (RFC 5961 §3), and the client goes on.
+            // A challenge ACK (RFC 5961 §3) revives the connection.
             (true, ACK, idle::ESTABLISHED),
         ]);
         run(&[(false, SYN, idle::OPENING), (true, RST, idle::RESET)]);
-        // The client never heard the backend: what it says is no handshake.
+        // An ACK without a preceding SYN-ACK does not complete the handshake.
         run(&[(false, SYN, idle::OPENING), (false, ACK, idle::OPENING)]);
     }
 
@@ -301,7 +290,7 @@ mod tests {
             assert!(tried.iter().all(|port| range.contains(*port)));
             assert_eq!(tried.len() as u32, range.len(), "{range:?}");
         }
-        // The first round of all the VIP's ports hardly tries one twice.
+        // The first pass over the range repeats few ports.
         let range = PortRange::OF_VIP;
         let tried: BTreeSet<_> = (0..range.len()).map(|n| range.nth(n)).collect();
         assert!(tried.len() as u32 > range.len() * 4 / 5, "{}", tried.len());

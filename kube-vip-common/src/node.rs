@@ -1,4 +1,4 @@
-//! `NODES`: the hosts that take part, and `PEERS`: which of them has which Ethernet address.
+//! `NODES`: the member hosts and their next hops. `PEERS`: node indices by MAC address.
 
 use crate::address::{Address, MacAddress};
 use crate::assert_size;
@@ -10,76 +10,71 @@ pub const THIS_NODE: u16 = 1;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Node {
-    /// The way of IPv4 packets to it.
+    /// Next hop for IPv4.
     pub hop4: Hop,
-    /// The way of IPv6 packets to it: behind routers it may be another.
+    /// Next hop for IPv6, which may be a different router.
     pub hop6: Hop,
-    /// Its IPv4 address, mapped; all zero where it has none.
+    /// Host address, IPv4-mapped; zero if it has none.
     pub v4: Address,
-    /// Its IPv6 address; all zero where it has none.
+    /// Host address; zero if it has none.
     pub v6: Address,
-    /// Its Pods' IPv4 addresses.
+    /// IPv4 Pod CIDR.
     pub pods4: Range4,
-    /// Its Pods' IPv6 addresses.
+    /// IPv6 Pod CIDR.
     pub pods6: Range6,
-    /// Where it is in the order of all hosts, below 256. Numbers may differ from host to host, the
-    /// order does not.
+    /// Position in the second-chance order, below 256. Hosts agree on the order, though not always on the numbers.
     pub rank: u32,
     /// Always 0.
     pub pad: u32,
 }
 
-/// The next hop of one IP version's packets on their way to a host.
+/// The next hop to a host for one IP version.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hop {
-    /// Where frames go; all zero while that is unknown.
+    /// Destination MAC address; zero while unresolved.
     pub mac: MacAddress,
-    /// Own Ethernet address on the interface they leave through.
+    /// MAC address of the egress interface.
     pub source_mac: MacAddress,
-    /// Interface they leave through; 0 while the host cannot be forwarded to.
+    /// Egress interface; 0 while the host is unreachable.
     pub ifindex: u32,
-    /// How packets get there: [`LINK`], [`TUNNEL`] or [`NAT`].
+    /// Forwarding mode: [`LINK`], [`TUNNEL`] or [`NAT`].
     pub way: u32,
-    /// Largest IP packet that fits on that way, in bytes, headers of a tunnel included.
+    /// Path MTU in bytes, including tunnel headers.
     pub mtu: u32,
 }
 
-/// [`Hop::way`]: an agent on this L2 network, by new Ethernet addresses.
+/// [`Hop::way`]: a peer on the same L2 network, reached by rewriting MAC addresses.
 pub const LINK: u32 = 0;
 /// [`Hop::way`]: an agent behind a router, by IPIP or IP6IP6.
 pub const TUNNEL: u32 = 1;
-/// [`Hop::way`]: no agent there, by address translation. Such an entry stands for a next hop, the
-/// address is the backend's.
+/// [`Hop::way`]: a host without an agent, reached by NAT. The entry describes only the next hop; the destination
+/// address comes from the backend.
 pub const NAT: u32 = 2;
 
-/// A prefix of IPv4 addresses: those that have `network` where `mask` has ones.
+/// An IPv4 prefix.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range4 {
-    /// Its first address.
     pub network: [u8; 4],
-    /// Ones for the bits that all its addresses share.
     pub mask: [u8; 4],
 }
 
-/// A prefix of IPv6 addresses, as [`Range4`].
+/// An IPv6 prefix.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range6 {
-    /// Its first address.
     pub network: Address,
-    /// Ones for the bits that all its addresses share.
     pub mask: Address,
 }
 
 impl Range4 {
-    /// No address: what the mask leaves is never all ones.
+    /// Matches no address, since a zero mask never yields all ones.
     pub const EMPTY: Self = Self { network: [0xff; 4], mask: [0; 4] };
 }
 
 impl Range6 {
-    /// No address, as [`Range4::EMPTY`].
+    /// Matches no address.
     pub const EMPTY: Self =
         Self { network: Address::from_v6([0xff; 16]), mask: Address::from_v6([0; 16]) };
 }
@@ -100,23 +95,23 @@ impl Default for Range6 {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Index into `NODES`; in `PEER_IPS` with [`LINKED`], where that is so.
+    /// Index into `NODES`. In `PEER_IPS` it may include the flag [`LINKED`].
     pub node: u32,
 }
 
-/// Flag of [`Peer::node`]: the host sends to this one over a link that both are on. What comes through a
-/// tunnel in its name is somebody else's.
+/// Flag of [`Peer::node`]: the peer forwards over a shared link, so tunnel packets with its address are not from its
+/// agent.
 pub const LINKED: u32 = 1 << 31;
 
-/// The Ethernet address that stands for a host on frames that came out of its tunnel, where they
-/// would carry the router's: locally administered (IEEE 802 §8.4), so no card has it.
+/// The pseudo MAC address that identifies a peer on decapsulated frames, replacing the router's. It is locally
+/// administered (IEEE 802 §8.4), so no NIC has it.
 #[inline(always)]
 pub const fn tunnelled(node: u32) -> MacAddress {
     let [.., high, low] = node.to_be_bytes();
     MacAddress::new([0x06, b'k', b'v', b'i', high, low])
 }
 
-/// Whether an Ethernet address stands for a host like that.
+/// Whether `mac` was produced by [`tunnelled`].
 #[inline(always)]
 pub const fn is_tunnelled(mac: &[u8; 6]) -> bool {
     matches!(mac, [0x06, b'k', b'v', b'i', ..])
@@ -136,7 +131,7 @@ pub struct PeerKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Uplink {
-    /// This host's own Ethernet address there.
+    /// MAC address of the interface.
     pub mac: MacAddress,
     /// Always 0.
     pub pad: [u8; 2],
@@ -145,7 +140,6 @@ pub struct Uplink {
 assert_size!(Hop: 24, Range4: 8, Range6: 32, Node: 128, Peer: 4, PeerKey: 8, Uplink: 8);
 
 impl PeerKey {
-    /// The key for a frame from `mac`.
     #[inline(always)]
     pub const fn new(mac: [u8; 6]) -> Self {
         Self { mac: MacAddress::new(mac), pad: [0; 2] }

@@ -1,9 +1,8 @@
-//! `RATES`: how much of its allowance a client has used up, where a frontend limits it.
+//! `RATES`: per-client rate limits for new connections.
 //!
-//! One number does what a bucket with tokens does (the generic cell rate algorithm, ITU-T I.371,
-//! annex A): the time at which the bucket would be full again. Each new connection moves it on by
-//! the frontend's interval; where it would come to lie more than a second ahead the bucket is
-//! empty.
+//! The generic cell rate algorithm (ITU-T I.371, annex A) represents a token bucket by the time at which it is full
+//! again. Each new connection advances that time by the frontend's interval, and is rejected if the result is more
+//! than a second ahead.
 
 use crate::address::Address;
 use crate::assert_size;
@@ -12,7 +11,6 @@ use crate::assert_size;
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Client {
-    /// Its address.
     pub address: Address,
     /// Id of the frontend.
     pub frontend: u32,
@@ -24,27 +22,27 @@ pub struct Client {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Allowance {
-    /// When it is whole again, nanoseconds since boot.
+    /// When the token bucket is full again, in nanoseconds since boot.
     pub whole: u64,
 }
 
 assert_size!(Client: 24, Allowance: 8);
 
-/// A bucket holds as much as flows into it in this time, in nanoseconds.
-const DEPTH: u64 = 1_000_000_000;
+/// Burst size, as the nanoseconds needed to refill an empty bucket.
+const BURST_NANOS: u64 = 1_000_000_000;
 
-/// Nanoseconds from one new connection to the next, of `rate` in a second.
+/// Nanoseconds between connections at `rate` per second.
 pub const fn interval(rate: u32) -> u32 {
-    (DEPTH / rate as u64) as u32
+    (BURST_NANOS / rate as u64) as u32
 }
 
 impl Allowance {
-    /// After one more at `now`; nothing where it is used up.
+    /// Takes one token and returns the new state; `None` if the bucket is empty.
     #[inline(always)]
     pub const fn take(self, now: u64, interval: u32) -> Option<Self> {
         let from = if self.whole > now { self.whole } else { now };
         let whole = from + interval as u64;
-        if whole > now + DEPTH { None } else { Some(Self { whole }) }
+        if whole > now + BURST_NANOS { None } else { Some(Self { whole }) }
     }
 }
 
@@ -53,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_at_once_and_so_many_a_second_after_that() {
+    fn allows_a_burst_then_the_steady_rate() {
         for rate in [1, 2, 3, 7, 10, 999, 100_000, 1_000_000] {
             let (interval, start) = (interval(rate), 1 << 40);
             let mut allowance = Allowance::default();
@@ -67,9 +65,9 @@ mod tests {
             let at_once = (0..2 * rate).filter(|_| take(start)).count() as u32;
             // The interval is rounded down, which lets one more in at most.
             assert!((rate..=rate + 1).contains(&at_once), "{at_once} of {rate}");
-            // Ten seconds of too much.
+            // Ten seconds at twice the limit.
             let late = (0..20 * u64::from(rate))
-                .filter(|n| take(start + n * DEPTH / (2 * u64::from(rate))))
+                .filter(|n| take(start + n * BURST_NANOS / (2 * u64::from(rate))))
                 .count() as u32;
             assert!((10 * rate - 2..=10 * rate + 2).contains(&late), "{late} of {rate}");
         }

@@ -1,4 +1,4 @@
-//! `SETTINGS`: what the agent tells the programs, one element.
+//! `SETTINGS`: global configuration of the eBPF programs, written by the agent.
 
 use crate::assert_size;
 use crate::nat::PortRange;
@@ -11,59 +11,54 @@ pub struct Settings {
     /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`CUT_OFF`], [`LEAVES_UDP`], [`VACATED`],
     /// [`ROUTED_VIPS`], [`ROUTES_EXPIRE`], [`UNATTENDED`].
     pub flags: u32,
-    /// A TCP port of this host that is taken and never answers but with RST, host order; 0 while
-    /// there is none.
+    /// A reserved local TCP port without a listener, used to generate RSTs. Host order; 0 if there is none.
     pub closed_port: u16,
-    /// The UDP port that other agents' probes come to, host order; 0 while none may come.
+    /// UDP port for peer probes. Host order; 0 disables replies.
     pub probe_port: u16,
-    /// What answers to probes say of the seeds, see [`crate::probe`].
+    /// Seed digest sent in probe replies; see [`crate::probe`].
     pub digest: u64,
-    /// The kernel's number of the agent's network namespace; 0 stands for the initial one.
+    /// Cookie of the agent's network namespace; 0 means the initial namespace.
     pub namespace: u64,
-    /// Ports of this host's own address that nobody else uses: for connections that are translated
-    /// to come from it.
+    /// Ports reserved for SNAT from the host's address.
     pub nat_ports: PortRange,
-    /// A UDP flow ends when nothing has come for this many seconds.
+    /// Idle timeout of UDP flows, in seconds.
     pub udp_idle: u32,
-    /// The most that clients may be told to send in a TCP segment, bytes; 0 where they are told what
-    /// the backend says.
+    /// Upper limit of the TCP MSS advertised to IPv4 clients; 0 disables clamping.
     pub mss4: u16,
     /// As `mss4`, over IPv6.
     pub mss6: u16,
-    /// Everything passes once the agent has not set `CLOCK` for this many seconds; 0 where that never
-    /// happens.
+    /// Seconds without a `CLOCK` update after which all traffic passes untouched; 0 means never.
     pub abandoned_after: u32,
 }
 
-/// Rare paths write log lines.
+/// Enables logging on slow paths.
 pub const LOG: u32 = 1;
-/// Processes of all network namespaces are led to backends, not only those of the agent's.
+/// Redirect sockets in all network namespaces, not only the agent's.
 pub const ALL_CLIENTS: u32 = 2;
 
-/// This host translates: it owns a VIP, or did a moment ago, so replies may come to it.
+/// NAT replies may arrive, because this host owns a VIP or recently did.
 pub const TRANSLATES: u32 = 4;
-/// The agent is told of translated flows, and tells other hosts: the VIP may become theirs.
+/// Report NAT flow changes to the agent, which replicates them to peers for failover.
 pub const REPLICATES: u32 = 8;
-/// Records of connections are being copied from other maps: the youngest may be missing.
+/// An upgrade is copying flow records from the old maps, so the newest may be missing.
 pub const TAKES_OVER: u32 = 16;
 
-/// Sockets of this host are led without an agent too: an address of theirs is held here, so nobody else would lead
-/// them to a backend.
+/// Keep redirecting local sockets without an agent: a VIP is local, so no other host would balance them.
 pub const LEADS_ALONE: u32 = 32;
 
-/// ICMP errors are limited. Tests count them all.
+/// Rate-limit ICMP errors. Tests turn this off to count them.
 pub const LIMITS_ERRORS: u32 = 64;
 
 /// Clients may have an entry in `AFFINITIES`.
 pub const HAS_AFFINITIES: u32 = 128;
 
-/// VIPs that the agent puts on interfaces go by themselves [soon](crate::clock::EXPIRY) after it has ended.
+/// VIPs on interfaces have a lifetime and [expire](crate::clock::EXPIRY) after the agent dies.
 pub const ADDRESSES_EXPIRE: u32 = 256;
 
-/// This host has lost the way to all others, or had a moment ago, while routers may still send it their connections.
+/// This host is or recently was partitioned from all peers, while routers may still send it their connections.
 pub const CUT_OFF: u32 = 512;
 
-/// UDP sockets of this host are not led to backends: kube-proxy serves them.
+/// Do not redirect local UDP sockets; kube-proxy handles them.
 pub const LEAVES_UDP: u32 = 1024;
 
 /// The agent has exited, and left no lease, address or route that attracts traffic for a VIP.

@@ -1,30 +1,29 @@
-//! `SOURCE_RANGES`: who may use a frontend that is not for everybody.
+//! `SOURCE_RANGES`: the client CIDRs allowed to use a restricted frontend.
 //!
-//! A trie that finds the longest prefix (Linux `Documentation/bpf/map_lpm_trie.rst`). Before each key
-//! stands how many of its bits count: all of the frontend's id, and as many of the address as the range
-//! has. So one look-up answers for any number of ranges.
+//! This is an LPM trie (Linux `Documentation/bpf/map_lpm_trie.rst`) keyed by frontend id and address, so one lookup
+//! covers any number of ranges.
 
 use crate::assert_size;
 
-/// Key of `SOURCE_RANGES`, behind the number of [`bits`] that count.
+/// Key data of `SOURCE_RANGES`; [`bits`] gives its prefix length.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Source {
     /// Id of the frontend.
     pub frontend: u32,
-    /// First address of a range, or a client's; IPv4 in its mapped form.
+    /// Network address of a range, or the client address in a lookup. IPv4 is mapped.
     pub address: [u8; 16],
 }
 
 assert_size!(Source: 20);
 
-/// Most ranges, over all frontends.
+/// Maximum number of ranges across all frontends.
 pub const RANGES: usize = 1 << 18;
 
-/// How many bits of a key count, where the range has so many (IPv4: up to 32, IPv6: up to 128).
+/// The trie prefix length for a CIDR prefix length.
 #[inline(always)]
 pub const fn bits(v4: bool, prefix: u32) -> u32 {
-    /// What is before an IPv4 address in its mapped form.
+    /// Length of the IPv4-mapped prefix `::ffff:0:0/96`.
     const MAPPED: u32 = 96;
     u32::BITS + if v4 { MAPPED } else { 0 } + prefix
 }

@@ -1,4 +1,4 @@
-//! Counters, all per CPU.
+//! Per-CPU packet counters.
 
 use crate::assert_size;
 
@@ -6,33 +6,31 @@ use crate::assert_size;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Packets.
     pub packets: u64,
 }
 
-/// Value of `FRONTEND_STATS`: what arrived for a frontend, by its id.
+/// Value of `FRONTEND_STATS`: received traffic, by frontend id.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Packets.
     pub packets: u64,
     /// Bytes, Ethernet headers included.
     pub bytes: u64,
 }
 
-/// Value of `BACKEND_STATS`: what went to a backend and what came back, by its id.
+/// Value of `BACKEND_STATS`: traffic in both directions, by backend id.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackendTraffic {
     /// Forwarded or delivered by this host.
     pub sent: Traffic,
-    /// Replies that left this host; only backends here have any.
+    /// Replies that left this host; counted for local backends only.
     pub replies: Traffic,
 }
 
 assert_size!(Count: 8, Traffic: 16, BackendTraffic: 32);
 
-/// Declares [`Reason`] with the name and the sentence for each.
+/// Declares [`Reason`]. Each variant's doc comment is also its user-facing description.
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {
         /// Why a packet was answered or dropped: index into `STATS`.
@@ -43,7 +41,7 @@ macro_rules! reasons {
         }
 
         impl Reason {
-            /// All of them, in the order of their indices.
+            /// All reasons in index order.
             pub const ALL: &[Self] = &[$(Self::$variant,)+];
 
             /// The name in status and metrics.
@@ -53,7 +51,7 @@ macro_rules! reasons {
                 }
             }
 
-            /// One sentence for people.
+            /// The user-facing description.
             pub const fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$variant => concat!($($doc),+),)+
@@ -64,115 +62,114 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// ARP request for an owned VIP, answered.
+    /// ARP request for a VIP that this host owns: answered.
     ArpAnswered = "arp_answered",
-    /// ARP request for a VIP that is not owned here, dropped.
+    /// ARP request for a VIP that this host does not own: dropped.
     ArpSwallowed = "arp_swallowed",
-    /// Neighbour solicitation for an owned VIP, answered.
+    /// Neighbour solicitation for a VIP that this host owns: answered.
     NdAnswered = "nd_answered",
-    /// Neighbour solicitation for a VIP that is not owned here, or malformed, dropped.
+    /// Neighbour solicitation that is malformed or for a VIP that this host does not own: dropped.
     NdSwallowed = "nd_swallowed",
-    /// Somebody else claimed a VIP by ARP or neighbour discovery, dropped.
+    /// Conflicting ARP or neighbour discovery claim to a VIP from another host: dropped.
     AddressConflict = "address_conflict",
-    /// An event that was not sent because its kind had one a moment ago.
+    /// Data plane event suppressed by rate limiting.
     EventSuppressed = "event_suppressed",
-    /// Echo request to an owned VIP, answered.
+    /// Echo request to a VIP that this host owns: answered.
     EchoAnswered = "echo_answered",
-    /// Echo request to a VIP that is not owned here, dropped.
+    /// Echo request to a VIP that this host does not own: dropped.
     EchoSwallowed = "echo_swallowed",
-    /// To a VIP held here, no frontend: passed to the kernel.
+    /// Packet to an unbalanced port of a local VIP: passed to the kernel.
     PassedUp = "passed_up",
-    /// To an address of Services, but to no port of theirs: dropped.
+    /// Packet to a Service address that matches no Service port: dropped.
     NotServed = "not_served",
-    /// Delivered to a backend here on another agent's word.
+    /// Packet forwarded by a peer: delivered to a local backend.
     DeliveredForPeer = "delivered_for_peer",
-    /// TCP to a VIP not held here, no frontend: answered with RST.
+    /// TCP to an unbalanced port of a non-local VIP: answered with RST.
     NoFrontendReset = "no_frontend_reset",
-    /// To a VIP not held here, no frontend: answered with unreachable.
+    /// Packet to an unbalanced port of a non-local VIP: answered with ICMP unreachable.
     NoFrontendUnreachable = "no_frontend_unreachable",
     /// TCP to a frontend without a ready backend: answered with RST.
     NoBackendReset = "no_backend_reset",
-    /// UDP to a frontend without a ready backend: answered with unreachable.
+    /// UDP to a frontend without a ready backend: answered with ICMP unreachable.
     NoBackendUnreachable = "no_backend_unreachable",
-    /// To a frontend without a ready backend that is told not to answer: dropped.
+    /// Packet to a frontend without a ready backend: dropped, as configured.
     NoBackendDropped = "no_backend_dropped",
-    /// New connection of a client that has opened too many in a second: dropped.
+    /// New connection above the per-client rate limit: dropped.
     RateLimited = "rate_limited",
-    /// New connection of a client that is in none of the frontend's source ranges: dropped.
+    /// New connection from outside the frontend's source ranges: dropped.
     SourceExcluded = "source_excluded",
-    /// TCP in the middle of a connection this host does not know: answered with RST.
+    /// TCP segment of an unknown connection: answered with RST.
     NoFlowReset = "no_flow_reset",
-    /// Of a connection this host does not know, or for a backend that is not here: sent on to a host
-    /// that may know better.
+    /// Packet of an unknown connection, or without a local backend: forwarded to the next candidate host.
     SecondChance = "second_chance",
-    /// Of a connection that another host has said is there: sent on to it.
+    /// Packet of a connection that a peer reported as its own: forwarded to that peer.
     StrayLed = "stray_led",
-    /// Nobody is left to know its connection while tables or the owner have just changed, or to begin it
-    /// where hosts have different tables: dropped, it is sent again.
+    /// Packet without a flow or backend while hosts converge after a table or owner change: dropped, so the client
+    /// retries.
     Unsettled = "unsettled",
-    /// From an agent, for a VIP or frontend not known here yet: dropped.
+    /// Packet from a peer for a VIP or frontend that this host does not know yet: dropped.
     UnknownFromAgent = "unknown_from_agent",
     /// The chosen backend is on the host the packet came from: dropped.
     BackToSender = "back_to_sender",
-    /// The way to the chosen backend's host is not known: dropped.
+    /// No next hop to the selected backend's host: dropped.
     NoNextHop = "no_next_hop",
     /// Sent through a tunnel to a peer behind a router.
     Tunnelled = "tunnelled",
-    /// Too big for the tunnel to the chosen backend's host: answered with the size that fits.
+    /// Packet exceeds the tunnel MTU: answered with an ICMP error that gives the MTU.
     TooBig = "too_big",
-    /// The frame had no room for a tunnel's header: dropped.
+    /// No headroom for the tunnel header: dropped.
     TunnelFailed = "tunnel_failed",
-    /// Came through a tunnel from a peer.
+    /// Tunnel packet from a peer: decapsulated.
     Decapsulated = "decapsulated",
-    /// Came through a tunnel from a host that is no peer, as if from an agent: dropped.
+    /// Tunnel packet with the TTL mark from a host that is not a peer: dropped.
     TunnelRefused = "tunnel_refused",
-    /// Another agent's probe, answered.
+    /// Probe from a peer: answered.
     ProbeAnswered = "probe_answered",
-    /// A fragment of a packet to a VIP whose first one was not let through or has not come: dropped.
+    /// Fragment whose first fragment was rejected or has not arrived: dropped.
     Fragment = "fragment",
-    /// A fragment that went where the first one of its packet had gone.
+    /// Fragment sent to the same destination as its first fragment.
     FragmentFollowed = "fragment_followed",
-    /// An ICMP error about a flow that nobody here knows: dropped.
+    /// ICMP error for an unknown flow: dropped.
     ErrorUnmatched = "error_unmatched",
-    /// A frontend's packet with headers cut short: dropped.
+    /// Packet to a frontend with truncated headers: dropped.
     Malformed = "malformed",
-    /// To a VIP not held here, of a kind that is never answered: dropped.
+    /// Packet to a non-local VIP for which no error may be sent: dropped.
     Unanswerable = "unanswerable",
-    /// A record of a flow could not be written, or no source port was left for it at its backend: dropped.
+    /// Failed to insert a flow record or find a free source port for the flow: dropped.
     FlowTableFull = "flow_table_full",
-    /// No free port for another translated connection to a backend: dropped.
+    /// No free source port for a new NAT flow: dropped.
     NatPortsExhausted = "nat_ports_exhausted",
-    /// To be sent on or translated, but its TTL or hop limit was used up: dropped.
+    /// TTL or hop limit expired before forwarding or NAT: dropped.
     NatTtlExceeded = "nat_ttl_exceeded",
-    /// From an agent, to be translated by the VIP's owner, which is not this host: dropped.
+    /// Packet from a peer needs NAT, but this host does not own the VIP: dropped.
     NatNotOwner = "nat_not_owner",
-    /// To be translated by the VIP's owner, and no way to it is known: dropped.
+    /// Packet needs NAT, but there is no path to the VIP's owner: dropped.
     NatNoOwner = "nat_no_owner",
-    /// Reply to a client of which this host has only heard through another agent: dropped.
+    /// Reply of a NAT flow with no known next hop to the client: dropped.
     NatClientUnknown = "nat_client_unknown",
-    /// A translated flow that the agent was not told of for want of room: it looks at all of them.
+    /// NAT flow change lost because the ring buffer was full; the agent rescans the table.
     NatUntold = "nat_untold",
-    /// A direct connection ended the record of a balanced one with the same tuple.
+    /// A direct connection replaced a balanced flow with the same 5-tuple.
     FlowReplaced = "flow_replaced",
-    /// A new flow got another source port, its own leads to another VIP's flow at the same backend.
+    /// Source port of a new flow changed to avoid a collision with another VIP's flow to the same backend.
     PortChanged = "port_changed",
-    /// ARP that left this host in the name of a VIP not owned here, dropped.
+    /// Outgoing ARP for a VIP that this host does not own: dropped.
     ArpFenced = "arp_fenced",
-    /// Neighbour discovery that left this host in the name of a VIP not owned here, dropped.
+    /// Outgoing neighbour discovery for a VIP that this host does not own: dropped.
     NdFenced = "nd_fenced",
-    /// Reply that could not be rewritten, dropped.
+    /// Failed to rewrite a reply: dropped.
     ReplyFailed = "reply_failed",
-    /// A frame whose VLAN tags could not be put on again: dropped.
+    /// Failed to restore a frame's VLAN tags: dropped.
     TagLost = "tag_lost",
-    /// A process on this host was led to a backend, by a connection or a datagram to the VIP.
+    /// Local connection or datagram to a VIP: redirected to a backend.
     ClientBalanced = "client_balanced",
-    /// A process on this host asked for a frontend without a ready backend: refused.
+    /// Local connection to a frontend without a ready backend: refused.
     ClientRefused = "client_refused",
-    /// A process on this host asked for a frontend whose source ranges this host is not in: refused.
+    /// Local connection to a frontend whose source ranges exclude this host: refused.
     ClientExcluded = "client_excluded",
-    /// Where a process was led could not be remembered: it sees the backend's address, not the VIP.
+    /// Failed to record a socket redirect; the process sees the backend's address instead of the VIP.
     ClientUnrecorded = "client_unrecorded",
-    /// An ICMP error that was not sent, since there have just been very many: dropped.
+    /// ICMP error suppressed by rate limiting; the packet was dropped.
     ErrorLimited = "error_limited",
     /// A frame for a balanced port, addressed to another host and flooded here by a switch: dropped.
     Flooded = "flooded",

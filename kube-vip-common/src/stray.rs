@@ -1,7 +1,7 @@
-//! `STRAYS4`, `STRAYS6`: connections whose slot leads here and that are on another host, because their
-//! slot led there when they began. That host says so to the one that the slot leads to, after each
-//! change of tables: then it does not matter how many hosts a slot has led to since, nor whether this
-//! one has forgotten them.
+//! `STRAYS4`, `STRAYS6`: connections whose slot now maps to this host, but which began on another host.
+//!
+//! After each table change, hosts report such connections to the slot's new host. They therefore survive even if the
+//! slot history overflows or is lost.
 //!
 //! Keyed by the tuple client → VIP, as `FLOWS4` is on the other host.
 
@@ -13,7 +13,7 @@ use crate::assert_size;
 pub struct Stray {
     /// Index into `NODES` of the host that has the connection.
     pub node: u32,
-    /// When it began, by `CLOCK`, in seconds; 0: not known.
+    /// Start of the connection in `CLOCK` seconds; 0 if unknown.
     pub since: u32,
 }
 

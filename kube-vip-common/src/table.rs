@@ -1,35 +1,29 @@
-//! `TABLES` and `TABLES_SIZED`: frontend id → its table, replaced as a whole.
+//! `TABLES` and `TABLES_SIZED`: Maglev tables by frontend id, each replaced atomically.
 //!
-//! A table is an array of cache lines: one header, then the slots, then the backends that run here.
-//! Arrays of one length are read without a call into the kernel, which is a fifth of what forwarding
-//! costs. So the tables of the usual size lie in `TABLES`, each with room for everything a table can
-//! have, and those of other sizes, as long as they need to be, in `TABLES_SIZED`.
+//! A table is an array of cache lines. The kernel inlines lookups only if all inner arrays have the same length,
+//! which saves a fifth of the forwarding cost. Default-size tables are therefore in `TABLES`, padded to their maximum
+//! length. Other sizes are in `TABLES_SIZED`, unpadded.
 //!
 //! ```text
 //! line 0            Header
 //! line 1 …          slots, 16 to a line
 //! then              locals, 16 to a line: backends on this host
-//! then              histories of the slots, 16 to a line, where any slot has one
+//! then              histories of the slots, 16 to a line, if any slot has one
 //! ```
 
 use crate::assert_size;
 use crate::history::Past;
 
-/// Number of slots: a prime, by configuration only, so that it never changes with the backends.
+/// Number of slots in a table. It is a configured prime and independent of the number of backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TableSize {
-    /// 251 slots.
     S251,
-    /// 953 slots: the most whose table, with histories, fits into 8 KiB of the kernel's memory. It takes 16 for more.
+    /// The largest table that fits into 8 KiB of kernel memory, including histories. The next size takes 16 KiB.
     S953,
-    /// 1021 slots.
     S1021,
-    /// 4093 slots, the default.
     #[default]
     S4093,
-    /// 16381 slots.
     S16381,
-    /// 65537 slots.
     S65537,
 }
 
@@ -38,7 +32,6 @@ impl TableSize {
     pub const ALL: [Self; 6] =
         [Self::S251, Self::S953, Self::S1021, Self::S4093, Self::S16381, Self::S65537];
 
-    /// The number of slots.
     pub const fn slots(self) -> u32 {
         match self {
             Self::S251 => 251,
@@ -50,12 +43,12 @@ impl TableSize {
         }
     }
 
-    /// Whether tables of that size lie in `TABLES`.
+    /// Whether this is the default size, whose tables are stored in `TABLES`.
     pub const fn is_usual(self) -> bool {
         self.slots() == USUAL_SLOTS
     }
 
-    /// The size with that many slots.
+    /// `None` if `slots` is not a supported size.
     pub const fn from_slots(slots: u32) -> Option<Self> {
         match slots {
             251 => Some(Self::S251),
@@ -69,20 +62,19 @@ impl TableSize {
     }
 }
 
-/// For so many seconds after a change a host may not have all of what others know: they look at
-/// files twice a second, and some are slow.
-const SETTLING: u32 = 2;
+/// Seconds allowed for all hosts to converge after a change. They poll files twice a second, and may be slow.
+const CONVERGENCE_SECONDS: u32 = 2;
 
-/// The hand of the clock may be so many seconds behind what a change was noted with.
-const LATE: u32 = 60;
+/// Maximum seconds by which `CLOCK` may lag behind [`Header::changed`].
+const MAX_CLOCK_LAG: u32 = 60;
 
 impl Header {
-    /// Whether hosts may still differ, by the time of the clock.
+    /// Whether the table changed so recently that other hosts may not have converged.
     #[inline(always)]
     pub const fn is_settling(&self, now: u32) -> bool {
-        // The clock's hand may be late.
-        let late = now.wrapping_add(LATE).wrapping_sub(self.changed);
-        self.changed != 0 && late <= LATE + SETTLING
+        // `now` may be earlier than `changed`.
+        let late = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(self.changed);
+        self.changed != 0 && late <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS
     }
 }
 
@@ -92,18 +84,18 @@ pub const SLOTS_PER_LINE: u32 = 16;
 /// Slots of the tables in `TABLES`.
 pub const USUAL_SLOTS: u32 = TableSize::S4093.slots();
 
-/// Most backends on this host that a table in `TABLES` names. Only a new flow that another host sent
-/// here for a backend unknown here falls back on them, so that those beyond get no less otherwise.
+/// Maximum local backends listed in a default-size table. The list is only a fallback for new flows that a peer
+/// forwarded here by a different table, so unlisted backends still get their normal share.
 pub const USUAL_LOCALS: usize = 256;
 
 /// Lines of each table in `TABLES`, histories included.
 pub const USUAL_LINES: u32 =
     1 + 2 * USUAL_SLOTS.div_ceil(SLOTS_PER_LINE) + USUAL_LOCALS as u32 / SLOTS_PER_LINE;
 
-/// Most backends a table can have.
+/// Maximum number of backends in a table.
 pub const MAX_MEMBERS: usize = 0x7fff;
 
-/// Element of a table: what it holds follows from its place.
+/// One cache line of a table. Its index determines the active field.
 #[repr(C, align(8))]
 #[derive(Clone, Copy)]
 pub union Line {
@@ -123,16 +115,15 @@ pub struct Header {
     pub slots: u32,
     /// Number of local backends.
     pub locals: u32,
-    /// First line with histories; 0 where no slot has one.
+    /// First line with histories; 0 if no slot has one.
     pub histories: u32,
-    /// Second by [`Clock`](crate::clock::Clock) in which the table took the place of another; 0: none.
+    /// When this table replaced its predecessor, in [`Clock`](crate::clock::Clock) seconds; 0 for the first table.
     pub changed: u32,
     /// Always 0; fills the line, so that every byte of it is defined.
     pub pad: [u32; 12],
 }
 
-/// A backend in a table: its index into `BACKENDS` in the lower 22 bits, that of its node into
-/// `NODES` in the 8 above, and in the upper two what forwarding must know of the slot's history.
+/// A table entry: an index into `BACKENDS` (bits 0–21), an index into `NODES` (bits 22–29) and two history flags.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slot {
@@ -142,41 +133,40 @@ pub struct Slot {
 assert_size!(Line: 64, Header: 64, Slot: 4);
 
 impl Slot {
-    /// No backend: no table has a member like it, because node 0 is never a host.
+    /// An empty slot. Node 0 is never a host.
     pub const NONE: Self = Self { packed: 0 };
 
     const BACKEND_BITS: u32 = 22;
     const BACKEND_MASK: u32 = Self::MAX_BACKENDS - 1;
     const NODE_MASK: u32 = Self::MAX_NODES - 1;
-    /// The slot's history names this host.
+    /// The slot previously mapped to this host.
     const WAS_HERE: u32 = 1 << 31;
     /// The slot has a history.
     const HAS_HISTORY: u32 = 1 << 30;
 
-    /// Most elements of `BACKENDS` that a slot can tell apart.
+    /// Number of backend ids that a slot can encode.
     pub const MAX_BACKENDS: u32 = 1 << Self::BACKEND_BITS;
-    /// Most elements of `NODES` that a slot can tell apart.
+    /// Number of node indices that a slot can encode.
     pub const MAX_NODES: u32 = 256;
 
-    /// That backend on that node.
     pub const fn new(backend: u32, node: u16) -> Self {
         assert!(backend < Self::MAX_BACKENDS && (node as u32) < Self::MAX_NODES);
         Self { packed: backend | (node as u32) << Self::BACKEND_BITS }
     }
 
-    /// As a number, for a stage of the programs.
+    /// The packed form, for passing between eBPF functions.
     #[inline(always)]
     pub const fn to_bits(self) -> u32 {
         self.packed
     }
 
-    /// The slot that this number is.
+    /// Inverse of [`Self::to_bits`].
     #[inline(always)]
     pub const fn from_bits(packed: u32) -> Self {
         Self { packed }
     }
 
-    /// The same backend by way of another node.
+    /// Replaces the node index.
     #[inline(always)]
     #[must_use]
     pub const fn with_node(self, node: u32) -> Self {
@@ -190,13 +180,13 @@ impl Slot {
         self.packed & Self::BACKEND_MASK
     }
 
-    /// Index into `NODES`: what forwarding needs, without another look-up.
+    /// Index into `NODES`, stored in the slot to save a lookup when forwarding.
     #[inline(always)]
     pub const fn node(self) -> u16 {
         (self.packed >> Self::BACKEND_BITS & Self::NODE_MASK) as u16
     }
 
-    /// The same backend, in a slot that led to other nodes before; `here` where this host is one.
+    /// Marks the slot as having a history; `here` if it includes this host.
     #[inline(always)]
     #[must_use]
     pub const fn with_history(self, here: bool) -> Self {
@@ -204,20 +194,20 @@ impl Slot {
         Self { packed: self.packed | bits }
     }
 
-    /// The same backend, in the place of a client's own slot, whose history counts.
+    /// Copies the history flags of `own`, the slot that this affinity entry overrides.
     #[inline(always)]
     #[must_use]
     pub const fn instead_of(self, own: Self) -> Self {
         if own.has_history() { self.with_history(own.was_here()) } else { self }
     }
 
-    /// Whether connections of this slot may still be here: its history names this host.
+    /// Whether the slot previously mapped to this host, which may still have its connections.
     #[inline(always)]
     pub const fn was_here(self) -> bool {
         self.packed & Self::WAS_HERE != 0
     }
 
-    /// Whether the slot led to other nodes before.
+    /// Whether the slot previously mapped to other nodes.
     #[inline(always)]
     pub const fn has_history(self) -> bool {
         self.packed & Self::HAS_HISTORY != 0
@@ -230,7 +220,7 @@ impl Slot {
     }
 }
 
-/// Where the parts of a table are.
+/// Sizes and offsets of a table's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Number of slots.
@@ -242,14 +232,12 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// The parts of the table with that header.
     #[inline(always)]
     pub const fn of(header: &Header) -> Self {
         let Header { slots, locals, histories, .. } = *header;
         Self { slots, locals, histories: histories != 0 }
     }
 
-    /// Number of lines.
     pub const fn lines(self) -> u32 {
         let histories = if self.histories { self.slots.div_ceil(SLOTS_PER_LINE) } else { 0 };
         self.histories_start() + histories

@@ -1,4 +1,4 @@
-//! `VIPS`: addresses that are ours to judge. The key is an [`Address`](crate::address::Address).
+//! `VIPS`: the addresses that the eBPF programs handle, keyed by [`Address`](crate::address::Address).
 
 use crate::assert_size;
 
@@ -10,22 +10,21 @@ pub struct Vip {
     pub flags: u32,
     /// Index into `LEASES`.
     pub lease: u32,
-    /// Index into `NODES` of the owner; 0 while it is not known, [`ANYONE`] where it may be a host that
-    /// has none.
+    /// Index into `NODES` of the owner; 0 if unknown, or [`ANYONE`] if the owner may be missing from `NODES`.
     pub owner: u32,
 }
 
-/// It moves between hosts: ARP, neighbour discovery, the fence and the RSTs are ours.
+/// The address moves between hosts. The eBPF programs handle its ARP, neighbour discovery, fencing and RSTs.
 pub const VIRTUAL: u32 = 1;
-/// It is a local address of this host: what has no frontend goes up to the kernel.
+/// The address is assigned to this host, so packets without a frontend pass to the kernel.
 pub const HELD: u32 = 2;
-/// Backends listen on it here: a direct connection to one must not meet the remains of a balanced one.
+/// Local backends listen on the address. Direct connections to them must not match stale balanced flows.
 pub const SERVED: u32 = 4;
 
-/// An address of this host that other agents know it by: their probes and tunnels end here.
+/// The host address to which peers send probes and tunnel packets.
 pub const OWN: u32 = 8;
 
-/// It is there for its frontends: nobody reaches anything else of this host by it.
+/// Only frontends are reachable at this address, not the host's other ports.
 pub const GUARDED: u32 = 16;
 
 /// Routers send its packets to any host: it has no lease here, and no ARP or neighbour discovery is answered for it.
@@ -38,7 +37,7 @@ pub const VIRTUAL_MAC: u32 = 128;
 /// Pods connect from it, so replies go up to conntrack on any host.
 pub const EGRESS: u32 = 256;
 
-/// Any host may own it: whoever speaks for it is believed.
+/// Value of [`Vip::owner`]: accept ARP and neighbour discovery claims from any host.
 pub const ANYONE: u32 = u32::MAX;
 
 assert_size!(Vip: 12);

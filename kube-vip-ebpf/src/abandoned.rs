@@ -6,8 +6,8 @@
 //! | job | ends |
 //! |---|---|
 //! | answering for a VIP | at the lease deadline |
-//! | dropping conflicting claims | at [`ALONE`] |
-//! | fencing a VIP, whose address the agent may have left | at [`GONE`], or when a local process announces that VIP |
+//! | dropping conflicting claims | at [`AGENT_DEAD`] |
+//! | fencing a VIP, whose address the agent may have left | at [`ADDRESSES_GONE`], or when a local process announces that VIP |
 //! | redirecting local sockets | after [`SILENCE`]; on an owner, when its addresses expire |
 //! | balancing by the last tables | when a successor claims a VIP or attracts its route, or after `abandoned_after` |
 //!
@@ -28,17 +28,17 @@ use crate::ownership;
 const NANOSECONDS: u64 = 1_000_000_000;
 
 /// An agent is running.
-const MINDED: u8 = 0;
+const AGENT_RUNNING: u8 = 0;
 /// The agent is killed or frozen, and its addresses may still be configured.
-const ALONE: u8 = 1;
+const AGENT_DEAD: u8 = 1;
 /// The agent's addresses are gone too, so a local VIP belongs to another program.
-const GONE: u8 = 2;
+const ADDRESSES_GONE: u8 = 2;
 /// `abandoned_after` has passed.
-const OVER: u8 = 3;
+const ABANDONED: u8 = 3;
 
 /// Seconds since the agent last set the clock; 0 before the first agent.
 #[inline(always)]
-fn silence() -> u32 {
+fn heartbeat_age() -> u32 {
     match maps::clock() {
         0 => 0,
         touched => ((boot_time() / NANOSECONDS) as u32).saturating_sub(touched),
@@ -59,27 +59,27 @@ extern "C" fn abandoned() -> u32 {
 
 #[inline(always)]
 fn check() -> u8 {
-    let silent = silence();
+    let age = heartbeat_age();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
-        return MINDED;
+        return AGENT_RUNNING;
     };
     // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
     let settings = unsafe { &mut *settings };
     let is_vacated = settings.flags & VACATED != 0;
-    if silent < SILENCE {
-        return if is_vacated { GONE } else { MINDED };
+    if age < SILENCE {
+        return if is_vacated { ADDRESSES_GONE } else { AGENT_RUNNING };
     }
-    if settings.abandoned_after != 0 && silent >= settings.abandoned_after {
+    if settings.abandoned_after != 0 && age >= settings.abandoned_after {
         stop_balancing();
-        return OVER;
+        return ABANDONED;
     }
     if settings.flags & UNATTENDED == 0 {
         settings.flags |= UNATTENDED;
     }
-    if is_vacated || settings.flags & ADDRESSES_EXPIRE != 0 && silent >= EXPIRY {
-        return GONE;
+    if is_vacated || settings.flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY {
+        return ADDRESSES_GONE;
     }
-    ALONE
+    AGENT_DEAD
 }
 
 #[unsafe(no_mangle)]
@@ -92,9 +92,9 @@ extern "C" fn stop_balancing() -> u32 {
 /// Whether local sockets are still redirected to a frontend's backends.
 #[inline(always)]
 pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
-    let (silent, flags) = (silence(), flags());
-    let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && silent >= EXPIRY;
-    silent < SILENCE || flags & LEADS_ALONE != 0 && !has_expired
+    let (age, flags) = (heartbeat_age(), flags());
+    let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY;
+    age < SILENCE || flags & LEADS_ALONE != 0 && !has_expired
 }
 
 /// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
@@ -108,9 +108,9 @@ pub(crate) fn watches_routes(is_syn: bool) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn yield_routes() -> u32 {
-    let (silent, flags) = (silence(), flags());
-    let are_withdrawn = flags & VACATED != 0 && silent >= SILENCE;
-    if are_withdrawn || flags & ROUTES_EXPIRE != 0 && silent >= ROUTE_EXPIRY {
+    let (age, flags) = (heartbeat_age(), flags());
+    let are_withdrawn = flags & VACATED != 0 && age >= SILENCE;
+    if are_withdrawn || flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY {
         stop_balancing();
         return 1;
     }
@@ -119,24 +119,24 @@ pub(crate) extern "C" fn yield_routes() -> u32 {
 
 /// Whether other hosts' claims to VIPs pass unchecked.
 #[inline(always)]
-pub(crate) fn believes_all() -> bool {
-    abandoned() != MINDED.into()
+pub(crate) fn accepts_all_claims() -> bool {
+    abandoned() != AGENT_RUNNING.into()
 }
 
 /// Whether requests for a VIP are left to the kernel.
 #[inline(always)]
-pub(crate) fn leaves_answers(vip: &Vip) -> bool {
+pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
     match abandoned() as u8 {
-        MINDED => false,
-        ALONE => vip.flags & CEDED != 0,
-        GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
+        AGENT_RUNNING => false,
+        AGENT_DEAD => vip.flags & CEDED != 0,
+        ADDRESSES_GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
         _ => true,
     }
 }
 
 /// The sender of an outgoing claim to a VIP.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Speaker {
+pub(crate) enum ClaimSource {
     /// An agent with eBPF programs, or those programs.
     Agent,
     /// Any other process.
@@ -147,17 +147,17 @@ pub(crate) enum Speaker {
 
 /// Whether a claim to a VIP may leave. A successor's claim ends balancing.
 #[inline(always)]
-pub(crate) fn lets_speak(address: &Address, vip: &Vip, speaker: Speaker) -> bool {
+pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSource) -> bool {
     let owned = ownership::owned(vip);
     // A frozen agent may resume at any time. After an exit, the sender is another instance.
-    if speaker == Speaker::Agent && flags() & VACATED == 0 {
+    if claim_source == ClaimSource::Agent && flags() & VACATED == 0 {
         return owned;
     }
     match abandoned() as u8 {
-        MINDED => owned,
-        ALONE | GONE if vip.flags & CEDED != 0 || speaker == Speaker::Kernel && owned => true,
-        ALONE if speaker == Speaker::Kernel => false,
-        ALONE | GONE => {
+        AGENT_RUNNING => owned,
+        AGENT_DEAD | ADDRESSES_GONE if vip.flags & CEDED != 0 || claim_source == ClaimSource::Kernel && owned => true,
+        AGENT_DEAD if claim_source == ClaimSource::Kernel => false,
+        AGENT_DEAD | ADDRESSES_GONE => {
             cede(address);
             true
         }

@@ -1,9 +1,8 @@
-//! The programs as `cargo xtask bench` measures them: run over and over on one frame.
+//! Benchmark variants of the eBPF programs, which `cargo xtask bench` runs repeatedly on one frame.
 //!
-//! A program changes its frame, so what runs again must first be made what it was. `run_*` is the
-//! real program and then that work, `null_*` that work alone, so that its cost is known, `floor_*`
-//! does nothing. The work comes behind the program, not before: a program that reads what was just
-//! stored in other pieces waits for the processor's store buffer, and no real frame makes it wait.
+//! The frame must be restored between runs. `run_*` is the real program plus the restore, `null_*` is the restore
+//! alone, and `floor_*` does nothing. The restore comes last: reading freshly stored bytes at a different width would
+//! cause store-forwarding stalls that real frames do not.
 #![no_std]
 #![no_main]
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros hand the context over by value")]
@@ -23,17 +22,17 @@ use network_types::arp::ArpHdr;
 use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::tcp::TcpHdr;
-use programs::egress::{Action, clamp, error, unusual};
+use programs::egress::{Action, clamp, error, slow_path};
 use programs::family::{V4, V6};
 use programs::frame::Cursor;
 use programs::hook::{Headroom, Hook};
 use programs::packet::Packet;
 use programs::{count, ingress};
 
-/// What the frame is made again.
+/// The template from which the frame is restored.
 #[repr(C)]
 pub struct Original {
-    /// Number of flows less one; the number is a power of two.
+    /// The number of flows, a power of two, minus one.
     mask: u32,
     /// 4, 6, or 0 for ARP.
     family: u32,
@@ -42,9 +41,9 @@ pub struct Original {
     v6: Ipv6Hdr,
     tcp: TcpHdr,
     arp: ArpHdr,
-    /// Bytes that the program takes off the frame's head; less than 0 where it puts some there.
+    /// Bytes that the program removes from the frame's head; negative if it adds some.
     missing: i32,
-    /// Not 0 where the packet is inside another one.
+    /// Non-zero if the packet is encapsulated.
     tunnelled: u32,
     outer4: Ipv4Hdr,
     outer6: Ipv6Hdr,
@@ -53,35 +52,34 @@ pub struct Original {
 #[btf_map]
 static ORIGINAL: Array<Original, 1> = Array::new();
 
-/// Frames that were made, and that arrived.
+/// Counters of generated and received frames.
 #[btf_map]
 static LIVE: PerCpuArray<Count, 2> = PerCpuArray::new();
 const MADE: u32 = 0;
 const ARRIVED: u32 = 1;
 
-/// Which end of the packet the flows differ in.
+/// Which address and port are the client's, and so vary between flows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Client {
     Source,
     Destination,
 }
 
-/// Makes the frame what it was, but for another flow. Without a number for it, flows are counted
-/// where no stage on the measured ways looks: in the sequence number.
+/// Restores the frame as a packet of flow `number`. With `None`, a flow counter is kept in the TCP sequence number,
+/// which the measured paths ignore.
 #[inline(always)]
-fn renew(frame: Packet<'_, impl Hook>, client: Client, number: Option<u32>) -> Option<()> {
-    renew_within::<false>(frame, client, number)
+fn restore(frame: Packet<'_, impl Hook>, client: Client, number: Option<u32>) -> Option<()> {
+    restore_headers::<false>(frame, client, number)
 }
 
-/// The same, of a packet that may be inside another one.
+/// Like [`restore`], but also restores the outer header if `TUNNEL` is set.
 #[inline(always)]
-fn renew_within<const TUNNEL: bool>(
+fn restore_headers<const TUNNEL: bool>(
     mut frame: Packet<'_, impl Hook>,
     client: Client,
     number: Option<u32>,
 ) -> Option<()> {
-    /// Any odd number visits all flows; this one in no order, so that the records of flows are not
-    /// read in the order they lie in memory.
+    /// Any odd stride visits all flows. This one scatters them, so that flow records are not read in memory order.
     const STRIDE: u32 = 0x9e37_79b1;
     let original = ORIGINAL.get(0)?;
     let mut cursor = Cursor::new(&mut frame);
@@ -97,7 +95,7 @@ fn renew_within<const TUNNEL: bool>(
             *cursor.take()? = original.outer6;
         }
     }
-    // The address changes in its last byte: a few bits above the port's sixteen.
+    // Flow bits beyond the port's sixteen go into the last byte of the address.
     let address = if original.family == 4 {
         let ip = cursor.take::<Ipv4Hdr>()?;
         *ip = original.v4;
@@ -116,10 +114,10 @@ fn renew_within<const TUNNEL: bool>(
     let tcp = cursor.take::<TcpHdr>()?;
     let count = number.unwrap_or_else(|| u32::from_ne_bytes(tcp.seq).wrapping_add(1));
     *tcp = original.tcp;
-    // A datagram has its length and checksum there.
+    // Numbered frames may be UDP, whose length and checksum are at this offset.
     if number.is_none() {
         tcp.seq = count.to_ne_bytes();
-        // What came in the same place the other way.
+        // Acknowledges the corresponding packet of the opposite direction.
         tcp.ack_seq = u32::from_be_bytes(tcp.seq).wrapping_add(1).to_be_bytes();
     }
     let flow = count.wrapping_mul(STRIDE) & original.mask;
@@ -139,35 +137,35 @@ pub fn floor_xdp(_: XdpContext) -> u32 {
 
 #[xdp]
 pub fn null_xdp(mut ctx: XdpContext) -> u32 {
-    renew(Packet::xdp(&mut ctx), Client::Source, None);
+    restore(Packet::xdp(&mut ctx), Client::Source, None);
     XDP_PASS
 }
 
 #[xdp]
 pub fn run_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
-    renew(Packet::xdp(&mut ctx), Client::Source, None);
+    restore(Packet::xdp(&mut ctx), Client::Source, None);
     number(action)
 }
 
-/// What a program alone on its interface answers. No other may be called: what comes behind has to run.
+/// The XDP return code, without the tail call, which would skip the restore.
 #[inline(always)]
 fn number(action: ingress::Action) -> u32 {
     if action == ingress::Action::Next { XDP_PASS } else { action as u32 }
 }
 
-/// The same for packets that come out longer or shorter.
+/// Like `run_xdp`, for paths that change the packet length.
 #[xdp]
 pub fn resized_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
     if let Some(original) = ORIGINAL.get(0) {
         Packet::xdp(&mut ctx).adjust_head(Headroom::Bytes(original.missing));
     }
-    renew_within::<true>(Packet::xdp(&mut ctx), Client::Source, None);
+    restore_headers::<true>(Packet::xdp(&mut ctx), Client::Source, None);
     number(action)
 }
 
-/// As the agent loads it.
+/// The production XDP program.
 #[xdp(frags)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
@@ -181,53 +179,53 @@ pub fn floor_egress(_: TcContext) -> i32 {
 
 #[classifier]
 pub fn null_egress(mut ctx: TcContext) -> i32 {
-    renew(Packet::tc(&mut ctx), Client::Destination, None);
+    restore(Packet::tc(&mut ctx), Client::Destination, None);
     Action::Next as i32
 }
 
 #[classifier]
 pub fn run_egress(mut ctx: TcContext) -> i32 {
     let action = programs::egress::handle(&ctx);
-    renew(Packet::tc(&mut ctx), Client::Destination, None);
+    restore(Packet::tc(&mut ctx), Client::Destination, None);
     action as i32
 }
 
-/// As the agent loads it.
+/// The production egress program.
 #[classifier]
 pub fn kube_vip_egress(ctx: TcContext) -> i32 {
     programs::egress::handle(&ctx) as i32
 }
 
-/// Sends one frame after the other, each of the next flow. The pages of frames are used again with
-/// whatever their last receiver left in them, so all of the headers is written.
+/// Traffic generator: transmits each frame as the next flow. Pages are recycled with the last receiver's changes, so
+/// all headers are rewritten.
 #[xdp]
 pub fn generate_xdp(mut ctx: XdpContext) -> u32 {
     let number = count::next(&LIVE, MADE) as u32;
-    renew(Packet::xdp(&mut ctx), Client::Source, Some(number));
+    restore(Packet::xdp(&mut ctx), Client::Source, Some(number));
     XDP_TX
 }
 
-/// Where frames end.
+/// Counts and drops frames.
 #[xdp]
 pub fn sink_xdp(_: XdpContext) -> u32 {
     count::next(&LIVE, ARRIVED);
     XDP_DROP
 }
 
-/// Where they end when somebody else looks at them.
+/// Counts frames and passes them to the kernel.
 #[xdp]
 pub fn seen_xdp(_: XdpContext) -> u32 {
     count::next(&LIVE, ARRIVED);
     XDP_PASS
 }
 
-/// The least a program can do that sends a frame on.
+/// Baseline: the minimal program that transmits a frame.
 #[xdp]
 pub fn bounce_xdp(_: XdpContext) -> u32 {
     XDP_TX
 }
 
-/// Programs that are one global function each, so that the verifier says what that one takes.
+/// Declares one program per global function, to measure each function's verifier cost.
 macro_rules! alone {
     ($($name:ident: $stage:expr $(, $argument:expr)*;)+) => {
         $(#[xdp]
@@ -238,8 +236,8 @@ macro_rules! alone {
 }
 
 alone! {
-    only_unusual4: ingress::unusual::run::<V4>, 0;
-    only_unusual6: ingress::unusual::run::<V6>, 0;
+    only_unusual4: ingress::slow_path::run::<V4>, 0;
+    only_unusual6: ingress::slow_path::run::<V6>, 0;
     only_located4: ingress::located::run::<V4>, 0;
     only_located6: ingress::located::run::<V6>, 0;
     only_follow4: ingress::fragments::follow::<V4>, 0;
@@ -252,16 +250,16 @@ alone! {
     only_error6: ingress::error::run::<V6>, 0;
     only_open4: ingress::open::run::<V4>, 0;
     only_open6: ingress::open::run::<V6>, 0;
-    only_begin4: ingress::begin::run::<V4>, 0;
-    only_begin6: ingress::begin::run::<V6>, 0;
+    only_begin4: ingress::create_flow::run::<V4>, 0;
+    only_begin6: ingress::create_flow::run::<V6>, 0;
     only_recorded4: ingress::recorded::run::<V4>, 0;
     only_recorded6: ingress::recorded::run::<V6>, 0;
     only_stray4: ingress::stray::run::<V4>, 0;
     only_stray6: ingress::stray::run::<V6>, 0;
     only_uncopied4: ingress::uncopied::run::<V4>, 0;
     only_uncopied6: ingress::uncopied::run::<V6>, 0;
-    only_second4: ingress::second::run::<V4>, 0;
-    only_second6: ingress::second::run::<V6>, 0;
+    only_second4: ingress::second_chance::run::<V4>, 0;
+    only_second6: ingress::second_chance::run::<V6>, 0;
     only_decapsulate4: ingress::decapsulate::run::<V4>, 0;
     only_decapsulate6: ingress::decapsulate::run::<V6>, 0;
     only_tunnel4: ingress::tunnel::run::<V4>, 0;
@@ -280,12 +278,12 @@ alone! {
     only_locate6: ingress::locate::run::<V6>, 0;
     only_nat4: ingress::nat::run::<V4>, 0;
     only_nat6: ingress::nat::run::<V6>, 0;
-    only_left4: ingress::left::run::<V4>, 0;
-    only_left6: ingress::left::run::<V6>, 0;
+    only_left4: ingress::nat_miss::run::<V4>, 0;
+    only_left6: ingress::nat_miss::run::<V6>, 0;
     only_nat_open4: ingress::nat_open::run::<V4>, 0;
     only_nat_open6: ingress::nat_open::run::<V6>, 0;
-    only_nat_seek4: ingress::nat_seek::run::<V4>, 0;
-    only_nat_seek6: ingress::nat_seek::run::<V6>, 0;
+    only_nat_seek4: ingress::nat_port::run::<V4>, 0;
+    only_nat_seek6: ingress::nat_port::run::<V6>, 0;
     only_nat_begin4: ingress::nat_begin::run::<V4>, 0;
     only_nat_begin6: ingress::nat_begin::run::<V6>, 0;
     only_nat_reply4: ingress::nat_reply::run::<V4>, 0;
@@ -298,7 +296,7 @@ alone! {
 
 #[classifier]
 pub fn only_behind_tags(ctx: TcContext) -> i32 {
-    unusual::behind_tags(ctx.skb.skb) as i32
+    slow_path::behind_tags(ctx.skb.skb) as i32
 }
 
 #[classifier]
@@ -323,12 +321,12 @@ pub fn only_error_leaving6(ctx: TcContext) -> i32 {
 
 #[classifier]
 pub fn only_unusual_reply4(ctx: TcContext) -> i32 {
-    unusual::unusual_reply4(ctx.skb.skb, 14)
+    slow_path::unusual_reply4(ctx.skb.skb, 14)
 }
 
 #[classifier]
 pub fn only_unusual_reply6(ctx: TcContext) -> i32 {
-    unusual::unusual_reply6(ctx.skb.skb, 14)
+    slow_path::unusual_reply6(ctx.skb.skb, 14)
 }
 
 #[unsafe(link_section = "license")]

@@ -12,34 +12,33 @@ pub fn reason(reason: Reason) {
     numbered(reason as u32);
 }
 
-/// Counts one packet for the reason with that number.
+/// Like [`reason`], by the reason's index.
 #[inline(always)]
 pub fn numbered(reason: u32) {
     next(&STATS, reason);
 }
 
-/// Counts one packet more and returns how many there were before on this CPU.
+/// Increments a counter and returns its previous value on this CPU.
 #[inline(always)]
 pub fn next<const N: usize>(counts: &PerCpuArray<Count, N>, index: u32) -> u64 {
     let Some(count) = counts.get_ptr_mut(index) else {
         return 0;
     };
-    // SAFETY: this CPU's own value; XDP and TC run with migration and bottom halves off, so
-    // nothing comes between.
+    // SAFETY: the value is per-CPU, and XDP and TC run with migration and bottom halves disabled, so access is
+    // exclusive.
     let count = unsafe { &mut *count };
     let before = count.packets;
     count.packets += 1;
     before
 }
 
-/// Counts one system call of a process for a reason that no packet is counted for.
+/// Counts a system call. `reason` must not also be used for packets.
 ///
-/// Another process may take the CPU in the middle of it and count too; then one of the two is not
-/// counted. Rust has no addition in one instruction for this target.
+/// Preemption can lose an increment, because Rust has no atomic add for this target.
 #[inline(always)]
 pub fn call(reason: Reason) {
     if let Some(count) = STATS.get_ptr_mut(reason as u32) {
-        // SAFETY: valid while the program runs, and whatever is read or written is a number.
+        // SAFETY: the element is valid while the program runs, and any bit pattern is a valid counter.
         unsafe {
             let packets = &raw mut (*count).packets;
             packets.write_volatile(packets.read_volatile().wrapping_add(1));
@@ -47,16 +46,16 @@ pub fn call(reason: Reason) {
     }
 }
 
-/// Counts what arrived for a frontend.
+/// Counts a packet received for a frontend.
 #[inline(always)]
 pub fn frontend(ctx: impl Hook, id: u32, bytes: u64) {
     if let Some(traffic) = FRONTEND_STATS.get_ptr_mut(id) {
-        // SAFETY: as in `reason`.
+        // SAFETY: as in `next`.
         add(unsafe { &mut *traffic }, ctx.segments(), bytes);
     }
 }
 
-/// Counts what went to a backend.
+/// Counts a packet sent to a backend.
 #[inline(always)]
 pub fn sent(ctx: impl Hook, id: u32, bytes: u64) {
     if let Some(traffic) = backend(id) {
@@ -64,7 +63,7 @@ pub fn sent(ctx: impl Hook, id: u32, bytes: u64) {
     }
 }
 
-/// Counts what a backend here answered.
+/// Counts replies from a backend.
 #[inline(always)]
 pub fn replied(id: u32, packets: u64, bytes: u64) {
     if let Some(traffic) = backend(id) {
@@ -74,7 +73,7 @@ pub fn replied(id: u32, packets: u64, bytes: u64) {
 
 #[inline(always)]
 fn backend(id: u32) -> Option<&'static mut BackendTraffic> {
-    // SAFETY: as in `reason`; the reference does not outlive its caller here.
+    // SAFETY: as in `next`; callers do not keep the reference.
     BACKEND_STATS.get_ptr_mut(id).map(|traffic| unsafe { &mut *traffic })
 }
 

@@ -1,4 +1,4 @@
-//! EtherTypes (IEEE 802), as they lie in memory.
+//! EtherTypes (IEEE 802) in network byte order.
 
 /// RFC 894.
 pub(crate) const IPV4: u16 = 0x0800_u16.to_be();
@@ -6,7 +6,7 @@ pub(crate) const IPV4: u16 = 0x0800_u16.to_be();
 pub(crate) const ARP: u16 = 0x0806_u16.to_be();
 /// RFC 2464.
 pub(crate) const IPV6: u16 = 0x86dd_u16.to_be();
-/// A VLAN tag follows: a customer's, or a provider's outside of that (IEEE 802.1Q §9.6).
+/// VLAN tag types: C-tag and outer S-tag (IEEE 802.1Q §9.6).
 const CUSTOMER_TAG: u16 = 0x8100_u16.to_be();
 const SERVICE_TAG: u16 = 0x88a8_u16.to_be();
 

@@ -1,4 +1,4 @@
-//! Tells the agent of rare things, at most one of a kind per interval.
+//! Sends events to the agent, rate-limited per kind.
 
 use kube_vip_common::address::{Address, MacAddress};
 use kube_vip_common::event::{CLIENT_ELSEWHERE, Event, EventTime, INTERVAL, PORTS_EXHAUSTED};
@@ -9,31 +9,31 @@ use crate::hook::Hook;
 use crate::maps::{EVENT_TIMES, EVENTS};
 use crate::{count, log};
 
-/// Somebody at `mac` claims the VIP `address`.
+/// Reports that the host at `mac` claims the VIP `address`.
 #[inline(always)]
 pub fn conflict(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) {
     count::reason(Reason::AddressConflict);
-    if tell(ctx, kind, address, mac) {
+    if send(ctx, kind, address, mac) {
         log::rare(ctx, Reason::AddressConflict, mac);
     }
 }
 
-/// No port was found for another translated connection to the backend at `address`.
+/// Reports that no NAT source port is free for the backend at `address`.
 #[inline(always)]
 pub fn ports_exhausted(ctx: impl Hook, address: Address) {
     count::reason(Reason::NatPortsExhausted);
-    tell(ctx, PORTS_EXHAUSTED, address, [0; 6]);
+    send(ctx, PORTS_EXHAUSTED, address, [0; 6]);
 }
 
-/// A packet of a client's translated connection has come from another place on the link than those before.
+/// Reports that a NAT client's packet arrived from a different next hop than before.
 #[inline(always)]
 pub fn client_elsewhere(ctx: impl Hook, address: Address) {
-    tell(ctx, CLIENT_ELSEWHERE, address, [0; 6]);
+    send(ctx, CLIENT_ELSEWHERE, address, [0; 6]);
 }
 
-/// Whether the kind was due.
+/// Sends an event. Returns false if it was rate-limited.
 #[inline(always)]
-fn tell(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) -> bool {
+fn send(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) -> bool {
     let time = boot_time();
     // Two CPUs may both find the interval over: two events instead of one do no harm.
     let due = EVENT_TIMES.get(kind).is_some_and(|last| time.wrapping_sub(last.time) >= INTERVAL);

@@ -1,4 +1,4 @@
-//! Bytes of a packet as references that are checked once.
+//! Bounds-checked access to packet headers.
 //!
 //! A [`Cursor`] walks a frame from its start and hands out headers that never overlap; they borrow
 //! the [`Packet`], so nothing can keep one across a change of the frame's length.
@@ -18,7 +18,7 @@ use network_types::udp::UdpHdr;
 use crate::hook::{Frame, Hook};
 use crate::packet::Packet;
 
-/// Types that can lie anywhere in a frame.
+/// Types that can be read at any offset in a frame.
 ///
 /// # Safety
 ///
@@ -39,53 +39,51 @@ unsafe impl Wire for TcpHdr {}
 unsafe impl Wire for UdpHdr {}
 // SAFETY: bytes.
 unsafe impl Wire for u8 {}
-// SAFETY: an array of values that may lie anywhere.
+// SAFETY: an array of `Wire` values has alignment 1 and no padding.
 unsafe impl<T: Wire, const N: usize> Wire for [T; N] {}
 
-// SAFETY: two values that may lie anywhere, one behind the other (`repr(C)`).
+// SAFETY: a `repr(C)` pair of `Wire` values has alignment 1 and no padding.
 unsafe impl<A: Wire, B: Wire> Wire for Both<A, B> {}
 
-/// A header and what follows it.
+/// Two adjacent headers.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Both<A, B>(pub A, pub B);
 
-/// A word of four bytes that may lie anywhere; checksums add these.
+/// An unaligned 32-bit word.
 pub type Word = [u8; 4];
 
-/// Sixteen bytes as two numbers, in the order they lie in memory.
+/// Reads sixteen bytes as two native-endian words.
 #[inline(always)]
 pub fn numbers(bytes: &[u8; 16]) -> [u64; 2] {
     // SAFETY: sixteen readable bytes; any bytes are numbers; read unaligned.
     unsafe { core::ptr::from_ref(bytes).cast::<[u64; 2]>().read_unaligned() }
 }
 
-/// Two numbers as the sixteen bytes they are in memory.
+/// Inverse of [`numbers`].
 #[inline(always)]
 pub fn octets(numbers: [u64; 2]) -> [u8; 16] {
-    // SAFETY: same size, and any bytes are bytes.
+    // SAFETY: the sizes match, and every bit pattern is valid.
     unsafe { core::mem::transmute(numbers) }
 }
 
-/// Destination and source of a frame as three numbers: six single bytes each would have to lie on
-/// the stack, where the verifier takes no word at an odd place.
+/// Destination and source MAC addresses as three words. Byte arrays would cause misaligned stack access, which the
+/// verifier rejects.
 pub type Addresses = [u32; 3];
 
-/// Both addresses of a frame.
 #[inline(always)]
 pub fn addresses(ethernet: &EthHdr) -> Addresses {
     // SAFETY: the header begins with twelve readable bytes; any bytes are numbers; read unaligned.
     unsafe { core::ptr::from_ref(ethernet).cast::<Addresses>().read_unaligned() }
 }
 
-/// Sets both addresses of a frame.
 #[inline(always)]
 pub fn set_addresses(ethernet: &mut EthHdr, addresses: Addresses) {
     // SAFETY: as above, and the bytes are borrowed for writing.
     unsafe { core::ptr::from_mut(ethernet).cast::<Addresses>().write_unaligned(addresses) }
 }
 
-/// The two addresses of a next hop's entry, which lie there as in a frame.
+/// The MAC addresses of a next hop, which are stored in frame order.
 #[inline(always)]
 pub fn addresses_of(hop: &Hop) -> Addresses {
     const {
@@ -95,7 +93,7 @@ pub fn addresses_of(hop: &Hop) -> Addresses {
     unsafe { (&raw const hop.mac).cast::<Addresses>().read_unaligned() }
 }
 
-/// Destination and source, each as a number.
+/// Splits into the 48-bit destination and source addresses.
 #[inline(always)]
 fn halves([a, b, c]: Addresses) -> (u64, u64) {
     let (a, b, c) = (u64::from(a), u64::from(b), u64::from(c));
@@ -106,9 +104,9 @@ fn halves([a, b, c]: Addresses) -> (u64, u64) {
     }
 }
 
-/// The addresses of a frame that goes back.
+/// Swaps destination and source.
 #[inline(always)]
-pub fn turned(addresses: Addresses) -> Addresses {
+pub fn reversed(addresses: Addresses) -> Addresses {
     let (to, from) = halves(addresses);
     if cfg!(target_endian = "little") {
         [from as u32, (from >> 32 | to << 16) as u32, (to >> 16) as u32]
@@ -117,20 +115,19 @@ pub fn turned(addresses: Addresses) -> Addresses {
     }
 }
 
-/// Whether a frame with these addresses arrived at the address that one with `own` leaves from.
+/// Whether the destination in `addresses` equals the source in `own`.
 #[inline(always)]
 pub fn is_for(addresses: Addresses, own: Addresses) -> bool {
     halves(addresses).0 == halves(own).1
 }
 
-/// Keys and values of maps that consist of whole words of eight bytes: in words keys are hashed and
-/// compared, and as such all lie on the stack in one piece, written in aligned ones.
+/// Map keys and values that consist of 64-bit words. Handling them as words keeps stack access aligned and makes
+/// hashing and comparison cheap.
 ///
 /// # Safety
 ///
 /// No padding, every byte pattern is a value, aligned to eight bytes.
 pub unsafe trait Key<const WORDS: usize>: Copy {
-    /// Its words in memory.
     #[inline(always)]
     fn to_words(&self) -> [u64; WORDS] {
         const { assert!(size_of::<Self>() == WORDS * 8) };
@@ -138,8 +135,8 @@ pub unsafe trait Key<const WORDS: usize>: Copy {
         unsafe { *core::ptr::from_ref(self).cast() }
     }
 
-    /// A copy made in whole words, whatever of it is used: pieces that LLVM puts together in another
-    /// way than they lay end up on the stack in places the verifier calls misaligned.
+    /// Copies every word with a volatile read. LLVM would otherwise regroup the used fields into stack accesses that
+    /// the verifier rejects as misaligned.
     #[inline(always)]
     #[must_use]
     fn whole(&self) -> Self {
@@ -152,7 +149,6 @@ pub unsafe trait Key<const WORDS: usize>: Copy {
         Self::from_words(core::array::from_fn(word))
     }
 
-    /// The key that these words are in memory.
     #[inline(always)]
     fn from_words(words: [u64; WORDS]) -> Self {
         const { assert!(size_of::<Self>() == WORDS * 8) };
@@ -188,14 +184,14 @@ pub struct Cursor<'a, const WRITES: bool = true> {
 }
 
 impl<'a> Cursor<'a> {
-    /// At the start of the packet, which stays borrowed while its headers are.
+    /// Starts at the first byte. The packet stays borrowed as long as any header is.
     #[inline(always)]
     pub fn new(packet: &'a mut Packet<'_, impl Hook>) -> Self {
         // SAFETY: the packet is borrowed exclusively.
         unsafe { Self::unchecked(packet.context()) }
     }
 
-    /// The next bytes as a header, unless the frame ends before.
+    /// Takes the next header; `None` if the frame is too short.
     #[inline(always)]
     pub fn take<T: Wire>(&mut self) -> Option<&'a mut T> {
         // SAFETY: inside the frame; aligned and valid by `Wire`; handed out once, because the cursor moves on.
@@ -204,14 +200,14 @@ impl<'a> Cursor<'a> {
 }
 
 impl<'a> Cursor<'a, false> {
-    /// At the start of a packet that is only read.
+    /// A read-only cursor at the first byte.
     #[inline(always)]
     pub fn read(ctx: &'a TcContext) -> Self {
         // SAFETY: a `Packet` would borrow the context exclusively.
         unsafe { Self::unchecked(ctx) }
     }
 
-    /// The next bytes as a header, unless the frame ends before.
+    /// Takes the next header; `None` if the frame is too short.
     #[inline(always)]
     pub fn take<T: Wire>(&mut self) -> Option<&'a T> {
         // SAFETY: inside the frame; aligned and valid by `Wire`. The verifier refuses any use after a helper has
@@ -221,7 +217,7 @@ impl<'a> Cursor<'a, false> {
 }
 
 impl<const WRITES: bool> Cursor<'_, WRITES> {
-    /// At the start of a frame.
+    /// A cursor at the first byte that does not borrow the frame.
     ///
     /// # Safety
     ///
@@ -241,7 +237,7 @@ impl<const WRITES: bool> Cursor<'_, WRITES> {
         Some(at as *mut T)
     }
 
-    /// The next bytes as a header, which stay next.
+    /// Copies the next header without advancing.
     #[inline(always)]
     pub fn peek<T: Wire>(&self) -> Option<T> {
         if self.at + size_of::<T>() > self.end {
@@ -251,20 +247,20 @@ impl<const WRITES: bool> Cursor<'_, WRITES> {
         Some(unsafe { *(self.at as *const T) })
     }
 
-    /// Where it is, in bytes from the frame's start.
+    /// Bytes from the start of the frame.
     #[inline(always)]
     pub fn offset(&self, frame: impl Frame) -> usize {
-        // At once: the frame's start is half a register to LLVM, and kept until later it would be
-        // stored as such, which the verifier does not allow with an address.
+        // Subtract immediately. LLVM treats `data` as 32 bits and would spill it as such, which the verifier rejects
+        // for pointers.
         core::hint::black_box(self.at - frame.start())
     }
 
-    /// Leaves bytes out. Whether they exist is seen at the next `take`.
+    /// Skips bytes. The next `take` checks the bounds.
     #[inline(always)]
     pub fn skip(&mut self, bytes: usize) {
         let at = self.at + bytes;
-        // LLVM likes to compute the sum again at each use; the verifier would take each for another
-        // place and not see that its end was checked.
+        // LLVM would recompute the sum at each use, and the verifier would not carry the bounds check over to the new
+        // pointer.
         // SAFETY: reads a local variable.
         self.at = unsafe { core::ptr::read_volatile(&raw const at) };
     }

@@ -1,4 +1,4 @@
-//! Kernel helpers without a safe form in aya.
+//! Wrappers for eBPF helpers that have no safe form in aya.
 
 use core::ffi::c_void;
 
@@ -19,7 +19,7 @@ pub fn boot_time() -> u64 {
     unsafe { raw::bpf_ktime_get_boot_ns() }
 }
 
-/// A number that is different each time, not fit for secrets.
+/// A pseudo-random number; not cryptographically secure.
 ///
 /// Minimum kernel: 4.1.
 #[inline(always)]
@@ -28,49 +28,46 @@ pub fn random() -> u32 {
     unsafe { raw::bpf_get_prandom_u32() }
 }
 
-/// An element of a map, or null.
+/// A shared, out-of-line `bpf_map_lookup_elem`. Returns null if the key is missing.
 ///
-/// The verifier replaces each call of the helper by instructions for that map, and moves all that follows
-/// (Linux kernel/bpf/verifier.c, `do_misc_fixups`): among so many instructions that takes it a millisecond
-/// each time. A call that may be for any map it leaves as it is. So there is one, which `cargo xtask
-/// build-ebpf` has all stages use; what every packet passes keeps its own.
+/// The verifier inlines each lookup of a known map and shifts all later instructions (Linux kernel/bpf/verifier.c,
+/// `do_misc_fixups`), which takes a millisecond per call site in a program of this size. It skips call sites that
+/// serve several maps. `cargo xtask build-ebpf` therefore routes slow-path lookups through this function; the fast
+/// path stays inlined.
 ///
 /// # Safety
 ///
-/// `map` is one, and `key` as long as its keys.
+/// `map` must point to a map, and `key` to a value of its key size.
 #[inline(never)]
 pub unsafe fn look_up(map: *const c_void, key: *const c_void) -> *mut c_void {
-    // SAFETY: by this function's own terms.
+    // SAFETY: guaranteed by the caller.
     unsafe { raw::bpf_map_lookup_elem(map.cast_mut(), key) }
 }
 
-/// Not 0 where the kernel has `bpf_set_retval`; set by the agent when it loads the programs.
+/// Set to non-zero by the agent at load time if the kernel has `bpf_set_retval`.
 #[unsafe(no_mangle)]
 static HAS_SET_RETVAL: Global<u8> = Global::new(0);
 
-/// Makes the system call that is refused end with `ECONNREFUSED`, where the kernel can; it ends with
-/// `EPERM` otherwise.
+/// Makes a rejected system call fail with `ECONNREFUSED` instead of `EPERM`.
 ///
-/// Minimum kernel: 5.18. On older ones the verifier leaves the call out, because the number is
-/// constant when it looks.
+/// Minimum kernel: 5.18. On older ones the verifier prunes the call, because the flag is a load-time constant.
 #[inline(always)]
 pub fn connection_refused() {
     const ECONNREFUSED: i32 = 111;
     if HAS_SET_RETVAL.load() != 0 {
-        // SAFETY: a number only.
+        // SAFETY: the helper takes no pointers.
         unsafe { raw::bpf_set_retval(-ECONNREFUSED) };
     }
 }
 
-/// Whether a UDP socket of this host is connected to whom a packet comes from, given its addresses and
-/// ports as they travel (`struct bpf_sock_tuple`), `length` bytes of these words.
+/// Whether a connected local UDP socket matches `tuple`, whose first `length` bytes are a `struct bpf_sock_tuple`.
 ///
 /// Minimum kernel: 4.20.
 #[inline(always)]
-pub fn is_awaited<const WORDS: usize>(ctx: impl Hook, tuple: &[u64; WORDS], length: u32) -> bool {
-    /// `BPF_F_CURRENT_NETNS`: that of the interface.
-    const HERE: u64 = u64::MAX;
-    /// `TCP_ESTABLISHED`, which is said of UDP too (Linux net/ipv4/datagram.c).
+pub fn has_connected_socket<const WORDS: usize>(ctx: impl Hook, tuple: &[u64; WORDS], length: u32) -> bool {
+    /// `BPF_F_CURRENT_NETNS`: the namespace of the receiving interface.
+    const CURRENT_NETNS: u64 = u64::MAX;
+    /// `TCP_ESTABLISHED`, also the state of connected UDP sockets (Linux net/ipv4/datagram.c).
     const CONNECTED: u32 = 1;
     let ctx = match ctx.raw() {
         Raw::Xdp(ctx) => ctx.cast(),
@@ -78,25 +75,25 @@ pub fn is_awaited<const WORDS: usize>(ctx: impl Hook, tuple: &[u64; WORDS], leng
     };
     let tuple = tuple.as_ptr().cast_mut().cast();
     // SAFETY: the context is the program's own; the helper reads `length` bytes, which callers have.
-    let socket = unsafe { raw::bpf_sk_lookup_udp(ctx, tuple, length, HERE, 0) };
+    let socket = unsafe { raw::bpf_sk_lookup_udp(ctx, tuple, length, CURRENT_NETNS, 0) };
     if socket.is_null() {
         return false;
     }
     // SAFETY: the socket stays until it is released.
     let state = unsafe { (&raw const (*socket).state).read_volatile() };
-    // SAFETY: the reference that the helper gave, which nobody uses any more.
+    // SAFETY: releases the reference from the lookup, which is not used afterwards.
     unsafe { raw::bpf_sk_release(socket.cast()) };
     state == CONNECTED
 }
 
-/// Sends the frame out through another interface; the value is what the program returns.
+/// Redirects the frame to another interface and returns the program's return code.
 #[inline(always)]
 pub fn redirect(ifindex: u32) -> u32 {
-    // SAFETY: numbers only.
+    // SAFETY: the helper takes no pointers.
     unsafe { raw::bpf_redirect(ifindex, 0) as u32 }
 }
 
-/// Number of segments an skb stands for.
+/// Number of GSO segments in the skb, at least 1.
 ///
 /// Minimum kernel: 5.1.
 #[inline(always)]
@@ -117,7 +114,7 @@ const fn kind(udp: bool) -> u64 {
     if udp { ZERO_MEANS_NONE } else { 0 }
 }
 
-/// Makes a checksum follow a change of the IPv4 address it covers.
+/// Updates an L4 checksum for a changed IPv4 address.
 #[inline(always)]
 pub fn replace_v4(
     ctx: &TcContext,
@@ -130,13 +127,13 @@ pub fn replace_v4(
     ctx.l4_csum_replace(check, old, new, PSEUDO_HEADER | kind(udp) | 4)
 }
 
-/// Makes a checksum follow a change of the IPv6 address it covers.
+/// Updates an L4 checksum for a changed IPv6 address.
 #[inline(always)]
 pub fn replace_v6(ctx: &TcContext, check: usize, change: Sum, udp: bool) -> Result<(), i64> {
     ctx.l4_csum_replace(check, 0, (!change.checksum()).into(), PSEUDO_HEADER | kind(udp))
 }
 
-/// Makes a checksum follow a change of port, given in the host's order.
+/// Updates an L4 checksum for a changed port, given in host order.
 #[inline(always)]
 pub fn replace_port(
     ctx: &TcContext,

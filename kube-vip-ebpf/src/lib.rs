@@ -1,5 +1,4 @@
-//! The kernel side of kube-vip: what arrives ([`ingress`], at XDP or [`tc`]), what leaves ([`egress`]), and what processes
-//! of this host ask for ([`cgroup`]).
+//! The eBPF programs of kube-vip: [`ingress`] at XDP or [`tc`], [`egress`] at TC, and [`cgroup`] for local sockets.
 //!
 //! Each stage is a file and can be read alone. Packet bytes are reached through [`frame`], maps
 //! through [`maps`]; most `unsafe` code is in those two and in [`hook`].
@@ -30,7 +29,7 @@ pub mod record;
 pub mod tc;
 mod virtual_mac;
 
-/// Programs cannot panic: the verifier refuses what could get here.
+/// Unreachable: the verifier rejects any program that can reach this loop.
 #[cfg(not(test))]
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo<'_>) -> ! {

@@ -1,6 +1,6 @@
-//! The maps, by the names `bpftool map` shows, and safe ways to read them.
+//! The eBPF maps, named as in `bpftool map`, and safe accessors for them.
 //!
-//! Sizes here are the smallest that make sense; the agent sets the real ones when it loads.
+//! The sizes here are minimums; the agent sets the real ones at load time.
 
 use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::btf_maps::{
@@ -38,21 +38,21 @@ use crate::helpers::{boot_time, look_up};
 /// `BPF_F_INNER_MAP` (Linux 5.10): tables of different lengths fit into one outer map.
 const INNER_MAP: usize = 0x1000;
 
-/// `BPF_F_NO_PREALLOC` (Linux 4.6): elements take memory as they come.
+/// `BPF_F_NO_PREALLOC` (Linux 4.6): allocate elements on demand.
 const NO_PREALLOC: usize = 1;
 
-/// `BPF_NOEXIST`: only where there is no such element.
+/// `BPF_NOEXIST`: insert only if the key is absent.
 pub const NO_EXIST: u64 = 1;
 
 /// One bit per hashed address or port; see [`kube_vip_common::filter`].
 #[btf_map]
 pub static FILTER: Array<Filter, FILTERS> = Array::new();
 
-/// Addresses that are ours to judge.
+/// VIPs and other addresses that the programs handle.
 #[btf_map]
 pub static VIPS: HashMap<Address, Vip, 1024> = HashMap::new();
 
-/// Until when this host owns what.
+/// Deadlines of this host's VIP ownership.
 #[btf_map]
 pub static LEASES: Array<Lease, { lease::LEASES }> = Array::new();
 
@@ -60,33 +60,32 @@ pub static LEASES: Array<Lease, { lease::LEASES }> = Array::new();
 #[btf_map]
 pub static FRONTENDS: HashMap<FrontendKey, Frontend, 16> = HashMap::new();
 
-/// Place of a frontend's key → its id, plus one.
+/// Frontend lookup cache: key hash → frontend id plus one.
 #[btf_map]
 pub static FRONTEND_IDS: Array<u32, PLACES> = Array::new();
 
-/// Frontend id → key and value once more.
+/// Frontend lookup cache: frontend id → copy of the `FRONTENDS` entry.
 #[btf_map]
 pub static FRONTEND_LIST: Array<Listed, 16> = Array::new();
 
-/// A table on its own, the pattern for those in `TABLES_SIZED`; nothing is ever in it.
+/// Inner map template for `TABLES_SIZED`; always empty.
 #[btf_map]
 pub static TABLE: Array<Line, 1, INNER_MAP> = Array::new();
 
-/// Frontend id → its table, where that is of the usual size. All are of one length, so the verifier
-/// replaces the look-up in them by a few instructions (Linux `kernel/bpf/arraymap.c`,
-/// `array_map_gen_lookup`).
+/// Frontend id → Maglev table of the default size. All have the same length, so the verifier inlines lookups (Linux
+/// `kernel/bpf/arraymap.c`, `array_map_gen_lookup`).
 #[btf_map]
 pub static TABLES: ArrayOfMaps<Array<Line, { USUAL_LINES as usize }>, 16> = ArrayOfMaps::new();
 
-/// Frontend id → its table, where that is of another size.
+/// Frontend id → Maglev table of any other size.
 #[btf_map]
 pub static TABLES_SIZED: ArrayOfMaps<Array<Line, 1, INNER_MAP>, 16> = ArrayOfMaps::new();
 
-/// Backend id → where it listens.
+/// Backend id → address and port.
 #[btf_map]
 pub static BACKENDS: Array<Backend, 16> = Array::new();
 
-/// Hosts that take part.
+/// Member hosts and their next hops.
 #[btf_map]
 pub static NODES: Array<Node, 256> = Array::new();
 
@@ -94,11 +93,11 @@ pub static NODES: Array<Node, 256> = Array::new();
 #[btf_map]
 pub static PEERS: HashMap<PeerKey, Peer, 256> = HashMap::new();
 
-/// IP address → index into `NODES`, of other hosts that take part.
+/// Peer IP address → index into `NODES`.
 #[btf_map]
 pub static PEER_IPS: HashMap<Address, Peer, 512> = HashMap::new();
 
-/// Interface index → own Ethernet address there.
+/// Interface index → its MAC address.
 #[btf_map]
 pub static UPLINKS: HashMap<u32, Uplink, 64> = HashMap::new();
 
@@ -115,7 +114,7 @@ pub static VIP_MACS: HashMap<Address, Uplink, { lease::LEASES }, NO_PREALLOC> = 
 pub static EGRESS_TUNNELS: HashMap<Address, Tunnels, { 2 * egress::MAX_SERVICES }, NO_PREALLOC> =
     HashMap::new();
 
-/// `mirror_dest_interface`.
+/// The interfaces for the setting `mirror_dest_interface`.
 #[btf_map]
 pub static MIRROR: Array<Mirror, 1> = Array::new();
 
@@ -124,67 +123,67 @@ pub static MIRROR: Array<Mirror, 1> = Array::new();
 #[btf_map]
 pub static NEXT: ProgramArray<16384> = ProgramArray::new();
 
-/// Bytes of the buffers for changes: some five thousand IPv6 flows, each with eight bytes of its own.
+/// Size of each NAT ring buffer: about 5,000 IPv6 tuples with their 8-byte record headers.
 const CHANGES: usize = 1 << 18;
 
-/// Entries of maps of connections before the agent says how many there are to be.
-pub const SMALLEST: usize = 1024;
+/// Placeholder capacity of the flow tables, overridden at load time.
+pub const MIN_FLOWS: usize = 1024;
 
 /// Connections delivered here, by the tuple client → VIP.
 #[btf_map]
-pub static FLOWS4: LruHashMap<Tuple4, Endpoint4, SMALLEST> = LruHashMap::new();
+pub static FLOWS4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
 
 /// As `FLOWS4`, for IPv6.
 #[btf_map]
-pub static FLOWS6: LruHashMap<Tuple6, Endpoint6, SMALLEST> = LruHashMap::new();
+pub static FLOWS6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
 
-/// Their replies, by the tuple backend → client.
+/// Replies of local backends, by the tuple backend → client.
 #[btf_map]
-pub static REVERSE4: LruHashMap<Tuple4, Endpoint4, SMALLEST> = LruHashMap::new();
+pub static REVERSE4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
 
 /// As `REVERSE4`, for IPv6.
 #[btf_map]
-pub static REVERSE6: LruHashMap<Tuple6, Endpoint6, SMALLEST> = LruHashMap::new();
+pub static REVERSE6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
 
-/// Both directions of connections whose client has yet to prove that it exists: a flood of first
-/// packets evicts only its like.
+/// Both directions of half-open connections. They are kept separate so that a SYN flood cannot evict established
+/// flows.
 #[btf_map]
-pub static HALF4: LruHashMap<Tuple4, Endpoint4, SMALLEST> = LruHashMap::new();
+pub static HALF4: LruHashMap<Tuple4, Endpoint4, MIN_FLOWS> = LruHashMap::new();
 
 /// As `HALF4`, for IPv6.
 #[btf_map]
-pub static HALF6: LruHashMap<Tuple6, Endpoint6, SMALLEST> = LruHashMap::new();
+pub static HALF6: LruHashMap<Tuple6, Endpoint6, MIN_FLOWS> = LruHashMap::new();
 
-/// Connections that are on another host though their slot leads here.
+/// Connections that are on another host although their slot maps to this one.
 #[btf_map]
-pub static STRAYS4: LruHashMap<Tuple4, Stray, SMALLEST> = LruHashMap::new();
+pub static STRAYS4: LruHashMap<Tuple4, Stray, MIN_FLOWS> = LruHashMap::new();
 
 /// As `STRAYS4`, for IPv6.
 #[btf_map]
-pub static STRAYS6: LruHashMap<Tuple6, Stray, SMALLEST> = LruHashMap::new();
+pub static STRAYS6: LruHashMap<Tuple6, Stray, MIN_FLOWS> = LruHashMap::new();
 
-/// Who may use the frontends that are not for everybody. The values say nothing.
+/// Allowed client CIDRs of restricted frontends. The values are unused.
 #[btf_map]
 pub static SOURCE_RANGES: LpmTrie<Source, u32, RANGES> = LpmTrie::new();
 
-/// Clients that stay with their backend though their slot leads to another one.
+/// Session affinity overrides for clients whose slot has moved.
 #[btf_map]
 pub static AFFINITIES: HashMap<Client, Affinity, { affinity::CLIENTS }, NO_PREALLOC> =
     HashMap::new();
 
-/// What clients have used up of their allowance, where a frontend limits them.
+/// Per-client token buckets of rate-limited frontends.
 #[btf_map]
 pub static RATES: LruHashMap<Client, Allowance, 16384> = LruHashMap::new();
 
-/// What all fragments of a packet have in common → what became of the first.
+/// Fragment key → verdict and rewritten headers of the first fragment.
 #[btf_map]
 pub static FRAGS: LruHashMap<FragmentKey, Fate, FRAGMENTS> = LruHashMap::new();
 
-/// The key of the first fragment that this CPU is at, as it was before anything changed.
+/// Per-CPU scratch space: the current first fragment's key before rewriting.
 #[btf_map]
 pub static FRAG_KEY: PerCpuArray<FragmentKey, 1> = PerCpuArray::new();
 
-/// Connections that this host translates, both directions of each.
+/// Both directions of this host's NAT flows.
 #[btf_map]
 pub static NAT4: LruHashMap<Tuple4, Nat4, 1024> = LruHashMap::new();
 
@@ -192,7 +191,7 @@ pub static NAT4: LruHashMap<Tuple4, Nat4, 1024> = LruHashMap::new();
 #[btf_map]
 pub static NAT6: LruHashMap<Tuple6, Nat6, 1024> = LruHashMap::new();
 
-/// The keys of those that have begun or come a step further, either direction, for the agent.
+/// Keys of new or changed NAT flows, in either direction, for the agent to replicate.
 #[btf_map]
 pub static NAT_CHANGES4: RingBuf<Tuple4, CHANGES> = RingBuf::new();
 
@@ -200,11 +199,11 @@ pub static NAT_CHANGES4: RingBuf<Tuple4, CHANGES> = RingBuf::new();
 #[btf_map]
 pub static NAT_CHANGES6: RingBuf<Tuple6, CHANGES> = RingBuf::new();
 
-/// Number of the next try to find a port for one.
+/// Attempt counter for NAT port allocation.
 #[btf_map]
 pub static NAT_PORTS: Array<u32, 1> = Array::new();
 
-/// Where sockets of this host were led, both ways.
+/// Redirects of local sockets, in both directions.
 #[btf_map]
 pub static CLIENTS: LruHashMap<ClientKey, ClientEnd, 1024> = LruHashMap::new();
 
@@ -212,15 +211,15 @@ pub static CLIENTS: LruHashMap<ClientKey, ClientEnd, 1024> = LruHashMap::new();
 #[btf_map]
 pub static STATS: PerCpuArray<Count, { Reason::ALL.len() }> = PerCpuArray::new();
 
-/// What arrived, by frontend id.
+/// Received traffic by frontend id.
 #[btf_map]
 pub static FRONTEND_STATS: PerCpuArray<Traffic, 16> = PerCpuArray::new();
 
-/// What went and came, by backend id.
+/// Sent and reply traffic by backend id.
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<BackendTraffic, 16> = PerCpuArray::new();
 
-/// Rare things the agent should know at once.
+/// Events for the agent.
 #[btf_map]
 pub static EVENTS: RingBuf<Event, 65536> = RingBuf::new();
 
@@ -228,15 +227,14 @@ pub static EVENTS: RingBuf<Event, 65536> = RingBuf::new();
 #[btf_map]
 pub static EVENT_TIMES: Array<EventTime, KINDS> = Array::new();
 
-/// What the agent tells the programs.
+/// Global configuration, written by the agent.
 #[btf_map]
 pub static SETTINGS: Array<Settings, 1> = Array::new();
 
-/// The time, by the agent's hand.
+/// Coarse time in seconds, updated by the agent.
 #[btf_map]
 pub static CLOCK: Array<Clock, 1> = Array::new();
 
-/// The entry of an address that is ours to judge.
 #[inline(always)]
 pub fn vip(address: &Address) -> Option<&'static Vip> {
     // SAFETY: the agent may change the entry meanwhile; each field is read once and no two of them
@@ -244,15 +242,14 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
     unsafe { VIPS.get(address) }
 }
 
-/// The entry of a balanced port, by the words of its key.
+/// Looks up a frontend by the words of its key.
 ///
-/// The list is written in place, but only while no id leads there. A packet that got there before
-/// finds another key, or, if the writing overtakes it within this function, what is to be there: it
-/// is then sent as a packet a moment later would be.
+/// `FRONTEND_LIST` entries are written in place, but only while `FRONTEND_IDS` does not refer to them. A racing
+/// reader sees either a mismatched key or the new value, as a slightly later packet would.
 ///
-/// The entry is copied at once, in whole words: where it lies in one of two maps the verifier would
-/// walk everything that follows twice. Each map has its own copy: the verifier of Linux 7.3 cannot bound
-/// one pointer into both, and begins the whole program again.
+/// The entry is copied, because a pointer into one of two maps would make the verifier walk the rest of the program
+/// twice. Each branch makes its own copy: the Linux 7.3 verifier cannot bound a merged pointer, and restarts
+/// verification.
 #[inline(always)]
 pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
     if let Some(entry) = listed(key) {
@@ -292,7 +289,6 @@ pub fn unread_events() -> u64 {
     unsafe { bpf_ringbuf_query(map, BPF_RB_AVAIL_DATA.into()) }
 }
 
-/// That line of a frontend's table.
 #[inline(always)]
 pub fn table_line(frontend: Frontend, index: u32) -> Option<&'static Line> {
     if frontend.slots == USUAL_SLOTS {
@@ -302,8 +298,8 @@ pub fn table_line(frontend: Frontend, index: u32) -> Option<&'static Line> {
     unsafe { sized_line(frontend.id, index).as_ref() }
 }
 
-/// That line of a table of another size, or null. A function of its own, because LLVM would make one
-/// call of two look-ups, and the verifier replaces none that may go to either map.
+/// A line of a table in `TABLES_SIZED`, or null. Not inlined: LLVM would merge this lookup with the one in `TABLES`,
+/// which the verifier could then not inline.
 #[inline(never)]
 fn sized_line(id: u32, index: u32) -> *const Line {
     let line = TABLES_SIZED.get(id).and_then(|table| table.get(index));
@@ -321,11 +317,11 @@ pub fn peer(mac: [u8; 6]) -> Option<u32> {
 #[inline(always)]
 pub fn peer_at(address: &Address) -> Option<u32> {
     let (map, key) = (&raw const PEER_IPS, core::ptr::from_ref(address));
-    // SAFETY: a map and its key, and what it leads to; one word, copied.
+    // SAFETY: the key and value types match the map; one word is copied.
     unsafe { look_up(map.cast(), key.cast()).cast::<Peer>().as_ref().map(|peer| peer.node) }
 }
 
-/// The same by a lookup that the verifier inlines, for every packet out of a tunnel.
+/// Like [`peer_at`], with an inlined lookup for the tunnel fast path.
 #[inline(always)]
 pub fn peer_at_inlined(address: &Address) -> Option<u32> {
     // SAFETY: one word, copied.
@@ -371,29 +367,28 @@ pub fn bond_or_self(ifindex: u32) -> u32 {
     }
 }
 
-/// The slot of a frontend's client, where the client's address alone chooses it: its own, unless the
-/// client stays with a backend that was in there before.
+/// The client's session affinity override if it has one, otherwise `own`.
 #[inline(always)]
 pub fn affinity(client: Address, frontend: u32, own: Slot) -> Slot {
     if SETTINGS.get(0).is_none_or(|settings| settings.flags & HAS_AFFINITIES == 0) {
         return own;
     }
     let [high, low] = numbers(&client.octets);
-    match affine(high, low, frontend) {
+    match lookup_affinity(high, low, frontend) {
         0 => own,
         slot => Slot::from_bits(slot).instead_of(own),
     }
 }
 
-/// The slot in a client's entry, or 0. A function of its own, so that the key takes no stack elsewhere.
+/// The packed slot in `AFFINITIES`, or 0. Not inlined, to keep the key off the caller's stack.
 #[inline(never)]
-fn affine(high: u64, low: u64, frontend: u32) -> u32 {
+fn lookup_affinity(high: u64, low: u64, frontend: u32) -> u32 {
     let client = Client { address: Address::from_v6(octets([high, low])), frontend, pad: 0 };
     // SAFETY: one word, copied; the agent replaces an element as a whole.
     unsafe { AFFINITIES.get(client).map_or(0, |affinity| affinity.slot.to_bits()) }
 }
 
-/// Seconds, as the agent counts them.
+/// The current `CLOCK` value in seconds.
 #[inline(always)]
 pub fn clock() -> u32 {
     CLOCK.get(0).map_or(0, |clock| clock.seconds)
@@ -405,7 +400,7 @@ pub fn takes_over() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & TAKES_OVER != 0)
 }
 
-/// Whether a connection that is not known here may be on a host that cannot be asked yet.
+/// Whether this host is or recently was partitioned, so that unknown connections may be on an unreachable peer.
 #[inline(always)]
 pub fn is_cut_off() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & CUT_OFF != 0)
@@ -417,7 +412,7 @@ pub fn leaves_udp() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & LEAVES_UDP != 0)
 }
 
-/// Takes all bits out of `FILTER`.
+/// Clears `FILTER`, so that no packet is balanced.
 #[inline(always)]
 pub fn empty_filters() {
     for part in 0..FILTERS * WORDS / PART {
@@ -425,10 +420,10 @@ pub fn empty_filters() {
     }
 }
 
-/// Words that are emptied at a time: the verifier walks each round of a loop, and none of a second call.
+/// Words cleared per call. The verifier walks every loop iteration, but checks a global function only once.
 const PART: usize = 64;
 
-/// Empties that part of all the words in `FILTER`.
+/// Clears one chunk of [`PART`] words in `FILTER`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn empty_part(part: u32) -> u32 {
@@ -436,14 +431,14 @@ extern "C" fn empty_part(part: u32) -> u32 {
     let Some(filter) = FILTER.get_ptr_mut(part / PARTS) else { return 0 };
     let first = (part % PARTS) as usize * PART;
     for word in first..first + PART {
-        // SAFETY: the element stays allocated, and `word` is within it. Volatile, or LLVM would make
-        // a memset of this, which there is none of.
+        // SAFETY: the element stays allocated, and `word` is in bounds. Volatile, or LLVM would emit a `memset` call,
+        // which eBPF lacks.
         unsafe { (&raw mut (*filter).words[word]).write_volatile(0) };
     }
     0
 }
 
-/// The number of a try to find a port; two CPUs may get the same, and find the port taken.
+/// The next attempt number for NAT port allocation. A race between CPUs only wastes an attempt.
 #[inline(always)]
 pub fn next_try() -> u32 {
     match NAT_PORTS.get_ptr_mut(0) {
@@ -458,50 +453,50 @@ pub fn next_try() -> u32 {
     }
 }
 
-/// Where a connection goes, or its reply comes from.
+/// Copies a value out of an LRU map.
 #[inline(always)]
 pub fn endpoint<K, V: Copy, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<V> {
     read(map, key, |value| *value)
 }
 
-/// The same, in its place: what every packet looks up takes no stack as a copy.
+/// Borrows a value from an LRU map, which saves the stack space of a copy.
 #[inline(always)]
 pub fn in_place<K, V, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<&'static V> {
     // SAFETY: as in `read`, and the element stays allocated while the program runs.
     unsafe { map.get(key).map(|value| &*core::ptr::from_ref(value)) }
 }
 
-/// The same, copied as [`Record::copy`] does.
+/// Copies a flow record with [`Record::copy`].
 #[inline(always)]
 pub fn record<K, V: Record, const N: usize>(map: &LruHashMap<K, V, N>, key: &K) -> Option<V> {
     read(map, key, Record::copy)
 }
 
-/// Keeps the key of a first fragment until the program is done with it.
+/// Saves a first fragment's key for the rest of this program run.
 #[inline(always)]
 pub fn keep_fragment(key: [u64; 5]) {
     if let Some(kept) = FRAG_KEY.get_ptr_mut(0) {
-        // SAFETY: this CPU's own value; nothing comes between before the same program reads it.
+        // SAFETY: the value is per-CPU, and the program is not preempted before it reads it.
         unsafe { *kept = FragmentKey::from_words(key) };
     }
 }
 
-/// The key kept last.
+/// The key saved by [`keep_fragment`].
 #[inline(always)]
 pub fn kept_fragment() -> Option<&'static FragmentKey> {
     // SAFETY: as in `keep_fragment`.
     FRAG_KEY.get_ptr(0).map(|kept| unsafe { &*kept })
 }
 
-/// What became of a first fragment.
+/// Looks up the result recorded for a first fragment.
 #[inline(always)]
 pub fn fate(key: &FragmentKey) -> Option<Fate> {
     let (map, key) = (&raw const FRAGS, core::ptr::from_ref(key));
-    // SAFETY: a map and its key, and what it leads to; copied at once, as in `read`.
+    // SAFETY: the key and value types match the map; the value is copied immediately, as in `read`.
     unsafe { look_up(map.cast(), key.cast()).cast::<Fate>().as_ref().copied() }
 }
 
-/// Reads a value in its place: a long one would take much of the stack as a copy.
+/// Reads a value in place, since copying a large one would use too much stack.
 #[inline(always)]
 pub fn read<K, V, T, const N: usize>(
     map: &LruHashMap<K, V, N>,
@@ -514,7 +509,7 @@ pub fn read<K, V, T, const N: usize>(
     unsafe { map.get(key).map(read) }
 }
 
-/// Changes a value in its place, where it is; what came of it.
+/// Modifies a value in place and returns the closure's result; `None` if the key is missing.
 #[inline(always)]
 pub fn change<K, V, T, const N: usize>(
     map: &LruHashMap<K, V, N>,
@@ -527,25 +522,25 @@ pub fn change<K, V, T, const N: usize>(
     Some(change(unsafe { &mut *value }))
 }
 
-/// Whether all who share that many [`bits`](kube_vip_common::source::bits) with an address, given as two
-/// numbers, may use a frontend that is not for everybody.
+/// Whether a frontend's source ranges cover the whole prefix given by an address and its
+/// [`bits`](kube_vip_common::source::bits).
 #[inline(always)]
 pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
     let ([a, b, c, d], [e, f, g, h]) = (bits.to_ne_bytes(), frontend.to_ne_bytes());
     let words = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), high, low];
     const { assert!(size_of::<lpm_trie::Key<Source>>() == size_of::<[u64; 3]>()) };
-    // SAFETY: as long as a key, which is packed and consists of numbers.
+    // SAFETY: the sizes match, and the key is packed and valid for any bit pattern.
     let key: &lpm_trie::Key<Source> = unsafe { &*words.as_ptr().cast() };
     SOURCE_RANGES.get(key).is_some()
 }
 
-/// Counts one more of a client; false where its allowance is used up.
+/// Takes a token from the client's bucket; false if it is empty.
 #[inline(always)]
 pub fn admits(client: &Client, interval: u32) -> bool {
     let now = boot_time();
     let known = RATES.get_ptr_mut(client);
     let before = match known {
-        // SAFETY: as in `change`. Two processors may take the same one: a limit is no sum of money.
+        // SAFETY: as in `change`. Two CPUs may take the same token, which is acceptable for a rate limit.
         Some(allowance) => unsafe { *allowance },
         None => Allowance::default(),
     };
@@ -555,21 +550,20 @@ pub fn admits(client: &Client, interval: u32) -> bool {
     match known {
         // SAFETY: as above.
         Some(allowance) => unsafe { *allowance = after },
-        // Without room nobody is held up.
+        // Fail open if the insert fails.
         None => drop(RATES.insert(client, after, 0)),
     }
     true
 }
 
-/// Whether two keys are the same. LLVM makes a call of `memcmp` of `==`, which goes byte by byte: a
-/// fifth of the time that forwarding took.
+/// Compares two keys by words. LLVM compiles `==` to a bytewise `memcmp`, which cost a fifth of the forwarding time.
 #[inline(always)]
 fn is_same([a, b, c]: [u64; 3], [d, e, f]: [u64; 3]) -> bool {
     (a ^ d) | (b ^ e) | (c ^ f) == 0
 }
 
-/// Whether a line holds slots or the header follows from its place, so reading a [`Line`] is safe
-/// wherever the index is right: every byte pattern is a value of each view.
+/// Safe accessors for the [`Line`] union. Every bit pattern is valid for each field; the line's index determines
+/// which is meaningful.
 pub mod line {
     use kube_vip_common::history::Past;
     use kube_vip_common::table::{Header, Line, SLOTS_PER_LINE, Slot};
@@ -581,14 +575,14 @@ pub mod line {
         unsafe { &line.header }
     }
 
-    /// The slot with that number in its line.
+    /// Reads a slot, by table-wide index, from the line that contains it.
     #[inline(always)]
     pub fn slot(line: &Line, slot: u32) -> Slot {
         // SAFETY: as above.
         unsafe { line.slots[(slot % SLOTS_PER_LINE) as usize] }
     }
 
-    /// The history of the slot with that number in its line.
+    /// Reads a slot's history, by table-wide index, from the line that contains it.
     #[inline(always)]
     pub fn past(line: &Line, slot: u32) -> Past {
         // SAFETY: as above.

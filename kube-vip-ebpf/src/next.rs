@@ -1,5 +1,5 @@
-//! Several instances on one host: an interface takes one XDP program, and what is none of that one's
-//! goes on to the next instance's.
+//! Chains several instances on one interface. XDP allows only one program, so unrelated frames go to the next
+//! instance by a tail call.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::xdp_action::XDP_PASS;
@@ -8,24 +8,22 @@ use aya_ebpf::programs::XdpContext;
 use crate::ingress::Action;
 use crate::maps::NEXT;
 
-/// 0 where the kernel lets no program with functions end in another one; set by the agent when it loads
-/// the programs.
+/// Set to 0 by the agent at load time if the kernel cannot combine tail calls with BPF-to-BPF calls.
 ///
-/// Minimum kernel: 5.10 on x86-64, 6.0 on arm64. On older ones the verifier leaves the call out, because
-/// the number is constant when it looks.
+/// Minimum kernel: 5.10 on x86-64, 6.0 on arm64. On older ones the verifier prunes the call.
 #[unsafe(no_mangle)]
 static HAS_TAIL_CALLS: Global<u8> = Global::new(1);
 
-/// What the kernel is to do with a frame, by this instance's answer and by the next one's.
+/// Converts `action` to an XDP return code, tail-calling the next instance for [`Action::Next`].
 #[inline(always)]
 pub fn answer(ctx: &XdpContext, action: Action) -> u32 {
     if action != Action::Next {
         return action as u32;
     }
     if HAS_TAIL_CALLS.load() != 0 {
-        // SAFETY: this program ends here, and has nothing left to clear away.
+        // SAFETY: the tail call skips no cleanup.
         unsafe { NEXT.tail_call(ctx, ctx.ingress_ifindex() as u32) };
     }
-    // There is no other.
+    // There is no next instance.
     XDP_PASS
 }

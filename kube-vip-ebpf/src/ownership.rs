@@ -1,5 +1,5 @@
-//! Whether this host owns a VIP now. The deadline is read with the clock at every question, so that
-//! ownership ends on time without any code of the agent's running.
+//! VIP ownership checks. Each compares the lease deadline with kernel time, so ownership expires even if the agent is
+//! not running.
 
 use kube_vip_common::settings::REPLICATES;
 use kube_vip_common::vip::{ROUTED, Vip};
@@ -11,7 +11,7 @@ use crate::maps::{LEASES, SETTINGS};
 #[inline(always)]
 pub fn owned(vip: &Vip) -> bool {
     match LEASES.get(vip.lease) {
-        // Without a lease there is no need to ask the clock.
+        // Skip the clock read if there is no lease.
         Some(lease) if lease.until != 0 => lease.holds_at(boot_time()),
         _ => false,
     }
@@ -23,10 +23,9 @@ pub fn receives(vip: &Vip) -> bool {
     vip.flags & ROUTED != 0 || owned(vip)
 }
 
-/// Whether this host has owned the VIP for so short a time that the last owner may have yet to tell it
-/// which connections it translated.
+/// Whether this host acquired the VIP so recently that the previous owner may still be replicating its NAT flows.
 #[inline(always)]
-pub fn may_be_told(vip: &Vip) -> bool {
+pub fn awaits_replication(vip: &Vip) -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & REPLICATES != 0) && is_new(vip)
 }
 
@@ -36,8 +35,7 @@ fn is_new(vip: &Vip) -> bool {
     let Some(lease) = LEASES.get(vip.lease).filter(|lease| lease.until != 0) else {
         return false;
     };
-    boot_time().wrapping_sub(lease.since) < NEW
+    boot_time().wrapping_sub(lease.since) < NEW_OWNER_NANOS
 }
 
-/// Nanoseconds.
-const NEW: u64 = 1_000_000_000;
+const NEW_OWNER_NANOS: u64 = 1_000_000_000;

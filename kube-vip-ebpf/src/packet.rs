@@ -31,7 +31,7 @@ impl<'a> Packet<'a, Tc> {
 }
 
 impl<H: Hook> Packet<'_, H> {
-    /// Its metadata, which stays available while headers are borrowed.
+    /// The packet's metadata, which stays available while headers are borrowed.
     #[inline(always)]
     pub fn context(&self) -> H {
         self.hook

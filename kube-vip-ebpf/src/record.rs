@@ -1,5 +1,5 @@
-//! Records of connections: `FLOWS4`, `REVERSE4`, `HALF4` and their likes for IPv6. What the values
-//! mean is in [`kube_vip_common::flow`].
+//! Operations on the flow tables `FLOWS4`, `REVERSE4`, `HALF4` and their IPv6 counterparts. [`kube_vip_common::flow`]
+//! describes the values.
 
 use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, ENDS, RESET, is_over};
 use kube_vip_common::frontend::CLIENT_AFFINITY;
@@ -23,7 +23,7 @@ pub fn reply<F: Family>(reply: &F::Tuple) -> Option<F::Endpoint> {
     maps::record(F::replies(), reply)
 }
 
-/// The same of one whose client has not proved that it exists, by either tuple.
+/// The record of a half-open connection, by the tuple of either direction.
 #[inline(always)]
 pub fn half<F: Family>(tuple: &F::Tuple) -> Option<F::Endpoint> {
     maps::record(F::half(), tuple)
@@ -33,7 +33,7 @@ pub fn half<F: Family>(tuple: &F::Tuple) -> Option<F::Endpoint> {
 #[inline(always)]
 pub fn reply_tuple<F: Family>(client: F::Bytes, ports: Ports, backend: &F::Endpoint) -> F::Tuple {
     let (address, port, _) = F::parts(backend);
-    let client_port = match backend.clients() {
+    let client_port = match backend.substitute_port() {
         0 => ports.source,
         changed => changed,
     };
@@ -45,7 +45,7 @@ pub fn reply_tuple<F: Family>(client: F::Bytes, ports: Ports, backend: &F::Endpo
 #[inline(always)]
 pub fn flow_tuple<F: Family>(client: F::Bytes, ports: Ports, vip: &F::Endpoint) -> F::Tuple {
     let (address, port, _) = F::parts(vip);
-    let client_port = match vip.clients() {
+    let client_port = match vip.substitute_port() {
         0 => ports.destination,
         changed => changed,
     };
@@ -53,11 +53,10 @@ pub fn flow_tuple<F: Family>(client: F::Bytes, ports: Ports, vip: &F::Endpoint) 
     F::tuple(client, address, ports)
 }
 
-/// Makes a half-open connection a whole one: its client exists. False where it is half-open no
-/// more, or a map refused.
+/// Promotes a half-open connection to established. Returns false if its records are gone or an insert fails.
 #[inline(always)]
 pub fn confirm<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> bool {
-    // Without copies, for which there is no room on the stack.
+    // Insert directly from the map values; copies would not fit on the stack.
     let reversed = maps::read(F::half(), reply, |vip| F::replies().insert(reply, vip, 0).is_ok());
     let known = maps::read(F::half(), flow, |backend| F::flows().insert(flow, backend, 0).is_ok());
     if reversed != Some(true) || known != Some(true) {
@@ -71,14 +70,13 @@ pub fn confirm<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> bool {
     maps::change(F::flows(), flow, |backend| *backend.stamp() = now);
     let _ = F::half().remove(flow);
     let _ = F::half().remove(reply);
-    tell::<F>(flow);
+    replicate_affinity::<F>(flow);
     true
 }
 
-/// Has other hosts told of a client that is to stay with its backend: their tables may change the next
-/// moment.
+/// Replicates a flow with session affinity at once, because peers' tables may change at any moment.
 #[inline(never)]
-fn tell<F: Family>(flow: &F::Tuple) {
+fn replicate_affinity<F: Family>(flow: &F::Tuple) {
     let (_, vip, ports) = F::tuple_parts(flow);
     let frontend = maps::frontend(F::frontend_key(vip, ports));
     if frontend.is_some_and(|frontend| frontend.flags & CLIENT_AFFINITY != 0) {
@@ -86,23 +84,23 @@ fn tell<F: Family>(flow: &F::Tuple) {
     }
 }
 
-/// Tells the agent of a flow that has begun or come a step further, where other hosts are to know.
+/// Notifies the agent of a new or changed flow, if replication is enabled.
 #[inline(always)]
 pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     let replicates = SETTINGS.get(0).is_some_and(|settings| settings.flags & REPLICATES != 0);
-    if replicates && !F::nat_tell(flow) {
+    if replicates && !F::nat_notify(flow) {
         count::reason(Reason::NatUntold);
     }
 }
 
-/// Records a connection that goes on as one to that backend; nothing where there is none, or another
-/// connection has the tuple of the replies.
+/// Records a connection to backend `id` as established without seeing its handshake. `None` if an insert fails or
+/// another flow has the reply tuple.
 #[expect(
     clippy::needless_borrows_for_generic_args,
-    reason = "a copy lies on the stack where the verifier finds it misaligned"
+    reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
 #[inline(always)]
-pub fn presume<F: Family>(flow: &F::Tuple, id: u32) -> Option<F::Endpoint> {
+pub fn insert_established<F: Family>(flow: &F::Tuple, id: u32) -> Option<F::Endpoint> {
     let (client, vip, ports) = F::tuple_parts(flow);
     let backend = BACKENDS.get(id)?;
     let endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
@@ -113,63 +111,61 @@ pub fn presume<F: Family>(flow: &F::Tuple, id: u32) -> Option<F::Endpoint> {
     Some(endpoint)
 }
 
-/// What of a segment says whether its connection ends, as a number: a value of several parts would be
-/// on the stack.
+/// Packs FIN, RST and ACK into one word; a struct would be passed on the stack.
 #[inline(always)]
-pub const fn said(signs: Signs) -> u32 {
+pub const fn flag_bits(signs: Signs) -> u32 {
     let (fin, rst, ack) = (signs.fin as u32, signs.rst as u32, signs.ack as u32);
-    (fin * SAID_FIN) | (rst * SAID_RST) | (ack * SAID_ACK)
+    (fin * FIN_BIT) | (rst * RST_BIT) | (ack * ACK_BIT)
 }
 
-const SAID_FIN: u32 = 1;
-const SAID_RST: u32 = 2;
-const SAID_ACK: u32 = 4;
+const FIN_BIT: u32 = 1;
+const RST_BIT: u32 = 2;
+const ACK_BIT: u32 = 4;
 
-/// The bits that say that it does.
-pub const SAID_END: u32 = SAID_FIN | SAID_RST;
+/// The bits that close a connection.
+pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 
-/// Notes in a flow's record that one side is done, resets the connection, or goes on after all;
-/// `done` is the flag of that side.
+/// Applies a segment's FIN, RST and ACK bits to its flow record. `done` is the sender's FIN flag.
 #[inline(never)]
-pub fn ends<F: Family>(flow: &F::Tuple, said: u32, done: u16) {
+pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     let now = maps::clock();
     maps::change(F::flows(), flow, |record| {
         let mut flags = record.marks();
-        if said & SAID_RST != 0 {
+        if flag_bits & RST_BIT != 0 {
             flags |= RESET;
-        } else if said & SAID_ACK != 0 {
+        } else if flag_bits & ACK_BIT != 0 {
             flags &= !RESET;
         }
-        if said & SAID_FIN != 0 {
+        if flag_bits & FIN_BIT != 0 {
             flags |= done;
         }
         *record.flags() = flags;
-        // Until then it says when the connection began.
+        // While the connection is open, `stamp` holds its start time.
         if is_over(flags) {
             *record.stamp() = now;
         }
     });
 }
 
-/// Forgets a flow that ends: another one begins with its tuple.
+/// Deletes the flow's record if the connection is closed, so that a new one can use its tuple.
 #[inline(never)]
-pub fn over<F: Family>(flow: &F::Tuple) {
+pub fn remove_if_closed<F: Family>(flow: &F::Tuple) {
     if maps::read(F::flows(), flow, |backend| is_over(backend.marks())) == Some(true) {
-        // Not there any more is just as well.
+        // Removal fails only if the entry is already gone.
         let _ = F::flows().remove(flow);
     }
 }
 
-/// The same by a reply. Few end something, and the stack is not to be everybody's.
+/// Like [`track_close`], for a reply. Rarely called, and not inlined to keep the caller's stack frame small.
 #[inline(never)]
-pub fn reply_ends<F: Family>(reply: &F::Tuple, said: u32) {
+pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     let (_, client, ports) = F::tuple_parts(reply);
     if let Some(vip) = maps::in_place(F::replies(), reply) {
-        ends::<F>(&flow_tuple::<F>(client, ports, vip), said, BACKEND_DONE);
+        track_close::<F>(&flow_tuple::<F>(client, ports, vip), flag_bits, BACKEND_DONE);
     }
 }
 
-/// Notes that the backend has answered, and what of it the client will acknowledge.
+/// Records the backend's first reply and the acknowledgement expected from the client.
 #[inline(always)]
 pub fn answered<F: Family>(reply: &F::Tuple, acknowledgement: u32) {
     maps::change(F::half(), reply, |vip| {
@@ -178,8 +174,8 @@ pub fn answered<F: Family>(reply: &F::Tuple, acknowledgement: u32) {
     });
 }
 
-/// What the client of a half-open connection will acknowledge, as [`sequence`] has it; 0 while the
-/// backend has not answered.
+/// The acknowledgement expected from a half-open connection's client, encoded by [`sequence`]; 0 until the backend
+/// has replied.
 ///
 /// [`sequence`]: crate::family::sequence
 #[inline(always)]
@@ -194,15 +190,15 @@ pub fn mark_direct<F: Family>(reply: &F::Tuple) {
     maps::change(F::half(), reply, |vip| *vip.flags() |= DIRECT);
 }
 
-/// Takes [`DIRECT`] off one of them: the client speaks to the VIP again.
+/// Clears [`DIRECT`] when the client connects to the VIP again.
 #[inline(always)]
-pub fn not_direct<F: Family>(map: &Records<F>, reply: &F::Tuple) {
+pub fn clear_direct<F: Family>(map: &Records<F>, reply: &F::Tuple) {
     maps::change(map, reply, |vip| *vip.flags() &= !DIRECT);
 }
 
-/// Notes that a connection with that tuple begins anew, or that somebody says so.
+/// Clears a flow's FIN and RST flags and its start time after a new, possibly spoofed, SYN.
 #[inline(always)]
-pub fn anew<F: Family>(flow: &F::Tuple) {
+pub fn reopen<F: Family>(flow: &F::Tuple) {
     maps::change(F::flows(), flow, |backend| {
         *backend.flags() &= !ENDS;
         *backend.stamp() = 0;
@@ -215,10 +211,10 @@ pub fn is_direct<F: Family>(mut vip: F::Endpoint) -> bool {
     *vip.flags() & DIRECT != 0
 }
 
-/// Forgets both directions of a connection.
+/// Deletes both directions of a connection from all flow tables.
 #[inline(always)]
 pub fn forget<F: Family>(flow: &F::Tuple, reply: &F::Tuple) {
-    // Not there any more is just as well.
+    // Missing entries are expected.
     for map in [F::flows(), F::half()] {
         let _ = map.remove(flow);
     }

@@ -1,7 +1,7 @@
 //! Frames for a VIP that has its own MAC address, as one leased by DHCP has.
 //!
-//! The owner readdresses them to the uplink, so every stage sees an ordinary VIP and no macvlan needs a program. Only
-//! TC does this, because there the kernel has already told them from the frames of the fast path.
+//! The owner rewrites their destination MAC to the uplink's, so every stage sees an ordinary VIP and no macvlan needs
+//! a program. Only TC does this, because there `pkt_type` identifies them at no cost to the fast path.
 
 use core::mem::offset_of;
 

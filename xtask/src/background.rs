@@ -1,4 +1,4 @@
-//! Work beside tests that mostly wait, on the processor time that they leave.
+//! Runs commands in the background at a given priority, to use the CPU time that lab tests leave idle.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -8,10 +8,9 @@ use anyhow::{Context, Result};
 
 use crate::{child, paths};
 
-/// The nice value of what makes way for everything.
+/// The nice value for the lowest priority.
 pub(crate) const LOWEST: i8 = 19;
 
-/// A command that runs while others do.
 pub(crate) struct Background {
     child: Child,
     log: PathBuf,
@@ -27,7 +26,7 @@ impl Background {
         Ok(Self { child: wrapped.spawn().with_context(|| format!("starting {name}"))?, log })
     }
 
-    /// Waits for its end: its status and its output.
+    /// Waits for the command and returns its exit status and output.
     pub(crate) fn finish(mut self) -> Result<(ExitStatus, String)> {
         let waiting = || format!("waiting for the writer of {}", self.log.display());
         let status = self.child.wait().with_context(waiting)?;

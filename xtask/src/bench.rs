@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: how fast, as ratios against a floor of the same run.
+//! `cargo xtask bench`: builds and runs the benchmarks.
 
 use anyhow::Result;
 
@@ -8,37 +8,35 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{kernels, kubernetes, launch};
 
-/// Measures the kernel programs and the agent
+/// Benchmark the eBPF programs and the agent
 ///
-/// Prints a table with medians and spread: nanoseconds per packet of each way through the programs
-/// as ratios against a do-nothing program measured in the same run, and what the agent needs at
-/// rest. Everything is built with the release profile first.
+/// Prints medians and spread of the time per packet on each path, relative to a no-op program measured in the same
+/// run, and the agent's idle resource use. Builds with the release profile first.
 ///
-/// Measuring needs root (it loads kernel programs), and a machine with nothing else to do if
-/// numbers are to be compared.
+/// Needs root to load eBPF programs. Use an otherwise idle machine for comparable results.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask bench
   cargo xtask bench --json > bench.json
-  cargo xtask bench verifier                 the programs on all kernels' verifiers
+  cargo xtask bench verifier                 verifier cost on every test kernel
   cargo xtask bench profile --only reply     instructions and calls of a packet, by function
   cargo xtask bench live --kernel 6.12       in a virtual machine whose clock counts instructions
   cargo xtask bench streams --kernel 6.12    one TCP stream over virtio
-  cargo xtask bench failover                 losses and handovers, next to keepalived
+  cargo xtask bench failover                 failover and handover, compared with keepalived
   cargo xtask bench failover --kubernetes    the same for a control plane, with a real API server
-  cargo xtask bench services                 a thousand Services of Kubernetes, and more")]
+  cargo xtask bench services                 scaling to 1,000 Services and beyond")]
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Machine-readable output on standard output
+    /// Print JSON to standard output
     #[arg(long)]
     json: bool,
-    /// More arguments for the benchmark itself
+    /// Arguments passed to the benchmark
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<String>,
 }
 
-/// What needs an API server.
+/// Benchmark arguments that need an API server.
 const WITH_KUBERNETES: [&str; 5] = ["--kubernetes", "changes", "kubeProxy", "routers", "services"];
 
 pub(crate) fn run(args: Args) -> Result<()> {
@@ -55,10 +53,10 @@ pub(crate) fn run(args: Args) -> Result<()> {
     if needs_kernels(&arguments) {
         match kernels::ensure(args.toolchain) {
             Ok(kernels) => variables.push((kernels::VARIABLE, kernels)),
-            Err(error) => note(&format!("nothing is measured in virtual machines: {error:#}")),
+            Err(error) => note(&format!("skipping the benchmarks in virtual machines: {error:#}")),
         }
     }
-    launch::become_program(
+    launch::build_and_exec(
         ("bench", Profile::Release),
         &[Need::Toolchain, Need::Linker, Need::Peer],
         args.toolchain,
@@ -67,7 +65,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
     )
 }
 
-/// Whether virtual machines run: for sections that are named, or by naming none.
+/// Whether the selected sections use virtual machines. No selection means all sections.
 fn needs_kernels(arguments: &[String]) -> bool {
     let named = arguments.iter().any(|word| !word.starts_with('-') || word.starts_with("--only"));
     let asks =

@@ -1,4 +1,4 @@
-//! `cargo xtask build`: the agent with the kernel programs inside.
+//! `cargo xtask build`: builds the agent with the eBPF programs embedded.
 
 use std::env;
 use std::fs;
@@ -11,11 +11,11 @@ use crate::progress::{Step, size};
 use crate::toolchain::{self, ToolchainArgs};
 use crate::{build_ebpf, child, paths};
 
-/// Builds the agent with the kernel programs inside
+/// Build the agent with the eBPF programs embedded
 ///
-/// Compiles the kernel programs if they changed (see `cargo xtask build-ebpf --help`), then the
-/// agent, and leaves one program at target/debug/kube-vip or target/release/kube-vip. The last line
-/// on standard output is its path. Building needs no root; starting the program does.
+/// Compiles the eBPF programs if they changed (see `cargo xtask build-ebpf --help`), then the agent, to
+/// target/debug/kube-vip or target/release/kube-vip. The last line on standard output is its path. Building does not
+/// need root; running the agent does.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask build
@@ -23,32 +23,31 @@ use crate::{build_ebpf, child, paths};
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Optimised and small, for use; without it, quick to build, for development
+    /// Build an optimised static binary instead of a debug build
     #[arg(long)]
     release: bool,
 }
 
-/// One file that runs on any distribution, and in an image with nothing else. Nobody unwinds: a panic
-/// ends the program. Cargo's own helpers are no such programs, so the target has to be named.
-const FOR_USE: [&str; 2] = ["-Ctarget-feature=+crt-static", "-Cforce-unwind-tables=no"];
+/// Static linking, for any distribution or an empty image, and no unwind tables, since panics abort. These flags need
+/// an explicit `--target`, or they would also apply to build scripts and proc macros.
+const RELEASE_FLAGS: [&str; 2] = ["-Ctarget-feature=+crt-static", "-Cforce-unwind-tables=no"];
 
-/// Functions of the same instructions are there once, and relocations take little. LLVM's linker does that, which
-/// Rust takes for this architecture alone.
-const FOLDED: (&str, [&str; 2]) =
+/// Identical code folding and packed relocations. They need lld, which Rust uses by default only on x86-64.
+const LLD_FLAGS: (&str, [&str; 2]) =
     ("x86_64", ["-Clink-arg=-Wl,--icf=all", "-Clink-arg=-Wl,-z,pack-relative-relocs"]);
 
 /// Removes the unwind tables that LTO leaves. rustc runs in the root of the workspace.
 const LINKER: &str = "-Clinker=xtask/release-linker.sh";
 
-/// Selects the features that tests have, so that nothing is compiled twice: those of dev-dependencies count only
-/// where a test is built too.
+/// Package selection that resolves the same features as the tests, so that nothing is compiled twice. Features of
+/// dev-dependencies apply only if a test target is built.
 pub(crate) const AS_TESTS: [&str; 3] = ["--workspace", "--test", "layers"];
 
-/// Which build of the user-space programs.
+/// The cargo profile for user-space binaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
     Debug,
-    /// Unoptimised, with all its dependencies: the soonest to build from nothing.
+    /// Unoptimised, including dependencies: the fastest clean build.
     Demo,
     Release,
 }
@@ -64,16 +63,16 @@ impl Profile {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    build_ebpf::ensure_agents(args.toolchain)?;
+    build_ebpf::ensure_agent_object(args.toolchain)?;
     let profile = if args.release { Profile::Release } else { Profile::Debug };
     let program = agent(profile, &["--package", "kube-vip"])?;
     println!("{}", program.display());
     Ok(())
 }
 
-/// Builds the agent; `selection` says of which packages cargo unites the features.
+/// Builds the agent. `selection` holds the package arguments, which determine feature unification.
 pub(crate) fn agent(profile: Profile, selection: &[&str]) -> Result<PathBuf> {
-    program("kube-vip", profile, selection, "the agent, with the kernel programs inside")
+    program("kube-vip", profile, selection, "the agent, with the eBPF programs embedded")
 }
 
 /// Builds one program of the workspace and returns its path.
@@ -94,11 +93,11 @@ pub(crate) fn program(
         }
         Profile::Release => {
             let host = toolchain::host()?;
-            set_for_use(&mut cargo, &host, None);
+            add_release_flags(&mut cargo, &host, None);
             child::stream(&mut cargo, &format!("building {name}"))?;
             let built = paths::target().join(host).join("release").join(name);
             fs::create_dir_all(paths::target().join("release"))?;
-            // Not over one that runs.
+            // Unlink first, because a running binary cannot be overwritten.
             let _ = fs::remove_file(&path);
             fs::copy(&built, &path)
                 .with_context(|| format!("copying {} to {}", built.display(), path.display()))?;
@@ -111,13 +110,12 @@ pub(crate) fn program(
     Ok(path)
 }
 
-/// Builds the agent for use on machines of a target of rustc's, with a linker for them where the usual one is for
-/// others; returns its path.
+/// Builds the release agent for a target triple, optionally with a cross linker, and returns its path.
 pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
-    let step = Step::start(&format!("building kube-vip for {target}"), "as for use");
+    let step = Step::start(&format!("building kube-vip for {target}"), "release profile");
     let mut cargo = cargo("rustc");
     cargo.args(["--package", "kube-vip", "--bin", "kube-vip"]);
-    set_for_use(&mut cargo, target, linker);
+    add_release_flags(&mut cargo, target, linker);
     child::stream(&mut cargo, &format!("building kube-vip for {target}"))?;
     let path = paths::target().join(target).join("release/kube-vip");
     let bytes = fs::metadata(&path).with_context(|| format!("no {}", path.display()))?.len();
@@ -125,19 +123,18 @@ pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Completes a `cargo rustc` command.
-fn set_for_use(cargo: &mut Command, target: &str, linker: Option<&str>) {
-    let folded = if target.starts_with(FOLDED.0) { &FOLDED.1[..] } else { &[] };
-    let flags = FOR_USE.iter().chain(folded).map(|flag| (*flag).to_owned());
-    let flags: Vec<String> = flags.chain(without_places()).collect();
+/// Adds the release flags to a `cargo rustc` command.
+fn add_release_flags(cargo: &mut Command, target: &str, linker: Option<&str>) {
+    let folded = if target.starts_with(LLD_FLAGS.0) { &LLD_FLAGS.1[..] } else { &[] };
+    let flags = RELEASE_FLAGS.iter().chain(folded).map(|flag| (*flag).to_owned());
+    let flags: Vec<String> = flags.chain(remap_path_flags()).collect();
     cargo.args(["--release", "--target", target]);
     cargo.arg("--config").arg(format!("target.{target}.rustflags = {flags:?}"));
     cargo.args(["--", LINKER]).env("KUBE_VIP_CC", linker.unwrap_or("cc"));
 }
 
-/// A panic names the file that it was in. Those of dependencies lie in somebody's home, and the same source is
-/// to give the same program everywhere.
-pub(crate) fn without_places() -> impl Iterator<Item = String> {
+/// Flags that remove local paths from panic messages and debug information, for reproducible builds.
+pub(crate) fn remap_path_flags() -> impl Iterator<Item = String> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cargo"));
     let cargo = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(home);
     let places = cargo.map(|cargo| (cargo, "/cargo")).into_iter();
@@ -146,7 +143,7 @@ pub(crate) fn without_places() -> impl Iterator<Item = String> {
         .map(|(place, name)| format!("--remap-path-prefix={}={name}", place.display()))
 }
 
-/// A cargo command for the user-space workspace that leaves its results where we say they are.
+/// A cargo command for the user-space workspace, with the target directory fixed.
 pub(crate) fn cargo(command: &str) -> Command {
     let mut cargo = child::cargo();
     cargo

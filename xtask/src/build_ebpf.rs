@@ -1,4 +1,4 @@
-//! `cargo xtask build-ebpf`: compiles the kernel programs.
+//! `cargo xtask build-ebpf`: compiles the eBPF programs.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -18,37 +18,35 @@ use crate::{build, child, lookups, paths, saved, stack, strip};
 /// rustc hands it on to bpf-linker as `--cpu`, which may be given only once.
 const CPU: &str = "v3";
 
-/// What bpf-linker is told besides: tune the generated code here. `--btf` makes the types of maps
-/// and functions, for bpftool and the verifier's messages. Headers lie unaligned in a frame, which
-/// every kernel we support reads and writes in one instruction; without that feature (LLVM 22) each
-/// byte is an instruction of its own and the programs outgrow their stack. And bpf-linker has LLVM
-/// leave `memcpy`, `memmove` and `memset` alone unless told otherwise; then moving the six bytes of
-/// an Ethernet address is a call of a function with a loop, and forwarding a packet takes twice as
-/// long.
+/// Arguments for bpf-linker:
+/// * `--btf` emits map and function types, for bpftool and verifier messages.
+/// * Misaligned access (LLVM 22) works on all supported kernels. Without it, headers are read byte by byte and the
+///   programs exceed the stack limit.
+/// * The last flag lets LLVM inline `memcpy`, `memmove` and `memset`. Otherwise copying a MAC address calls a loop,
+///   which doubles the forwarding time.
 const LINK_ARGS: &[&str] =
     &["--btf", "--cpu-features=+allows-misaligned-mem-access", "--disable-expand-memcpy-in-order"];
 
 /// The binaries of the eBPF workspace; each becomes `target/bpf/<name>.o`.
 const OBJECTS: &[&str] = &["kube-vip-ebpf", "bench"];
 
-/// The one that the agent carries inside.
-const AGENTS: &str = "kube-vip-ebpf";
+/// The object that is embedded in the agent.
+const AGENT_OBJECT: &str = "kube-vip-ebpf";
 
-/// Compiles the XDP and TC programs of kube-vip-ebpf/
+/// Compile the eBPF programs in kube-vip-ebpf/
 ///
-/// Leaves them as ELF objects in target/bpf/: kube-vip-ebpf.o, which the agent carries inside, and
-/// bench.o, which `cargo xtask bench` measures against. Unchanged source is not compiled again;
-/// target/bpf/stamp lists what went into the objects.
+/// Writes ELF objects to target/bpf/: kube-vip-ebpf.o, which the agent embeds, and bench.o for `cargo xtask bench`.
+/// Unchanged source is not recompiled; target/bpf/stamp lists the inputs.
 ///
 /// Needs a compiler with core for bpfel-unknown-none and bpf-linker. Missing ones are installed
 /// first, see `cargo xtask setup --help`. Compiling needs no root.
 ///
-/// The agent's programs have to fit into the stack that kernels before 6.8 give them, or this fails.
+/// Fails if a program exceeds the stack limit as kernels before 6.8 compute it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask build-ebpf
   cargo xtask build-ebpf --toolchain nightly
-  llvm-objdump -d target/bpf/kube-vip-ebpf.o     what was made of it")]
+  llvm-objdump -d target/bpf/kube-vip-ebpf.o     disassemble the result")]
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
@@ -58,7 +56,7 @@ pub(crate) struct Args {
     /// Show how much stack each program needs, and for which chain of calls
     #[arg(long)]
     stack: bool,
-    /// Put the agent's programs beside its source too, where builds without a compiler for BPF take them from
+    /// Also update the checked-in object, which builds without an eBPF toolchain use
     #[arg(long)]
     save: bool,
 }
@@ -66,33 +64,28 @@ pub(crate) struct Args {
 /// The compiled programs.
 pub(crate) struct Objects {
     pub(crate) dir: PathBuf,
-    /// Source and compilers of the agent's.
+    /// Fingerprint of the sources and compilers.
     made_of: Fingerprint,
 }
 
-/// The agent's programs, for a build of the agent: those that come with the source, unless that has changed since or a
-/// toolchain is asked for.
-pub(crate) fn ensure_agents(toolchain: ToolchainArgs) -> Result<()> {
+/// Provides the agent's eBPF object. Uses the checked-in one unless the source changed or a toolchain was requested.
+pub(crate) fn ensure_agent_object(toolchain: ToolchainArgs) -> Result<()> {
     let saved = if toolchain.toolchain.is_none() { saved::fresh()? } else { None };
     let Some(programs) = saved else { return ensure(toolchain).map(drop) };
     let dir = paths::bpf_objects();
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    write_if_different(&programs, &dir.join(format!("{AGENTS}.o")))?;
-    note("kernel programs: as they come with the source");
+    fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
+    write_if_different(&programs, &dir.join(format!("{AGENT_OBJECT}.o")))?;
+    note("using the checked-in eBPF object");
     Ok(())
 }
 
-/// Whether the programs that come with the source are those that it gives.
-///
-/// # Errors
-///
-/// They are not.
+/// Fails if the checked-in eBPF object does not match the source.
 pub(crate) fn check_saved(toolchain: ToolchainArgs) -> Result<()> {
     let Objects { dir, made_of } = ensure(toolchain)?;
-    saved::check(&fs::read(dir.join(format!("{AGENTS}.o")))?, &made_of)
+    saved::check(&fs::read(dir.join(format!("{AGENT_OBJECT}.o")))?, &made_of)
 }
 
-/// The compiled programs for another command.
+/// Compiles the eBPF objects if they are out of date.
 pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<Objects> {
     run(&Args { toolchain, force: false, stack: false, save: false })
 }
@@ -100,10 +93,10 @@ pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<Objects> {
 pub(crate) fn run(args: &Args) -> Result<Objects> {
     let objects = build(args)?;
     if args.save {
-        saved::write(&fs::read(objects.dir.join(format!("{AGENTS}.o")))?, &objects.made_of)?;
+        saved::write(&fs::read(objects.dir.join(format!("{AGENT_OBJECT}.o")))?, &objects.made_of)?;
     }
     if args.stack {
-        for chain in stack::deepest(&fs::read(objects.dir.join(format!("{AGENTS}.o")))?)? {
+        for chain in stack::deepest(&fs::read(objects.dir.join(format!("{AGENT_OBJECT}.o")))?)? {
             println!("{chain}");
         }
     }
@@ -126,33 +119,33 @@ fn build(args: &Args) -> Result<Objects> {
 
     let old = fs::read_to_string(&stamp).ok().map(|text| Fingerprint::from_text(&text));
     let why = match old {
-        _ if args.force => Some("asked for".to_owned()),
+        _ if args.force => Some("forced".to_owned()),
         None => Some("not compiled yet".to_owned()),
         Some(old) => with_objects(&inputs, &dir)?.difference(&old),
     };
     let Some(why) = why else {
-        note(&format!("kernel programs are fresh: {}", paths::shown(&dir)));
+        note(&format!("eBPF programs are up to date: {}", paths::shown(&dir)));
         return Ok(Objects { dir, made_of });
     };
 
-    let step = Step::start("compiling the kernel programs", &why);
+    let step = Step::start("compiling the eBPF programs", &why);
     let mut build = bpf_cargo(&tools, "build")?;
     build.args(["--release", "--bins"]);
     if stderr().is_terminal() {
         build.env("CARGO_TERM_COLOR", "always");
     }
-    let output = child::hidden(&mut build, "compiling the kernel programs", "build-ebpf")?;
+    let output = child::hidden(&mut build, "compiling the eBPF programs", "build-ebpf")?;
     if output.contains("warning") {
         eprintln!("{}", output.trim_end());
     }
-    fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let mut made = Vec::new();
     for name in OBJECTS {
         let from = paths::bpf_build().join(BPF_TARGET).join("release").join(name);
         let to = dir.join(format!("{name}.o"));
-        let mut object = strip::needless(&from)?;
+        let mut object = strip::stripped(&from)?;
         lookups::share(&mut object)?;
-        if *name == AGENTS {
+        if *name == AGENT_OBJECT {
             stack::check(&object)?;
         }
         let bytes = write_if_different(&object, &to)?;
@@ -163,12 +156,12 @@ fn build(args: &Args) -> Result<Objects> {
     Ok(Objects { dir, made_of })
 }
 
-/// A cargo command for the eBPF workspace, with the flags and surroundings it needs.
+/// A cargo command for the eBPF workspace, with its flags and environment.
 pub(crate) fn bpf_cargo(tools: &setup::Tools, command: &str) -> Result<Command> {
     bpf_cargo_in(tools, command, &paths::bpf_workspace(), &paths::bpf_build())
 }
 
-/// The same for a copy of that workspace.
+/// Like [`bpf_cargo`], for a copy of the workspace.
 pub(crate) fn bpf_cargo_in(
     tools: &setup::Tools,
     command: &str,
@@ -202,12 +195,12 @@ fn rustflags(linker: &Path) -> Vec<String> {
         format!("--cfg=bpf_target_arch=\"{ARCH}\""),
     ];
     flags.extend(LINK_ARGS.iter().map(|arg| format!("-Clink-arg={arg}")));
-    // Names of files are in the types' strings.
-    flags.extend(build::without_places());
+    // BTF strings contain source paths.
+    flags.extend(build::remap_path_flags());
     flags
 }
 
-/// The inputs and the objects beside them: a damaged or missing object is a reason to build too.
+/// Adds the objects to the fingerprint, so that a corrupt or missing one triggers a rebuild.
 fn with_objects(inputs: &Fingerprint, dir: &Path) -> Result<Fingerprint> {
     let mut print = inputs.clone();
     for name in OBJECTS {
@@ -217,7 +210,7 @@ fn with_objects(inputs: &Fingerprint, dir: &Path) -> Result<Fingerprint> {
     Ok(print)
 }
 
-/// Leaves an object that is the same untouched, so that nothing built from it is built again.
+/// Skips the write if the content is unchanged, to avoid rebuilding dependants.
 fn write_if_different(new: &[u8], to: &Path) -> Result<u64> {
     if fs::read(to).ok().as_deref() != Some(new) {
         replace(to, new)?;
@@ -225,10 +218,10 @@ fn write_if_different(new: &[u8], to: &Path) -> Result<u64> {
     Ok(new.len() as u64)
 }
 
-/// Writes a file so that nobody sees half of it.
+/// Replaces a file atomically.
 fn replace(path: &Path, content: &[u8]) -> Result<()> {
     let half = path.with_extension("new");
     fs::write(&half, content)
         .and_then(|()| fs::rename(&half, path))
-        .with_context(|| format!("cannot write {}", path.display()))
+        .with_context(|| format!("failed to write {}", path.display()))
 }

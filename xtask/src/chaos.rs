@@ -8,18 +8,17 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{build_ebpf, mutation, privilege};
 
-/// Where the sabotages are.
+/// Directory of the patches for `--sabotage`.
 pub(crate) const SABOTAGE: &str = "tests/chaos/sabotage";
 
-/// Lets random faults happen to three hosts that elect, and looks for two owners
+/// Inject random faults into a three-host quorum and check for split brain
 ///
-/// Agents are killed, frozen and ended, cables pulled, hosts cut off from each other, in one direction
-/// too, disks filled and lost. Meanwhile a host asks every 10 ms who owns each virtual address, the
-/// ownerships in all hosts' maps are recorded, and clients check every byte that they transfer. The
-/// seed determines which faults come in which order.
+/// Kills, freezes and stops agents, takes links down, partitions hosts (also one-way), and fills and wipes disks.
+/// Meanwhile, a host resolves each VIP every 10 ms, the leases in all hosts' maps are recorded, and clients verify
+/// every byte that they transfer. The seed determines the sequence of faults.
 ///
-/// With --sabotage the agents are built with something broken in them (tests/chaos/sabotage), and the
-/// exit code is 0 only if two owners were found.
+/// With --sabotage, the agents are built with a deliberate bug from tests/chaos/sabotage, and the exit code is 0 only
+/// if two owners were detected.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask chaos
@@ -28,16 +27,16 @@ pub(crate) const SABOTAGE: &str = "tests/chaos/sabotage";
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// For how long
+    /// Duration in minutes
     #[arg(long, value_name = "N", default_value_t = 3.0)]
     minutes: f64,
-    /// Which faults come; drawn and printed if not said
+    /// Seed of the fault sequence (default: random, and printed)
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Step the wall clock of this machine by hours, too, and back
+    /// Also step this machine's wall clock by hours, and back
     #[arg(long)]
     step_clock: bool,
-    /// Break something on purpose first
+    /// Build the agents with this deliberate bug
     #[arg(long, value_name = "NAME")]
     sabotage: Option<String>,
 }
@@ -56,7 +55,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
             let names: Vec<_> = all.iter().map(|mutation| mutation.name.as_str()).collect();
             let found = all.iter().find(|mutation| mutation.name == *name);
             let found = found.with_context(|| {
-                format!("no sabotage is called {name:?}; there are {}", names.join(", "))
+                format!("unknown sabotage {name:?}: expected one of {}", names.join(", "))
             })?;
             let step = Step::start(&format!("building with {name}"), &found.what);
             let agent = found.build_agent(&tools)?;
@@ -77,13 +76,13 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         cargo.env("KUBE_VIP_CHAOS_STEP_CLOCK", "1");
     }
     if args.sabotage.is_none() {
-        return Ok(cargo.status().context("cannot start cargo test")?.success());
+        return Ok(cargo.status().context("failed to start cargo test")?.success());
     }
-    let output = cargo.output().context("cannot start cargo test")?;
+    let output = cargo.output().context("failed to start cargo test")?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     let found = text.lines().find(|line| line.contains("two owners for"));
-    ensure!(found.is_some() || output.status.success(), "it ended for another reason:\n{text}");
+    ensure!(found.is_some() || output.status.success(), "the test failed for another reason:\n{text}");
     match found {
         Some(line) => println!("found: {line}"),
         None => println!("NOT FOUND in {} minutes, seed {seed}", args.minutes),

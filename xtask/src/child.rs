@@ -1,4 +1,4 @@
-//! Running other programs: their surroundings, and what is shown of them.
+//! Runs child processes with a clean environment and handles their output.
 
 use std::env;
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use crate::paths;
 /// How many lines of a failed program's output are shown.
 const TAIL: usize = 80;
 
-/// The cargo that runs us, for the user-space workspace.
+/// A command for the cargo that started xtask, in the user-space workspace.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(paths::root());
@@ -29,7 +29,7 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// A program that must not notice that cargo runs us: another toolchain's cargo or rustc.
+/// A command without the outer cargo's environment, for example for another toolchain's cargo or rustc.
 pub(crate) fn foreign(program: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
@@ -51,8 +51,8 @@ fn describes_our_package(name: &str) -> bool {
         || name.starts_with("CARGO_BIN_")
 }
 
-/// Whether this variable would change what another toolchain builds, or where. What says how to
-/// reach a registry stays: a build behind a proxy or a mirror needs it.
+/// Whether this variable would affect another toolchain's build. Registry and network settings are kept for proxies
+/// and mirrors.
 fn belongs_to_a_toolchain(name: &str) -> bool {
     const KEPT: [&str; 7] = [
         "CARGO_HOME",
@@ -73,8 +73,7 @@ fn belongs_to_a_toolchain(name: &str) -> bool {
             .any(|prefix| name.starts_with(prefix))
 }
 
-/// Takes out of `LD_LIBRARY_PATH` what cargo put in front for us; another toolchain's compiler or
-/// linker would take its libraries from there.
+/// Removes cargo's additions from `LD_LIBRARY_PATH`, which would give another toolchain the wrong libraries.
 fn clean_library_path(command: &mut Command) {
     let Some(value) = env::var_os("LD_LIBRARY_PATH") else { return };
     let mut ours = vec![paths::target()];
@@ -94,7 +93,7 @@ fn without_ours(value: &OsString, ours: &[PathBuf]) -> Option<OsString> {
     if rest.is_empty() { None } else { env::join_paths(rest).ok() }
 }
 
-/// Runs a program that shares our terminal.
+/// Runs a command with inherited standard output and error.
 pub(crate) fn stream(command: &mut Command, what: &str) -> Result<()> {
     let status = command.status().with_context(|| cannot_start(command, what))?;
     if !status.success() {
@@ -108,9 +107,9 @@ pub(crate) fn stream(command: &mut Command, what: &str) -> Result<()> {
 pub(crate) fn hidden(command: &mut Command, what: &str, log: &str) -> Result<String> {
     let path = paths::target().join("xtask").join(format!("{log}.log"));
     if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
-    let file = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
+    let file = File::create(&path).with_context(|| format!("failed to write {}", path.display()))?;
     command.stdin(std::process::Stdio::null()).stdout(file.try_clone()?).stderr(file);
     let mut child = command.spawn().with_context(|| cannot_start(command, what))?;
     let terminal = std::io::stderr().is_terminal();
@@ -138,7 +137,7 @@ pub(crate) fn hidden(command: &mut Command, what: &str, log: &str) -> Result<Str
     Ok(output)
 }
 
-/// What a program writes to its standard output.
+/// Runs a command and returns its standard output.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let what = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| cannot_start(command, &what))?;
@@ -150,7 +149,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 fn cannot_start(command: &Command, what: &str) -> String {
-    format!("{what}: cannot start `{}`", command.get_program().to_string_lossy())
+    format!("{what}: failed to start `{}`", command.get_program().to_string_lossy())
 }
 
 fn show_last_line(log: &Path) {
@@ -168,10 +167,10 @@ fn tail(text: &str, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-/// The same command in a session of its own, whose share of the processors goes by this nice value (autogroups,
-/// `sched(7)`). It is killed with this process, since the terminal's signals do not reach it.
+/// Wraps a command in a new session whose autogroup has this nice value (`sched(7)`). The child is killed when xtask
+/// exits, since terminal signals no longer reach it.
 pub(crate) fn with_priority(command: &Command, nice: i8) -> Command {
-    // Without autogroups a process can only make way by itself; one that came first would starve what it starts.
+    // Fallback without autogroups. Only lower the priority: a raised one would starve the processes that it starts.
     let own = nice.max(0);
     let line =
         format!(r#"{{ echo {nice} >/proc/self/autogroup; }} 2>/dev/null; exec nice -n {own} "$@""#);

@@ -1,4 +1,4 @@
-//! What tests with real clusters need besides the lab's tools.
+//! Installs the prerequisites of the kubeadm cluster tests.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,24 +8,24 @@ use anyhow::Result;
 use crate::packages::{self, Program};
 use crate::{child, kubernetes, paths};
 
-/// How the names of these tests begin.
+/// Name prefix of the cluster tests.
 pub(crate) const TESTS: &str = "cluster::";
 
-/// The one that is part of a run of everything.
+/// The only cluster test in a default run.
 pub(crate) const ALWAYS: &str = "cluster::making::begins_as_the_readme_says";
 
 const PROGRAMS: [Program; 3] = [
     Program { name: "containerd", package: "containerd", why: "runs containers on the nodes" },
-    Program { name: "runc", package: "runc", why: "starts them" },
-    Program { name: "conntrack", package: "conntrack", why: "kube-proxy ends connections" },
+    Program { name: "runc", package: "runc", why: "starts containers" },
+    Program { name: "conntrack", package: "conntrack", why: "used by kube-proxy to delete conntrack entries" },
 ];
 
-/// Where the distribution has what connects Pods; no `PATH` leads there.
+/// Path and package of the CNI plugins, which are not in `PATH`.
 const PLUGINS: (&str, &str) = ("/usr/lib/cni/bridge", "containernetworking-plugins");
 
-/// Installs it where such tests may run: `arguments` are those of `cargo test`.
+/// Installs the prerequisites if these `cargo test` arguments may select a cluster test.
 pub(crate) fn ensure(arguments: &[String], programs: &kubernetes::Programs) -> Result<()> {
-    if are_asked_for(arguments) {
+    if are_requested(arguments) {
         programs.add_earlier_kubeadm()?;
     } else if !arguments.is_empty() {
         return Ok(());
@@ -39,25 +39,25 @@ pub(crate) fn ensure(arguments: &[String], programs: &kubernetes::Programs) -> R
         let whys: Vec<_> = missing.iter().map(|(name, why)| format!("{name}: {why}")).collect();
         packages::install(&packages, &whys.join("; "))?;
         if packages.iter().any(|package| package == PROGRAMS[0].package) {
-            spare_the_machine();
+            disable_containerd_service();
         }
     }
     programs.add_kubeadm()
 }
 
-/// The package has the machine itself run containerd from now on. Only the nodes need one.
-fn spare_the_machine() {
+/// Disables the containerd service that the package enables. Only the test nodes need one.
+fn disable_containerd_service() {
     if Path::new("/run/systemd/system").is_dir() {
         let mut systemctl = Command::new("systemctl");
         systemctl.args(["disable", "--now", "containerd"]);
-        // It would do no harm.
+        // Failure is harmless.
         let _ = child::output(&mut systemctl);
     }
 }
 
-/// Whether tests with clusters are to run: by the name of one, of all or of their program. They need the whole
-/// machine for minutes, so that all but [one](ALWAYS) are left out otherwise.
-pub(crate) fn are_asked_for(arguments: &[String]) -> bool {
+/// Whether the arguments explicitly select cluster tests. They occupy the machine for minutes, so otherwise only
+/// [one](ALWAYS) runs.
+pub(crate) fn are_requested(arguments: &[String]) -> bool {
     let mut ours = arguments.iter().take_while(|word| *word != "--").map(String::as_str);
     while let Some(word) = ours.next() {
         if word.starts_with(TESTS) || word == "--test" && ours.next() == Some("cluster") {
@@ -69,12 +69,12 @@ pub(crate) fn are_asked_for(arguments: &[String]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::are_asked_for;
+    use super::are_requested;
 
     #[test]
     fn clusters_are_made_for_who_asks() {
         let asked = |words: &str| {
-            are_asked_for(&words.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+            are_requested(&words.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
         };
         for words in ["cluster::", "cluster::reboot", "--test cluster", "cluster:: -- --nocapture"]
         {

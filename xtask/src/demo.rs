@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: a virtual IP, answered and balanced before your eyes.
+//! `cargo xtask demo`: builds and runs the demo.
 
 use anyhow::Result;
 
@@ -8,35 +8,33 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{kubernetes, launch};
 
-/// Shows three hosts holding a virtual IP and balancing connections
+/// Run a demo of three hosts that share a VIP and balance connections
 ///
-/// Makes three hosts and a client as network namespaces on this machine, starts a real agent on each
-/// host, and prints what happens as it happens: who answers ARP, how connections spread over the
-/// backends, what share of the replies the owner carries. Nothing leaves the namespaces, and all is
-/// removed at the end, also after Ctrl-C.
+/// Creates three hosts and a client as network namespaces and starts an agent on each host. Shows which host answers
+/// ARP, how connections spread over the backends, and the owner's share of the replies. No traffic leaves the
+/// namespaces, and they are removed on exit, including Ctrl-C.
 ///
-/// Builds everything first. Making namespaces and loading kernel programs needs root; who is not
-/// root gets everything built and is told the command to run with sudo.
+/// Builds everything first. Running needs root; without it, the sudo command to run is printed after the build.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask demo
   cargo xtask demo --kubernetes   a Service of three Pods, on a real API server
-  cargo xtask demo --keep         leave the lab running; says how to enter it and how to end it")]
+  cargo xtask demo --keep         leave the lab running; prints how to enter and stop it")]
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Leave the lab running and say how to enter it
+    /// Leave the lab running and print how to enter it
     #[arg(long)]
     keep: bool,
     /// Show a Service of a Kubernetes cluster instead
     ///
-    /// Compiles Kubernetes' own programs first, which takes about ten minutes the first time.
+    /// Builds the Kubernetes binaries first, which takes about ten minutes the first time.
     #[arg(long, conflicts_with = "keep")]
     kubernetes: bool,
     /// Use optimised programs, which take several times as long to build
     #[arg(long)]
     release: bool,
-    /// More arguments for the demo itself
+    /// Arguments passed to the demo
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<String>,
 }
@@ -53,5 +51,5 @@ pub(crate) fn run(args: Args) -> Result<()> {
     if !args.release {
         note("agents and client are unoptimised and slow; --release shows their real speed");
     }
-    launch::become_program(("demo", profile), &[], args.toolchain, &arguments, &[])
+    launch::build_and_exec(("demo", profile), &[], args.toolchain, &arguments, &[])
 }

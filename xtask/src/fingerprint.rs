@@ -1,4 +1,4 @@
-//! Knowing that nothing changed: a readable list of what went into a build and what came out.
+//! Human-readable fingerprints of build inputs and outputs, for skipping unchanged builds.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,24 +7,23 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// What a build depends on, or made: a name and the content (or its hash) by which it is told
-/// apart.
+/// Maps the name of each build input or output to its value or content hash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprint(BTreeMap<String, String>);
 
 impl Fingerprint {
-    /// Adds something whose value is short enough to be kept as it is.
+    /// Adds a short value verbatim.
     pub(crate) fn value(&mut self, name: &str, value: &str) {
         self.0.insert(name.to_owned(), value.trim().replace('\n', "; "));
     }
 
-    /// Adds the content of a file, or that it is missing.
+    /// Adds a file's content hash, or `missing`.
     pub(crate) fn file(&mut self, name: &str, path: &Path) -> Result<()> {
         let hash = match fs::read(path) {
             Ok(content) => format!("{:032x}", fnv1a(&content)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => "missing".to_owned(),
             Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+                return Err(error).with_context(|| format!("failed to read {}", path.display()));
             }
         };
         self.0.insert(name.to_owned(), hash);
@@ -33,7 +32,7 @@ impl Fingerprint {
 
     /// Adds every file below a directory, except hidden ones and `target`.
     pub(crate) fn tree(&mut self, name: &str, dir: &Path) -> Result<()> {
-        let entries = dir.read_dir().with_context(|| format!("cannot read {}", dir.display()))?;
+        let entries = dir.read_dir().with_context(|| format!("failed to read {}", dir.display()))?;
         for entry in entries {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().into_owned();
@@ -50,13 +49,13 @@ impl Fingerprint {
         Ok(())
     }
 
-    /// The same without these.
+    /// A copy without the named entries.
     pub(crate) fn without(&self, names: &[&str]) -> Self {
         let rest = self.0.iter().filter(|(name, _)| !names.contains(&name.as_str()));
         Self(rest.map(|(name, value)| (name.clone(), value.clone())).collect())
     }
 
-    /// The text kept beside the result.
+    /// Serialises to tab-separated lines.
     pub(crate) fn to_text(&self) -> String {
         self.0.iter().fold(String::new(), |mut text, (name, value)| {
             let _ = writeln!(text, "{name}\t{value}");
@@ -73,7 +72,7 @@ impl Fingerprint {
         Self(text.lines().map(split).collect())
     }
 
-    /// Why a build with `self` differs from one with `old`, in a few words; nothing if it does not.
+    /// A short description of the changes since `old`; `None` if there are none.
     pub(crate) fn difference(&self, old: &Self) -> Option<String> {
         let changed = |name: &&String| old.0.get(*name) != self.0.get(*name);
         let gone = old.0.keys().filter(|name| !self.0.contains_key(*name));

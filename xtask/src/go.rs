@@ -1,4 +1,4 @@
-//! The Go that compiles Kubernetes' own programs for the tests: found, or fetched.
+//! Finds or downloads the Go toolchain that builds Kubernetes for the tests.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -11,21 +11,21 @@ use anyhow::{Context, Result, bail};
 use crate::progress::Step;
 use crate::{child, paths};
 
-/// What is fetched. Any of the same minor version does; 1.27 reads JSON in another way, and a
-/// kube-apiserver of 1.36 built with it cannot show its API.
+/// The version to download; any installed patch release of it is accepted. Go 1.27 changes JSON decoding, which
+/// breaks API publishing in kube-apiserver 1.36.
 const VERSION: &str = "1.26.8";
 
-/// Any Go: one that does not fit can still fetch one that does.
+/// Finds Go of any version, which suffices to download the right one.
 pub(crate) fn any() -> Option<PathBuf> {
     let usual = PathBuf::from("/usr/local/go/bin/go");
     paths::find_program("go").or_else(|| usual.is_file().then_some(usual))
 }
 
-/// A Go that fits; it is fetched as a module where the one installed does not.
+/// Returns a compatible Go, downloading it as a module if necessary.
 pub(crate) fn ensure() -> Result<PathBuf> {
     let Some(go) = any() else {
         bail!(
-            "there is no Go; install one of any version (Debian: golang-go), it fetches {VERSION}"
+            "Go not found; install any version (Debian: golang-go), which will download {VERSION}"
         );
     };
     let version = child::output(command(&go).arg("version"))?;
@@ -35,14 +35,14 @@ pub(crate) fn ensure() -> Result<PathBuf> {
     fetch(&go, version.trim())
 }
 
-/// `go`, with nothing that would have it become another one or look for a repository.
+/// A `go` command with toolchain switching and VCS stamping disabled.
 pub(crate) fn command(go: &Path) -> Command {
     let mut command = Command::new(go);
     command.env("GOTOOLCHAIN", "local").env("GOFLAGS", "-buildvcs=false").env_remove("GOROOT");
     command
 }
 
-/// `go version go1.26.8 linux/amd64`
+/// Whether output such as `go version go1.26.8 linux/amd64` has the required minor version.
 fn fits(version: &str) -> bool {
     let minor = |version: &str| version.splitn(3, '.').take(2).collect::<Vec<_>>().join(".");
     let found = version.split_whitespace().find_map(|word| word.strip_prefix("go1."));
@@ -54,16 +54,16 @@ fn fetch(go: &Path, old: &str) -> Result<PathBuf> {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => {
-            bail!("{old} cannot build the tests' API server, and there is no other for {other}")
+            bail!("{old} cannot build the test API server, and no download is available for {other}")
         }
     };
     let module = format!("golang.org/toolchain@v0.0.1-go{VERSION}.linux-{arch}");
-    let step = Step::start(&format!("fetching Go {VERSION}"), &format!("here is {old}"));
+    let step = Step::start(&format!("fetching Go {VERSION}"), &format!("found {old}"));
     let mut download = command(go);
     download.args(["mod", "download", "-json", &module]).current_dir("/");
     download.env("GOFLAGS", "-modcacherw").env("GO111MODULE", "on");
     let answer = child::output(&mut download).with_context(|| {
-        format!("Go {VERSION} cannot be fetched; install it from https://go.dev/dl")
+        format!("failed to download Go {VERSION}; install it from https://go.dev/dl")
     })?;
     let directory = answer.lines().find_map(|line| line.trim().strip_prefix("\"Dir\": \""));
     let directory = directory.and_then(|rest| rest.split('"').next()).context("no directory")?;
@@ -75,11 +75,11 @@ fn fetch(go: &Path, old: &str) -> Result<PathBuf> {
     Ok(go)
 }
 
-/// A module has neither programs that may be run nor modules inside; what Go does about that when it
-/// fetches itself.
+/// Restores execute permissions and nested `go.mod` files, which module archives cannot hold. Go does the same for
+/// its own toolchain downloads.
 fn unpacked(directory: &Path) -> Result<()> {
     let entries = fs::read_dir(directory)
-        .with_context(|| format!("cannot read {}", directory.display()))?
+        .with_context(|| format!("failed to read {}", directory.display()))?
         .collect::<Result<Vec<_>, _>>()?;
     for entry in entries {
         let path = entry.path();

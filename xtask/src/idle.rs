@@ -1,12 +1,12 @@
-//! How much of the machine has nothing to do.
+//! Measures idle CPU time and available memory.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-/// Over how long it is judged.
+/// Sampling interval.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// Looks at the machine's processors now and then.
+/// Samples CPU idle time from `/proc/stat`.
 #[derive(Debug)]
 pub(crate) struct Idle {
     at: Instant,
@@ -21,13 +21,12 @@ struct Times {
 }
 
 impl Idle {
-    /// From now on.
     pub(crate) fn watch() -> Self {
         Self { at: Instant::now(), times: Times::read(), share: 1.0 }
     }
 
-    /// Which share of their time the processors had nothing to do lately: 0 to 1.
-    #[expect(clippy::cast_precision_loss, reason = "a share")]
+    /// The idle fraction of CPU time in the last interval, from 0 to 1.
+    #[expect(clippy::cast_precision_loss, reason = "an approximate ratio")]
     pub(crate) fn share(&mut self) -> f64 {
         if self.at.elapsed() >= WINDOW {
             let now = Times::read();
@@ -47,23 +46,23 @@ impl Times {
         Self::parse(&all, niceness(&own) > 0).unwrap_or_default()
     }
 
-    /// `cpu  user nice system idle iowait irq softirq steal guest guest_nice`. What makes way for others is
-    /// as good as idle, unless that is all of us.
-    fn parse(text: &str, makes_way: bool) -> Option<Self> {
+    /// Parses `cpu user nice system idle iowait irq softirq steal guest guest_nice`. Nice time counts as idle, unless
+    /// this process is niced too.
+    fn parse(text: &str, is_niced: bool) -> Option<Self> {
         let numbers = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
         let numbers: Vec<u64> = numbers.map_while(|word| word.parse().ok()).take(8).collect();
-        let nice = if makes_way { 0 } else { *numbers.get(1)? };
+        let nice = if is_niced { 0 } else { *numbers.get(1)? };
         Some(Self { idle: nice + numbers.get(3)? + numbers.get(4)?, all: numbers.iter().sum() })
     }
 }
 
-/// How far a process makes way for others, by its line in /proc.
+/// The nice value in a `/proc/PID/stat` line.
 fn niceness(stat: &str) -> i32 {
     let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace());
     fields.and_then(|mut it| it.nth(16)?.parse().ok()).unwrap_or_default()
 }
 
-/// How much memory programs could still get, in bytes.
+/// `MemAvailable` in bytes.
 pub(crate) fn free_memory() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));

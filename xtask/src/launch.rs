@@ -1,4 +1,4 @@
-//! What `demo` and `bench` share: both build the agent and become a program of the tests crate.
+//! Builds the agent and executes the `demo` or `bench` binary.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -10,9 +10,9 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{build_ebpf, child, paths, privilege};
 
-/// Builds the kernel programs, the agent and the program `name`, which needs `needs` besides. Then becomes that
-/// program, which gets signals and returns exit codes itself.
-pub(crate) fn become_program(
+/// Installs `needs`, builds the agent and the binary `name`, then replaces this process with it, so that signals and
+/// the exit code need no relaying.
+pub(crate) fn build_and_exec(
     (name, profile): (&str, Profile),
     needs: &[Need],
     toolchain: ToolchainArgs,
@@ -21,15 +21,16 @@ pub(crate) fn become_program(
 ) -> Result<()> {
     let needs = [&[Need::Lab], needs].concat();
     setup::ensure(&needs, toolchain)?;
-    // What comes with the source is the agent's alone.
+    // Only the agent's object is checked in; the benchmark's must be compiled.
     if needs.contains(&Need::Linker) {
         build_ebpf::ensure(toolchain)?;
     } else {
-        build_ebpf::ensure_agents(toolchain)?;
+        build_ebpf::ensure_agent_object(toolchain)?;
     }
     let objects = paths::bpf_objects();
-    let why = "it makes the lab and runs the agents in it";
-    // With one selection the two share their dependencies. A measured agent has to be the one that users get.
+    let why = "creates the lab and runs the agents";
+    // A common selection shares compiled dependencies, but a benchmarked agent must have exactly the release
+    // features.
     let both = ["--package", "kube-vip", "--package", name];
     let (of_agent, of_program) =
         if profile == Profile::Release { both.split_at(2) } else { (&both[..], &both[..]) };
@@ -44,7 +45,7 @@ pub(crate) fn become_program(
         arguments.join(" ")
     );
     privilege::require_lab(
-        &format!("running the {name} (all before it is done)"),
+        &format!("running the {name} (the build is complete)"),
         &format!("Run:\n{}", privilege::with_sudo(by_hand.trim_end())),
     )?;
     let mut command = child::foreign(&program);
@@ -54,5 +55,5 @@ pub(crate) fn become_program(
         .env("KUBE_VIP_BIN", &agent)
         .env("KUBE_VIP_BPF_DIR", &objects)
         .envs(variables.iter().map(|(name, value)| (name, value)));
-    Err(command.exec()).with_context(|| format!("cannot start {}", program.display()))
+    Err(command.exec()).with_context(|| format!("failed to start {}", program.display()))
 }

@@ -1,4 +1,4 @@
-//! bpf-linker: found, or built with cargo.
+//! Finds bpf-linker, or installs it with cargo.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -15,26 +15,25 @@ pub(crate) const VERSION: &str = "0.13.0";
 /// The LLVM versions this bpf-linker can be built with.
 const LLVM_MAJORS: std::ops::RangeInclusive<u32> = 21..=23;
 
-/// Names another bpf-linker.
+/// Environment variable that overrides the path of bpf-linker.
 const LINKER_VARIABLE: &str = "KUBE_VIP_BPF_LINKER";
 
-/// A bpf-linker that runs.
+/// A working bpf-linker.
 #[derive(Clone, Debug)]
 pub(crate) struct Linker {
     pub(crate) path: PathBuf,
     pub(crate) version: String,
 }
 
-/// Looks for a bpf-linker that runs and is new enough: what the environment names, then `PATH`,
-/// then where cargo installs.
+/// Finds a working, recent bpf-linker in `KUBE_VIP_BPF_LINKER`, `PATH` or cargo's install directories.
 pub(crate) fn find() -> Result<Option<Linker>> {
     if let Some(named) = env::var_os(LINKER_VARIABLE).filter(|value| !value.is_empty()) {
         let named = PathBuf::from(named);
         return match working(&named) {
             Some(linker) => Ok(Some(linker)),
             None => bail!(
-                "{LINKER_VARIABLE}={} is not a bpf-linker {VERSION} or newer that runs here; name \
-                 one that does, or unset the variable",
+                "invalid {LINKER_VARIABLE}={}: expected a working bpf-linker {VERSION} or \
+                 newer; correct or unset the variable",
                 named.display()
             ),
         };
@@ -55,7 +54,7 @@ fn install_dirs() -> Vec<PathBuf> {
         .collect()
 }
 
-/// It must be run to know: its LLVM may have been removed.
+/// Runs the linker to check it, since its LLVM library may have been removed.
 fn working(path: &Path) -> Option<Linker> {
     let output = child::output(child::foreign(path).arg("--version")).ok()?;
     let version = output.trim().strip_prefix("bpf-linker ")?.to_owned();
@@ -68,7 +67,7 @@ fn accepted(version: &str) -> bool {
     numbers(version) >= numbers(VERSION)
 }
 
-/// Where the LLVM to build bpf-linker with is looked for.
+/// The LLVM installation to build bpf-linker against.
 pub(crate) fn llvm_prefix(major: u32) -> PathBuf {
     env::var_os("LLVM_PREFIX").map_or_else(|| format!("/usr/lib/llvm-{major}").into(), Into::into)
 }
@@ -89,13 +88,13 @@ pub(crate) fn llvm_major(toolchain: &Toolchain) -> Result<u32> {
     }
 }
 
-/// Builds and installs it. The development files of LLVM must be there.
+/// Builds and installs bpf-linker. Requires the LLVM development files.
 pub(crate) fn install(toolchain: &Toolchain) -> Result<Linker> {
     let major = llvm_major(toolchain)?;
     let prefix = llvm_prefix(major);
     let step = Step::start(
         &format!("building bpf-linker {VERSION} with cargo, about a minute"),
-        "it links the kernel programs; no package brings it",
+        "links the eBPF programs; not available as a package",
     );
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = child::foreign(Path::new(&cargo));

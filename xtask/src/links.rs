@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::paths;
 
-/// How a reference outside Markdown begins. It is relative to the repository's root.
+/// Prefixes of page references in non-Markdown files, relative to the repository root.
 const PAGES: [&str; 4] = ["docs/", "manifests/", "README.md", "CHANGELOG.md"];
 
 /// Fails with a list of all broken links. External URLs are not fetched.
@@ -23,7 +23,7 @@ fn broken(root: &Path) -> Result<Vec<String>> {
     let mut broken = Vec::new();
     // The tests in this file have broken references on purpose.
     for file in files(root)?.iter().filter(|file| !file.ends_with("xtask/src/links.rs")) {
-        let bytes = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+        let bytes = fs::read(file).with_context(|| format!("failed to read {}", file.display()))?;
         let Ok(text) = String::from_utf8(bytes) else { continue };
         let (base, targets) = if is_markdown(file) {
             (file.parent().unwrap_or(root), links(&text))
@@ -50,13 +50,13 @@ fn problem(path: &Path, anchor: &str) -> Result<Option<&'static str>> {
         return Ok(None);
     }
     let page =
-        fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     Ok((!anchors(&page).contains(anchor)).then_some("no such heading"))
 }
 
 /// All regular files, sorted, without build output and Git's data.
 fn files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let context = || format!("cannot list {}", directory.display());
+    let context = || format!("failed to list {}", directory.display());
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).with_context(context)? {
         let entry = entry.with_context(context)?;

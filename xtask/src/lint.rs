@@ -1,4 +1,4 @@
-//! `cargo xtask lint`: what a reviewer should not have to say.
+//! `cargo xtask lint`: checks formatting, lints, links and licences.
 
 use std::env;
 use std::fs;
@@ -13,13 +13,11 @@ use crate::setup::{self, Need, Tools};
 use crate::toolchain::{Kind, ToolchainArgs};
 use crate::{build, build_ebpf, child, links, lint_tables, paths};
 
-/// Checks form, lints and licences of both workspaces; warnings are errors
+/// Check formatting, lints and licences of both workspaces; warnings are errors
 ///
-/// Runs, for the user-space workspace and for the eBPF workspace: rustfmt, and clippy with warnings
-/// denied (for the programs with the clippy of the compiler that builds them, for their own
-/// target). Then checks links, compares the lint tables of both, and runs cargo-deny (licences, banned and
-/// duplicate crates, sources) if it is installed. Known vulnerabilities are looked up only with
-/// --advisories, because that needs the network.
+/// Runs rustfmt and clippy on the user-space and eBPF workspaces, the latter with the eBPF toolchain. Also checks
+/// links, compares the two lint tables, and runs cargo-deny (licences, banned and duplicate crates, sources) if it is
+/// installed. Vulnerabilities are checked only with --advisories, which needs network access.
 ///
 /// All checks run even if one fails; the exit code is 0 only if none did. Needs no root,
 /// except to install the clippy package of a distribution's compiler.
@@ -31,7 +29,7 @@ use crate::{build, build_ebpf, child, links, lint_tables, paths};
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Format instead of complaining about the format
+    /// Apply rustfmt instead of only checking
     #[arg(long)]
     fix: bool,
     /// Fetch the database of known vulnerabilities and check all dependencies against it
@@ -39,7 +37,7 @@ pub(crate) struct Args {
     advisories: bool,
 }
 
-/// A check says `ok`, or why it checked nothing.
+/// A check's name, description and function. The function returns the status to print.
 type Check<'a> = (&'a str, &'a str, Box<dyn Fn() -> Result<&'static str> + 'a>);
 
 const OK: &str = "ok";
@@ -53,11 +51,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             "in Markdown files, and from the source into them",
             Box::new(|| links::check().map(|()| OK)),
         ),
-        ("lint tables", "both workspaces must have the same", Box::new(tables)),
+        ("lint tables", "must match in both workspaces", Box::new(tables)),
         ("rustfmt", "user space", Box::new(|| format(args.fix, "Cargo.toml"))),
-        ("rustfmt", "kernel programs", Box::new(|| format(args.fix, "kube-vip-ebpf/Cargo.toml"))),
+        ("rustfmt", "eBPF programs", Box::new(|| format(args.fix, "kube-vip-ebpf/Cargo.toml"))),
         ("clippy", "user space, all targets", Box::new(clippy)),
-        ("clippy", "kernel programs", Box::new(|| bpf_clippy(&tools))),
+        ("clippy", "eBPF programs", Box::new(|| bpf_clippy(&tools))),
         ("cargo-deny", "licences, bans, sources", Box::new(|| deny(args.advisories))),
     ];
     let mut failed = Vec::new();
@@ -77,10 +75,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Starts all checks beside the tests.
+/// Starts `cargo xtask lint` in the background.
 pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
     setup::ensure(&[Need::Toolchain, Need::BpfClippy], toolchain)?;
-    let mut lint = Command::new(env::args_os().next().context("this program has no name")?);
+    let mut lint = Command::new(env::args_os().next().context("argv[0] is missing")?);
     lint.arg("lint");
     if let Some(kind) = toolchain.toolchain.and_then(|kind| kind.to_possible_value()) {
         lint.args(["--toolchain", kind.get_name()]);
@@ -88,9 +86,9 @@ pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
     Background::start("lint", &lint, LOWEST)
 }
 
-/// Shows their output, and says whether all passed.
+/// Waits for the background lint, prints its output and returns whether it passed.
 pub(crate) fn finish(lint: Background) -> Result<bool> {
-    let step = Step::start("linting", "it has run beside the tests; its output follows");
+    let step = Step::start("linting", "ran in the background; output follows");
     let (status, output) = lint.finish()?;
     let passed = status.success();
     eprint!("{output}");
@@ -101,7 +99,7 @@ pub(crate) fn finish(lint: Background) -> Result<bool> {
 fn tables() -> Result<&'static str> {
     let read = |name: &str| {
         let path = paths::root().join(name);
-        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+        fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
     };
     let differences =
         lint_tables::differences(&read("Cargo.toml")?, &read("kube-vip-ebpf/Cargo.toml")?);
@@ -131,27 +129,27 @@ fn clippy() -> Result<&'static str> {
 fn bpf_clippy(tools: &Tools) -> Result<&'static str> {
     let toolchain = tools.toolchain()?;
     let mut cargo = build_ebpf::bpf_cargo(tools, "clippy")?;
-    // cargo-clippy and its driver must be of the compiler that made core's metadata.
+    // cargo-clippy and its driver must match the compiler that built `core`.
     cargo.env("CARGO", &toolchain.cargo);
     let bin = toolchain.rustc.with_file_name("");
     let path = env::var_os("PATH").unwrap_or_default();
     let path = env::join_paths(std::iter::once(bin).chain(env::split_paths(&path)))?;
     cargo.env("PATH", path).args(["--release", "--lib", "--bins", "--", "-D", "warnings"]);
     if toolchain.kind == Kind::Nightly {
-        note("with a nightly: newer lints than the compiler of the packages has");
+        note("using nightly, which may have newer lints than the packaged compiler");
     }
-    child::stream(&mut cargo, "cargo clippy for the kernel programs").map(|()| OK)
+    child::stream(&mut cargo, "cargo clippy for the eBPF programs").map(|()| OK)
 }
 
 fn deny(advisories: bool) -> Result<&'static str> {
     if !advisories {
         note(
-            "advisories are not looked up: no package registry has their database; --advisories fetches it",
+            "skipping advisories, which need network access; enable them with --advisories",
         );
     }
     let there = paths::find_program("cargo-deny").is_some();
     if !there {
-        note("cargo-deny is not installed: nobody looked at licences and bans of dependencies.");
+        note("cargo-deny is not installed; dependency licences and bans were not checked.");
         note("To install it (takes some minutes): cargo install --locked cargo-deny");
         return Ok("NOT CHECKED");
     }

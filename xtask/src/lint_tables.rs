@@ -1,9 +1,9 @@
-//! The lint tables of the two workspaces, which must be one.
+//! Checks that both workspaces have the same lint tables.
 
 use std::collections::BTreeMap;
 
-/// Says how the lint tables of the user-space workspace (`[workspace.lints.*]`) and of the eBPF
-/// package (`[lints.*]`) differ; nothing if they do not.
+/// Lists the differences between `[workspace.lints.*]` in the user-space manifest and `[lints.*]` in the eBPF
+/// manifest.
 pub(crate) fn differences(user_space: &str, kernel: &str) -> Vec<String> {
     let user_space = lints(user_space, "workspace.lints");
     let kernel = lints(kernel, "lints");

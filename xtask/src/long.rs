@@ -1,9 +1,8 @@
-//! The tests that a run of everything has only with `--long`.
+//! The slow tests that a default run skips unless `--long` is given.
 
-/// Where they are listed.
 pub(crate) const LIST: &str = "tests/long.txt";
 
-/// Their whole names.
+/// The full names of the long tests.
 pub(crate) fn tests() -> impl Iterator<Item = &'static str> {
     let lines = include_str!("../../tests/long.txt").lines().map(str::trim);
     lines.filter(|line| !line.is_empty() && !line.starts_with('#'))

@@ -1,23 +1,23 @@
-//! Has the kernel programs look things up in maps by one function, wherever not every packet passes.
+//! Patches the eBPF object so that slow-path map lookups share one call site, which shortens load time.
 //!
-//! `kube-vip-ebpf/src/helpers.rs` says why. Rust's compiler would have to be told at each place.
+//! See `look_up` in `kube-vip-ebpf/src/helpers.rs` for the reason. Doing this in the source would mean choosing the
+//! variant at every lookup.
 
 use std::ops::Range;
 
 use anyhow::{Context, Result, ensure};
 use object::{File, Object as _, ObjectSection as _, ObjectSymbol as _, SymbolKind};
 
-/// That function.
+/// Part of the mangled name of the shared lookup function.
 const LOOK_UP: &str = "helpers7look_up";
 
-/// What names of functions begin with that are no stages: what every packet passes, and what stages call. These
-/// are where the stack is deepest, and keep their look-ups.
-const INNER: char = '_';
+/// Prefix of mangled names: the fast path and the functions that stages call. They are not patched, because their
+/// call chains already use the most stack.
+const MANGLED_PREFIX: char = '_';
 
-/// Stages that every packet of some connections passes, for IPv4 and IPv6: through a tunnel, or translated. They
-/// keep their look-ups too. With those that a new connection passes, and those that answer questions about a VIP, the
-/// kernel would look at the programs for another twentieth of a second.
-const BUSY: [&str; 4] = ["decapsulate", "nat", "nat_reply", "tunnel"];
+/// Stages that every tunnelled or NAT packet passes; their lookups stay inlined. Also exempting the new-flow, ARP and
+/// ND stages would add 50 ms of load time.
+const FAST_PATH_STAGES: [&str; 4] = ["decapsulate", "nat", "nat_reply", "tunnel"];
 
 /// Bytes of an instruction (RFC 9669 §3).
 const INSTRUCTION: usize = 8;
@@ -28,31 +28,28 @@ const HELPER: [u8; INSTRUCTION] = [0x85, 0, 0, 0, 1, 0, 0, 0];
 /// `exit`.
 const EXIT: [u8; INSTRUCTION] = [0x95, 0, 0, 0, 0, 0, 0, 0];
 
-/// The first half of an instruction of two.
+/// Opcode of `lddw`, which occupies two instruction slots.
 const WIDE: u8 = 0x18;
 
-/// Changes the calls in an object.
-///
-/// # Errors
-/// The object is not what the compiler makes of the sources.
+/// Redirects slow-path calls of `bpf_map_lookup_elem` to the shared function.
 pub(crate) fn share(object: &mut [u8]) -> Result<()> {
-    let (start, functions) = functions(object).context("reading the kernel programs")?;
+    let (start, functions) = functions(object).context("reading the eBPF programs")?;
     let found = functions.iter().find(|(name, _)| name.contains(LOOK_UP));
-    let (_, look_up) = found.context("the kernel programs have no function `look_up`")?;
+    let (_, look_up) = found.context("the eBPF programs have no function `look_up`")?;
     let text = &mut object[start..];
     ensure!(
         text[look_up.clone()] == [HELPER, EXIT].concat(),
-        "`look_up` does something else than to call the kernel"
+        "`look_up` must contain only the helper call"
     );
-    for stage in BUSY {
-        let is_there = functions.iter().any(|(name, _)| of_both(name) == stage);
+    for stage in FAST_PATH_STAGES {
+        let is_there = functions.iter().any(|(name, _)| stage_name(name) == stage);
         ensure!(
             is_there,
-            "the kernel programs have no stage `{stage}`, which is to keep its look-ups"
+            "fast-path stage `{stage}` not found in the eBPF object"
         );
     }
     for (name, function) in &functions {
-        if name.starts_with(INNER) || BUSY.contains(&of_both(name)) {
+        if name.starts_with(MANGLED_PREFIX) || FAST_PATH_STAGES.contains(&stage_name(name)) {
             continue;
         }
         let mut at = function.start;
@@ -60,7 +57,7 @@ pub(crate) fn share(object: &mut [u8]) -> Result<()> {
             let instruction = &mut text[at..at + INSTRUCTION];
             if instruction == HELPER {
                 let distance = (look_up.start as i64 - at as i64) / INSTRUCTION as i64 - 1;
-                // A call of a function, so many instructions from the next one (RFC 9669 §4.3.3).
+                // A BPF-to-BPF call, relative to the next instruction (RFC 9669 §4.3.3).
                 instruction[1] = 0x10;
                 instruction[4..].copy_from_slice(&i32::try_from(distance)?.to_le_bytes());
             }
@@ -70,15 +67,15 @@ pub(crate) fn share(object: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// What a stage is called for both hooks and IP versions.
-fn of_both(name: &str) -> &str {
+/// Strips the hook prefix and IP version suffix from a stage symbol.
+fn stage_name(name: &str) -> &str {
     name.trim_start_matches("tc_").trim_end_matches(['4', '6'])
 }
 
-/// A function's name, and where it is in its section.
+/// A function's name and byte range in its section.
 type Function = (String, Range<usize>);
 
-/// Where the section of functions begins, and each function in there.
+/// The file offset of `.text`, and its functions.
 fn functions(object: &[u8]) -> Result<(usize, Vec<Function>)> {
     let file = File::parse(object)?;
     let text = file.section_by_name(".text").context("no section .text")?;

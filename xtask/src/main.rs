@@ -1,4 +1,4 @@
-//! `cargo xtask`: what a developer types.
+//! `cargo xtask`: build, test and release automation.
 
 mod background;
 mod bench;
@@ -46,7 +46,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Builds, tests and shows kube-vip. Each command has a --help that teaches.
+/// Build, test, benchmark and package kube-vip
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask", max_term_width = 100)]
 struct Cli {

@@ -1,4 +1,4 @@
-//! `cargo xtask mutants`: whether the differential test finds what is broken on purpose.
+//! `cargo xtask mutants`: mutation testing of the differential test.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,14 +11,13 @@ use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 use crate::{build, build_ebpf, privilege};
 
-/// Where the mutations are.
+/// Directory of the mutation patches.
 pub(crate) const MUTATIONS: &str = "tests/model/mutations";
 
-/// Breaks the kernel programs on purpose and looks whether the model finds it
+/// Check that the differential test detects deliberate bugs in the eBPF programs
 ///
-/// Each file in tests/model/mutations/ names a line of the programs and what to put in its place.
-/// For each, a copy of the sources is changed, compiled, and compared with the reference model as
-/// `cargo xtask test` does. First the programs as they are, which must agree.
+/// Each file in tests/model/mutations/ replaces some source lines. Every mutation is applied to a copy of the source,
+/// compiled and compared with the reference model. The unmodified programs are checked first.
 ///
 /// The exit code is 0 only if every mutation was found. Loading programs needs root. Each mutation
 /// takes about a minute.
@@ -30,26 +29,26 @@ pub(crate) const MUTATIONS: &str = "tests/model/mutations";
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Most packets that are spent on one mutation
+    /// Maximum number of packets per mutation
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]
     packets: u64,
-    /// Only mutations with one of these in their name
+    /// Run only mutations whose name contains one of these strings
     names: Vec<String>,
 }
 
-/// What the differential test says of an object.
+/// The result of the differential test for one object.
 enum Found {
-    /// A difference, after so many packets.
+    /// A difference was found after this many packets.
     After(u64),
-    /// None.
+    /// No difference was found.
     Nothing,
-    /// It was never compared: it does not compile, or the verifier refuses it. What was said.
-    Unjudged(String),
+    /// The comparison did not run, because of a compile or verifier error. Holds the output.
+    Inconclusive(String),
 }
 
 pub(crate) fn run(args: &Args) -> Result<bool> {
     privilege::require_lab(
-        "comparing the kernel programs with the model",
+        "comparing the eBPF programs with the model",
         &format!("Run it with root:\n{}", privilege::with_sudo("cargo xtask mutants")),
     )?;
     let tools = setup::ensure(&[Need::Toolchain, Need::Linker], args.toolchain)?;
@@ -59,17 +58,17 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         args.names.is_empty() || args.names.iter().any(|name| mutation.name.contains(name))
     };
     let chosen: Vec<&Mutation> = all.iter().filter(named).collect();
-    ensure!(!chosen.is_empty(), "no mutation has a name like {:?}", args.names);
-    let step = Step::start("comparing", "the programs as they are must agree with the model");
+    ensure!(!chosen.is_empty(), "no mutation matches {:?}", args.names);
+    let step = Step::start("comparing", "the unmodified programs must match the model");
     match compare(&objects.dir, args.packets.min(100_000))? {
-        Found::Nothing => step.done("they do"),
+        Found::Nothing => step.done("no difference"),
         Found::After(packets) => {
-            bail!("the programs as they are differ from the model after {packets} packets")
+            bail!("the unmodified programs differ from the model after {packets} packets")
         }
-        Found::Unjudged(said) => bail!("the test ended without a comparison:\n{said}"),
+        Found::Inconclusive(output) => bail!("the test ended without a comparison:\n{output}"),
     }
 
-    let (mut missed, mut unjudged) = (0, Vec::new());
+    let (mut missed, mut inconclusive) = (0, Vec::new());
     let mut table = Vec::new();
     for mutation in chosen {
         let step = Step::start(&mutation.name, &mutation.what);
@@ -80,20 +79,20 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
                 missed += 1;
                 format!("NOT FOUND in {} packets", args.packets)
             }
-            Found::Unjudged(said) => {
-                unjudged.push(format!("{}: {said}", mutation.name));
-                "NOT JUDGED: no comparison".to_owned()
+            Found::Inconclusive(output) => {
+                inconclusive.push(format!("{}: {output}", mutation.name));
+                "INCONCLUSIVE: no comparison".to_owned()
             }
         };
         step.done(&result);
         table.push(format!("{:<24} {result:<32} {}", mutation.name, mutation.what));
     }
     table.iter().for_each(|line| println!("{line}"));
-    unjudged.iter().for_each(|said| println!("{said}"));
-    let unjudged = unjudged.len();
-    let found = table.len() - missed - unjudged;
-    println!("{found} found, {missed} not found, {unjudged} not judged");
-    Ok(missed + unjudged == 0)
+    inconclusive.iter().for_each(|output| println!("{output}"));
+    let inconclusive = inconclusive.len();
+    let found = table.len() - missed - inconclusive;
+    println!("{found} found, {missed} not found, {inconclusive} inconclusive");
+    Ok(missed + inconclusive == 0)
 }
 
 fn compare(objects: &Path, packets: u64) -> Result<Found> {
@@ -103,7 +102,7 @@ fn compare(objects: &Path, packets: u64) -> Result<Found> {
         .env("KUBE_VIP_BPF_DIR", objects)
         .env("KUBE_VIP_MODEL_PACKETS", packets.to_string())
         .env("KUBE_VIP_MODEL_SHRINK", "0");
-    let output = cargo.output().context("cannot start cargo test")?;
+    let output = cargo.output().context("failed to start cargo test")?;
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     if output.status.success() {
@@ -113,6 +112,6 @@ fn compare(objects: &Path, packets: u64) -> Result<Found> {
     let after = after.and_then(|text| text.split(", after ").nth(1)?.split(' ').next());
     match after.and_then(|number| number.parse().ok()) {
         Some(packets) => Ok(Found::After(packets)),
-        None => Ok(Found::Unjudged(text.into_owned())),
+        None => Ok(Found::Inconclusive(text.into_owned())),
     }
 }

@@ -1,4 +1,4 @@
-//! The sources with something broken in them on purpose.
+//! Builds patched copies of the source, for mutation, chaos and upgrade tests.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,7 +10,7 @@ use crate::fingerprint::Fingerprint;
 use crate::toolchain::{self, BPF_TARGET};
 use crate::{build_ebpf, child, paths, setup};
 
-/// A line and what to put in its place.
+/// A replacement of consecutive lines in one file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Mutation {
     pub(crate) name: String,
@@ -30,15 +30,15 @@ impl Mutation {
                 Some(("file", path)) => file = Some(PathBuf::from(path)),
                 Some(("-", line)) => old.push(line.trim().to_owned()),
                 Some(("+", line)) => new.push(line.to_owned()),
-                _ => bail!("{name}: `{line}` begins with none of `#`, `file`, `-`, `+`"),
+                _ => bail!("{name}: invalid line `{line}`: expected `#`, `file`, `-` or `+`"),
             }
         }
-        let file = file.with_context(|| format!("{name} names no file"))?;
-        ensure!(!old.is_empty(), "{name} takes no line away");
+        let file = file.with_context(|| format!("{name} has no `file` line"))?;
+        ensure!(!old.is_empty(), "{name} has no `-` line");
         Ok(Self { name: name.to_owned(), what: what.join(" "), file, old, new })
     }
 
-    /// Several in one text, each from its `file` on.
+    /// Parses several mutations, each starting at a `file` line.
     fn parse_all(name: &str, text: &str) -> Result<Vec<Self>> {
         let mut parts: Vec<Vec<&str>> = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -50,7 +50,7 @@ impl Mutation {
         parts.iter().map(|part| Self::parse(name, &part.join("\n"))).collect()
     }
 
-    /// The source with the lines exchanged, which must be there once.
+    /// Applies the replacement. The old lines must occur exactly once.
     fn apply(&self, source: &str) -> Result<String> {
         let lines: Vec<&str> = source.lines().collect();
         let is_here = |at: &usize| {
@@ -60,7 +60,7 @@ impl Mutation {
         let places: Vec<usize> = (0..lines.len()).filter(is_here).collect();
         let [at] = places[..] else {
             bail!(
-                "{}: `{}` is {} times in {}; the mutation must follow the source",
+                "{}: `{}` occurs {} times in {}; update the mutation to match the source",
                 self.name,
                 self.old.join(" "),
                 places.len(),
@@ -73,14 +73,14 @@ impl Mutation {
         Ok(all.join("\n") + "\n")
     }
 
-    /// Compiles the kernel programs with the mutation in them; the directory of the object.
+    /// Compiles the mutated eBPF programs and returns the object's directory.
     pub(crate) fn compile(&self, tools: &setup::Tools) -> Result<PathBuf> {
         let (root, tree) = (paths::root(), paths::target().join("mutants/tree"));
         let one = std::slice::from_ref(self);
         for dir in ["kube-vip-ebpf", "kube-vip-common"] {
             copy(&root.join(dir), &tree.join(dir), one, Path::new(dir))?;
         }
-        // What kube-vip-common inherits stands in the workspace's manifest.
+        // kube-vip-common inherits from the workspace manifest.
         let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
         let members = manifest.lines().filter(|line| !line.starts_with("members ="));
         let alone: Vec<&str> =
@@ -98,7 +98,7 @@ impl Mutation {
         Ok(objects)
     }
 
-    /// Builds the agent with the mutation in it, in a tree of its own; its path.
+    /// Builds the mutated agent in a separate tree and returns its path.
     pub(crate) fn build_agent(&self, tools: &setup::Tools) -> Result<PathBuf> {
         let tree = paths::target().join("sabotage/tree");
         copy_workspace(&tree, std::slice::from_ref(self))?;
@@ -119,10 +119,11 @@ impl Mutation {
     }
 }
 
-/// The agent with all the changes that a file names, and kernel programs that have them too; its path. It is
-/// built where the usual one is, so that only the packages that differ are compiled again (the file gives them
-/// another version), and only if anything that goes into it has changed. The usual one has to be built after
-/// it.
+/// Builds the agent and eBPF programs with all patches in `file`, unless they are up to date, and returns the agent's
+/// path.
+///
+/// It shares the normal target directory, so only the packages whose version the patch changes are recompiled. The
+/// normal agent is overwritten and must be rebuilt afterwards.
 pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf> {
     let name = Path::new(file).file_stem().unwrap_or_default().to_string_lossy();
     let place = paths::target().join("variants").join(&*name);
@@ -142,7 +143,7 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
     let build = place.join("bpf-build");
     let mut cargo = build_ebpf::bpf_cargo_in(tools, "build", &tree.join(programs), &build)?;
     cargo.args(["--release", "--bin", "kube-vip-ebpf"]);
-    child::hidden(&mut cargo, &format!("compiling the kernel programs with {name}"), "variant")?;
+    child::hidden(&mut cargo, &format!("compiling the eBPF programs with {name}"), "variant")?;
     let object = place.join("kube-vip-ebpf.o");
     write(&object, &fs::read(build.join(BPF_TARGET).join("release/kube-vip-ebpf"))?)?;
 
@@ -162,7 +163,7 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
     Ok(program)
 }
 
-/// The directories that the agent is compiled from, without its kernel programs.
+/// The directories that the agent is compiled from, without its eBPF programs.
 const SOURCES: [&str; 11] = [
     "kube-vip",
     "kube-vip-base",
@@ -177,7 +178,7 @@ const SOURCES: [&str; 11] = [
     "manifests",
 ];
 
-/// All that goes into such an agent.
+/// The fingerprint of a variant's inputs.
 fn variant_inputs(tools: &setup::Tools, file: &str) -> Result<Fingerprint> {
     let mut inputs = Fingerprint::default();
     inputs.value("rustc", &toolchain::version()?);
@@ -193,7 +194,7 @@ fn variant_inputs(tools: &setup::Tools, file: &str) -> Result<Fingerprint> {
     Ok(inputs)
 }
 
-/// Copies what the agent is built from.
+/// Copies the user-space workspace and applies `changes`.
 fn copy_workspace(tree: &Path, changes: &[Mutation]) -> Result<()> {
     let root = paths::root();
     for part in ["Cargo.toml", "Cargo.lock", "clippy.toml", ".cargo"] {
@@ -206,27 +207,27 @@ fn copy_workspace(tree: &Path, changes: &[Mutation]) -> Result<()> {
     }
     SOURCES
         .iter()
-        .chain(&["tests", "xtask", "fuzz"])
+        .chain(&["bench", "demo", "fuzz", "tests", "xtask"])
         .try_for_each(|dir| copy(&root.join(dir), &tree.join(dir), changes, Path::new(dir)))
 }
 
-/// All in a directory, by name.
+/// Reads all mutations in a directory, sorted by name.
 pub(crate) fn all(dir: &str) -> Result<Vec<Mutation>> {
     let dir = paths::root().join(dir);
     let mut all = Vec::new();
-    for entry in fs::read_dir(&dir).with_context(|| format!("cannot read {}", dir.display()))? {
+    for entry in fs::read_dir(&dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let path = entry?.path();
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
         let text =
-            fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
         all.push(Mutation::parse(&name, &text)?);
     }
     all.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(all)
 }
 
-/// Copies a directory, with the mutations applied; files that stay the same keep their times. An earlier
-/// copy's that the original has no more go.
+/// Mirrors a directory with the mutations applied. Unchanged files keep their modification times, and stale files are
+/// removed.
 fn copy(from: &Path, to: &Path, mutations: &[Mutation], name: &Path) -> Result<()> {
     for old in fs::read_dir(to).into_iter().flatten() {
         let old = old?;
@@ -234,9 +235,9 @@ fn copy(from: &Path, to: &Path, mutations: &[Mutation], name: &Path) -> Result<(
             continue;
         }
         let remove = if old.file_type()?.is_dir() { fs::remove_dir_all } else { fs::remove_file };
-        remove(&old.path()).with_context(|| format!("cannot remove {}", old.path().display()))?;
+        remove(&old.path()).with_context(|| format!("failed to remove {}", old.path().display()))?;
     }
-    for entry in fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
+    for entry in fs::read_dir(from).with_context(|| format!("failed to read {}", from.display()))? {
         let entry = entry?;
         let (path, target) = (entry.path(), to.join(entry.file_name()));
         let name = name.join(entry.file_name());
@@ -250,7 +251,7 @@ fn copy(from: &Path, to: &Path, mutations: &[Mutation], name: &Path) -> Result<(
             let source = own.try_fold(source, |source, mutation| mutation.apply(&source))?;
             write(&target, source.as_bytes())?;
         } else {
-            // With its time: what cargo has made of the original is taken for what is made of it.
+            // Preserve the modification time, so that cargo reuses the original's artefacts.
             write(&target, &fs::read(&path)?)?;
             let times = fs::FileTimes::new().set_modified(fs::metadata(&path)?.modified()?);
             fs::File::options().write(true).open(&target)?.set_times(times)?;
@@ -264,9 +265,9 @@ fn write(path: &Path, content: &[u8]) -> Result<()> {
         return Ok(());
     }
     if let Some(dir) = path.parent() {
-        fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
-    fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))
+    fs::write(path, content).with_context(|| format!("failed to write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The distribution's packages, on systems with apt.
+//! Installs distribution packages with apt.
 
 use std::process::Command;
 use std::thread;
@@ -9,7 +9,7 @@ use anyhow::{Result, bail};
 use crate::progress::{Step, note};
 use crate::{child, paths, privilege};
 
-/// A program the work needs and the Debian package that brings it.
+/// A required program and the Debian package that provides it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Program {
     pub(crate) name: &'static str,
@@ -22,13 +22,13 @@ pub(crate) fn can_install() -> bool {
     paths::find_program("apt-get").is_some()
 }
 
-/// Installs packages, or stops with the command to run where that needs somebody else.
+/// Installs packages. Without apt or root, fails with instructions.
 pub(crate) fn install(packages: &[String], why: &str) -> Result<()> {
     let list = packages.join(" ");
     if !can_install() {
         bail!(
-            "missing, and no apt-get to install it with; install what your distribution calls \
-             these Debian packages, then run this again:\n  {list}"
+            "apt-get not found; install your distribution's equivalents of these Debian \
+             packages, then retry:\n  {list}"
         );
     }
     if !privilege::is_root() {
@@ -41,7 +41,7 @@ pub(crate) fn install(packages: &[String], why: &str) -> Result<()> {
     let step = Step::start("refreshing apt's package lists", "packages are missing");
     match retried(&mut || apt(&["update"]), "apt-get update", "apt-update") {
         Ok(()) => step.done("refreshed"),
-        // Old lists may do; if they do not, apt's own message follows.
+        // Stale lists may suffice; otherwise the install reports the error.
         Err(error) => step.done(&format!("not refreshed: {error:#}")),
     }
     let step = Step::start(&format!("installing {list}"), "with apt-get");
@@ -63,12 +63,12 @@ fn apt(arguments: &[&str]) -> Command {
     command
 }
 
-/// Package servers fail now and then; trying again usually helps.
+/// Runs a command with two retries, for transient mirror failures.
 fn retried(command: &mut dyn FnMut() -> Command, what: &str, log: &str) -> Result<()> {
     for pause in [5, 20] {
         match child::hidden(&mut command(), what, log) {
             Ok(_) => return Ok(()),
-            Err(error) => note(&format!("{error:#}; again in {pause} s")),
+            Err(error) => note(&format!("{error:#}; retrying in {pause} s")),
         }
         thread::sleep(Duration::from_secs(pause));
     }

@@ -1,5 +1,4 @@
-//! Where things are in the repository. Always the workspace's own `target/`, whatever
-//! `CARGO_TARGET_DIR` says: the README and the tests name these paths.
+//! Repository paths. `CARGO_TARGET_DIR` is ignored, because the README and the tests refer to `target/`.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ pub(crate) fn target() -> PathBuf {
     root().join("target")
 }
 
-/// Where the compiled kernel programs are left.
+/// Output directory of the eBPF objects.
 pub(crate) fn bpf_objects() -> PathBuf {
     target().join("bpf")
 }
@@ -37,8 +36,7 @@ pub(crate) fn shown(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
-/// The file called `program` in a directory of `PATH` or in the directories of system programs,
-/// which are not in every user's `PATH`.
+/// Finds a program in `PATH` or the sbin directories, which not every user's `PATH` includes.
 pub(crate) fn find_program(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)

@@ -1,4 +1,4 @@
-//! Who we are, and what to say to somebody who is not root.
+//! Checks for root and capabilities.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,17 +8,15 @@ use anyhow::{Result, bail};
 const CAP_NET_ADMIN: u32 = 12;
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// Whether we run as root.
 pub(crate) fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)
 }
 
-/// Stops, naming the step and what to run instead, unless we may make network namespaces and load
-/// kernel programs.
+/// Fails with the remedy `instead` unless this process can create network namespaces and load eBPF programs.
 pub(crate) fn require_lab(step: &str, instead: &str) -> Result<()> {
     if !is_root() {
         bail!(
-            "{step} needs root: it makes network namespaces and loads kernel programs.\n{instead}"
+            "{step} needs root to create network namespaces and load eBPF programs.\n{instead}"
         );
     }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -33,7 +31,7 @@ pub(crate) fn require_lab(step: &str, instead: &str) -> Result<()> {
     Ok(())
 }
 
-/// `command` with root, where cargo and rustup still find what is in the developer's home.
+/// A sudo command line that preserves `HOME` and `PATH` for cargo and rustup.
 pub(crate) fn with_sudo(command: &str) -> String {
     format!("  sudo env \"HOME=$HOME\" \"PATH=$PATH\" {command}")
 }
@@ -55,6 +53,6 @@ mod tests {
         let status = "CapPrm:\t000001ffffffffff\nCapEff:\t0000000000001000\n";
         assert!(has_capability(status, CAP_NET_ADMIN));
         assert!(!has_capability(status, CAP_SYS_ADMIN));
-        assert!(has_capability("", CAP_SYS_ADMIN), "unknown is for the kernel to refuse");
+        assert!(has_capability("", CAP_SYS_ADMIN), "unknown capabilities are left to the kernel to check");
     }
 }

@@ -1,7 +1,7 @@
-//! The test programs, as cargo would run them.
+//! Discovers the test binaries and how cargo would invoke them.
 //!
-//! Cargo knows which there are, and in which directory and with which variables each is run. It is told that
-//! xtask runs them (`target.*.runner`), which only notes what it was told.
+//! xtask registers itself as cargo's `target.*.runner`, and records each binary's arguments, directory and
+//! environment instead of running it.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -15,10 +15,10 @@ use anyhow::{Context, Result};
 
 use crate::paths;
 
-/// Names the directory of the notes.
+/// Environment variable for the directory of recorded invocations.
 const NOTES: &str = "KUBE_VIP_TEST_PROGRAMS";
 
-/// What cargo says before it runs one.
+/// Prefix of the line that cargo prints before each test binary.
 const HEADING: &str = "Running ";
 
 /// How cargo would run a test program.
@@ -30,7 +30,7 @@ pub(crate) struct Program {
     variables: Vec<(OsString, OsString)>,
 }
 
-/// Notes how a test program would be run (cargo calls this)
+/// Record the invocation of a test binary (called by cargo)
 #[derive(Debug, clap::Args)]
 pub(crate) struct NoteArgs {
     /// The program, and its arguments
@@ -38,15 +38,15 @@ pub(crate) struct NoteArgs {
     line: Vec<OsString>,
 }
 
-/// In the place of the test program.
+/// The runner entry point: records an invocation.
 pub(crate) fn note(args: NoteArgs) -> Result<bool> {
     let mut line = args.line.into_iter();
-    let path = PathBuf::from(line.next().context("cargo names no program")?);
+    let path = PathBuf::from(line.next().context("missing test binary argument")?);
     let arguments: Vec<OsString> = line.collect();
     let is_cargos = path.parent().and_then(Path::file_name) == Some(OsStr::new("deps"));
     let notes = env::var_os(NOTES).filter(|_| is_cargos);
     let Some(notes) = notes else {
-        // An example in the documentation, gone when rustdoc has ended.
+        // A doctest: run it now, because rustdoc deletes the binary.
         return Err(Command::new(&path).args(arguments).exec())
             .with_context(|| format!("running {}", path.display()));
     };
@@ -58,24 +58,24 @@ pub(crate) fn note(args: NoteArgs) -> Result<bool> {
     Ok(true)
 }
 
-/// Where `cargo test` notes its programs instead of running them.
+/// The directory of recorded invocations.
 #[derive(Debug)]
 pub(crate) struct Notes(PathBuf);
 
 impl Notes {
-    /// Has it do so; to be called before it is given arguments for the programs.
+    /// Configures `cargo` to record invocations. Call this before adding test arguments.
     pub(crate) fn ask(cargo: &mut Command) -> Result<Self> {
         let notes = paths::target().join("xtask/programs");
         let _ = fs::remove_dir_all(&notes);
-        fs::create_dir_all(&notes).with_context(|| format!("making {}", notes.display()))?;
-        let this = env::current_exe().context("where is this program?")?;
+        fs::create_dir_all(&notes).with_context(|| format!("creating {}", notes.display()))?;
+        let this = env::current_exe().context("failed to locate the xtask binary")?;
         let runner = [this.display().to_string(), "note-test-program".to_owned()];
         cargo.arg("--config").arg(format!("target.'cfg(all())'.runner = {runner:?}"));
         cargo.env(NOTES, &notes);
         Ok(Self(notes))
     }
 
-    /// The programs, in cargo's order, once it has ended.
+    /// Reads the invocations in order, after cargo has exited.
     pub(crate) fn read(&self) -> Result<Vec<Program>> {
         let entries = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path()));
         let mut paths = entries.collect::<Result<Vec<_>>>()?;
@@ -84,12 +84,12 @@ impl Notes {
     }
 }
 
-/// Whether cargo says with this line that it runs a test program, which is not true then.
+/// Whether this is cargo's "Running" line, which is misleading while invocations are only recorded.
 pub(crate) fn is_heading(line: &str) -> bool {
     without_colours(line).trim_start().starts_with(HEADING)
 }
 
-/// Cargo has some on a terminal.
+/// Strips ANSI colour codes.
 fn without_colours(line: &str) -> String {
     let mut parts = line.split("\x1b[");
     let first = parts.next().unwrap_or_default().to_owned();
@@ -97,30 +97,30 @@ fn without_colours(line: &str) -> String {
 }
 
 impl Program {
-    /// The name of its file, which no other one has.
+    /// The binary's unique file name.
     pub(crate) fn file(&self) -> String {
         self.path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
     }
 
-    /// The name of cargo's target: the file's without the hash.
+    /// The cargo target name: the file name without its hash.
     pub(crate) fn name(&self) -> String {
         let file = self.file();
         file.rsplit_once('-').map_or(file.as_str(), |(name, _)| name).to_owned()
     }
 
-    /// The same with more arguments.
+    /// A copy with additional arguments.
     pub(crate) fn with(&self, arguments: &[&str]) -> Self {
         let mut program = self.clone();
         program.arguments.extend(arguments.iter().map(OsString::from));
         program
     }
 
-    /// These count instead of any of the same names.
+    /// Adds or overrides environment variables.
     pub(crate) fn add_variables(&mut self, variables: &[(&str, OsString)]) {
         self.variables.extend(variables.iter().map(|(name, value)| (name.into(), value.clone())));
     }
 
-    /// The program with its arguments, in its place and surroundings.
+    /// A command with the recorded directory and environment.
     pub(crate) fn command(&self, arguments: &[OsString]) -> Command {
         let mut command = Command::new(&self.path);
         command.args(arguments).current_dir(&self.directory);
@@ -128,7 +128,7 @@ impl Program {
         command
     }
 
-    /// Texts that end with a zero byte, and a number where many follow.
+    /// Serialises to NUL-terminated strings: path, directory, argument count, arguments and environment.
     fn to_bytes(&self) -> Vec<u8> {
         let count = OsString::from(self.arguments.len().to_string());
         let variables = self.variables.iter().flat_map(|(name, value)| [name, value]);
@@ -140,9 +140,9 @@ impl Program {
 
     fn from_bytes(bytes: &[u8]) -> Result<Self> {
         let mut parts = bytes.split(|byte| *byte == 0).map(|it| OsString::from_vec(it.to_vec()));
-        let mut next = || parts.next().context("a note of a test program ends early");
+        let mut next = || parts.next().context("truncated test invocation record");
         let (path, directory) = (next()?.into(), next()?.into());
-        let count = next()?.to_string_lossy().parse::<usize>().context("no number")?;
+        let count = next()?.to_string_lossy().parse::<usize>().context("invalid argument count")?;
         let arguments = (0..count).map(|_| next()).collect::<Result<_>>()?;
         let mut variables = Vec::new();
         while let (Some(name), Some(value)) = (parts.next(), parts.next()) {
@@ -154,7 +154,7 @@ impl Program {
 
 #[cfg(test)]
 impl Program {
-    /// One of that name, without arguments.
+    /// A dummy invocation without arguments.
     pub(crate) fn named(name: &str) -> Self {
         let path = format!("deps/{name}-0123").into();
         Self { path, directory: PathBuf::new(), arguments: Vec::new(), variables: Vec::new() }

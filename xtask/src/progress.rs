@@ -1,8 +1,8 @@
-//! What the developer sees of a long step: what, why, how long.
+//! Progress messages for long steps.
 
 use std::time::Instant;
 
-/// A step under way; say [`Step::done`] at its end.
+/// A running step; finish it with [`Step::done`].
 pub(crate) struct Step {
     started: Instant,
 }
@@ -14,18 +14,18 @@ impl Step {
         Self { started: Instant::now() }
     }
 
-    /// Closes the step with what came of it and the time it took.
+    /// Prints the result and elapsed time.
     pub(crate) fn done(self, result: &str) {
         eprintln!("    {result}, {:.1} s", self.started.elapsed().as_secs_f64());
     }
 }
 
-/// One line about something that took no time.
+/// Prints an indented informational line.
 pub(crate) fn note(line: &str) {
     eprintln!("    {line}");
 }
 
-/// A size for people: `812 B`, `14.2 KiB`, `8.1 MiB`.
+/// Formats a size, such as `812 B`, `14.2 KiB` or `8.1 MiB`.
 #[expect(clippy::cast_precision_loss, reason = "shown with one decimal")]
 pub(crate) fn size(bytes: u64) -> String {
     match bytes {

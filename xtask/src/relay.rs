@@ -1,4 +1,4 @@
-//! The output of test programs on its way to the terminal, and the sum of their results.
+//! Relays test output to the terminal and totals the results.
 
 use std::io::{IsTerminal, Read, Write};
 use std::process::{Command, ExitStatus, Stdio};
@@ -11,12 +11,12 @@ use anyhow::{Context, Result};
 use crate::programs;
 use crate::runner::Outcome;
 
-/// What has been tested.
+/// Test counts of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) passed: u32,
     pub(crate) failed: u32,
-    /// For lack of root.
+    /// Tests skipped because they need root.
     pub(crate) skipped: u32,
 }
 
@@ -27,7 +27,7 @@ impl Summary {
         self.failed += outcomes.len() as u32 - passed;
     }
 
-    /// Adds what a `test result:` line says.
+    /// Adds the counts from a line of libtest output.
     pub(crate) fn line(&mut self, line: &str) {
         self.skipped += u32::from(line.trim_end().ends_with(", needs root"));
         let Some(result) = line.trim().strip_prefix("test result:") else { return };
@@ -45,22 +45,21 @@ impl Summary {
 
 /// Runs the tests, passing their output on and adding up their results.
 ///
-/// Standard output and standard error are one stream, or cargo's headings land in the middle of
-/// the test runner's lines. A process that a test left behind holds the stream open; it must not
-/// hold us.
+/// Standard output and error share one pipe to keep their order. A leaked process may hold the pipe open, so this
+/// does not wait for EOF after the command has exited.
 pub(crate) fn run_relayed(
     mut command: Command,
     summary: &mut Summary,
     shown: Shown,
 ) -> Result<ExitStatus> {
-    let (mut output, input) = std::io::pipe().context("cannot make a pipe")?;
+    let (mut output, input) = std::io::pipe().context("failed to create a pipe")?;
     if std::io::stdout().is_terminal() {
         command.env("CARGO_TERM_COLOR", "always");
     }
     command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
     let name = command.get_program().to_string_lossy().into_owned();
-    let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-    // The command holds the pipe's other end; only the tests may.
+    let mut child = command.spawn().with_context(|| format!("failed to start {name}"))?;
+    // Close this process's copies of the write end.
     drop(command);
     let (sender, pieces) = mpsc::channel();
     thread::spawn(move || {
@@ -87,16 +86,16 @@ pub(crate) fn run_relayed(
     Ok(child.wait()?)
 }
 
-/// What is shown of output.
+/// Which output to relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
-    /// All, as it comes and not by lines: a test's name is there before its result.
+    /// Everything, unbuffered, so that a test's name appears before its result.
     All,
-    /// All lines but those with which cargo says that it runs a program.
+    /// All lines except cargo's "Running" headings.
     ButHeadings,
 }
 
-/// Output on its way through.
+/// Splits relayed output into lines.
 #[derive(Debug)]
 struct Relay {
     shown: Shown,
@@ -106,7 +105,7 @@ struct Relay {
 impl Relay {
     fn piece(&mut self, piece: &[u8], to: &mut impl Write, summary: &mut Summary) -> Result<()> {
         let mut show = |bytes: &[u8]| {
-            to.write_all(bytes).and_then(|()| to.flush()).context("cannot write the tests' output")
+            to.write_all(bytes).and_then(|()| to.flush()).context("failed to write the tests' output")
         };
         if self.shown == Shown::All {
             show(piece)?;

@@ -1,43 +1,42 @@
-//! Lab tests that have failed are run once more, each by itself.
+//! Decides which failed lab tests to retry in isolation.
 //!
-//! They measure time on real hosts, links and processes, and a machine with other work to do can make one
-//! of a thousand late. What fails twice has failed. Two owners of one address are never a matter of time:
-//! for those there is no second try.
+//! Lab tests depend on timing, so a loaded machine can cause rare failures. Each gets one retry. A split-brain
+//! failure is never a timing problem and is not retried.
 
 use crate::runner::Outcome;
 
-/// More than this are no accident. On a slow machine with cold caches one in twenty-five is late.
-const MOST: usize = 16;
+/// With more failures than this, none is retried. On a slow machine with cold caches, about 4% of the tests time out.
+const MAX_RETRIED_TESTS: usize = 16;
 
-/// What a test says that has seen two owners.
-const NEVER: [&str; 2] = ["two owners", "two hosts answered"];
+/// Output that identifies a split-brain failure.
+const SPLIT_BRAIN_MARKERS: [&str; 2] = ["two owners", "two hosts answered"];
 
-/// The tests that are worth a second try: none where the whole has failed anyway.
-pub(crate) fn worth_another(outcomes: &[Outcome]) -> Vec<&Outcome> {
+/// The tests to retry; empty if the run has failed regardless.
+pub(crate) fn candidates(outcomes: &[Outcome]) -> Vec<&Outcome> {
     let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| !outcome.passed).collect();
-    let is_final = |outcome: &&Outcome| NEVER.iter().any(|it| outcome.said.contains(it));
-    let lost = failed.len() > MOST || failed.iter().any(is_final);
+    let is_final = |outcome: &&Outcome| SPLIT_BRAIN_MARKERS.iter().any(|it| outcome.log_text.contains(it));
+    let lost = failed.len() > MAX_RETRIED_TESTS || failed.iter().any(is_final);
     if lost { Vec::new() } else { failed }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{MOST, Outcome, worth_another};
+    use super::{MAX_RETRIED_TESTS, Outcome, candidates};
 
-    fn count(said: &[&str]) -> usize {
+    fn count(log_text: &[&str]) -> usize {
         let mut passed = Outcome::failed("two owners were looked for");
         passed.passed = true;
-        let failed = said.iter().map(|said| Outcome::failed(said));
+        let failed = log_text.iter().map(|log_text| Outcome::failed(log_text));
         let outcomes: Vec<_> = failed.chain([passed]).collect();
-        worth_another(&outcomes).len()
+        candidates(&outcomes).len()
     }
 
     #[test]
     fn a_few_are_tried_again() {
         assert_eq!(count(&[]), 0);
         assert_eq!(count(&["late"; 1]), 1);
-        assert_eq!(count(&["late"; MOST]), MOST);
-        assert_eq!(count(&["late"; MOST + 1]), 0);
+        assert_eq!(count(&["late"; MAX_RETRIED_TESTS]), MAX_RETRIED_TESTS);
+        assert_eq!(count(&["late"; MAX_RETRIED_TESTS + 1]), 0);
     }
 
     #[test]

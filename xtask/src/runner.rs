@@ -1,4 +1,4 @@
-//! Tests that mostly wait: each in a process of its own, as many at once as the machine has time for.
+//! Runs lab tests in separate processes, adapting the concurrency to idle CPU time and free memory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,53 +15,50 @@ use crate::idle::{Idle, free_memory};
 use crate::programs::Program;
 use crate::{child, paths};
 
-/// So many run whatever else the machine does.
-const AT_LEAST: usize = 2;
+/// Concurrency regardless of load.
+const MIN_CONCURRENCY: usize = 2;
 
-/// And no more than that for each processor: most of them begin at once with what needs it most.
-const EACH_PROCESSOR: usize = 4;
+/// Maximum tests per CPU. Most tests are busiest at startup.
+const MAX_PER_CPU: usize = 4;
 
-/// Each failure takes one place away, down to this: a machine that has made one test late makes others late too.
-const EACH_SLOW_PROCESSOR: usize = 2;
+/// Each failure lowers the limit by one test, down to this many per CPU, since it suggests overload.
+const MAX_PER_SLOW_CPU: usize = 2;
 
-/// Another one begins while this share of the processors' time is free. What waits for a deadline of some
-/// milliseconds has to be served at once.
-const FREE: f64 = 0.25;
+/// Idle CPU fraction required to start another test. Millisecond deadlines need spare CPU time.
+const MIN_IDLE: f64 = 0.25;
 
-/// And while there is so much memory: three API servers take less.
-const MEMORY: u64 = 3 << 30;
+/// Free memory required to start another test; enough for three API servers.
+const MIN_FREE_MEMORY: u64 = 3 << 30;
 
-/// A test that has just begun does not show yet.
-const APART: Duration = Duration::from_millis(400);
+/// Delay between starts, because a new test's load takes time to show.
+const START_INTERVAL: Duration = Duration::from_millis(400);
 
-/// A test's clients and servers keep the time, and count as much as its agents.
+/// Nice value of tests. Their clients and servers measure time, so they need the same priority as the agents.
 pub(crate) const NICE: i8 = -10;
 
-/// Between two looks at those that run.
-const MOMENT: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How the tests of a program are to be run, by the arguments of libtest.
+/// The supported libtest arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Wanted {
-    /// What chooses among them.
+struct LibtestArgs {
+    /// Arguments that select tests.
     choice: Vec<OsString>,
-    /// For each of them.
+    /// Arguments passed to every test process.
     each: Vec<OsString>,
     at_once: Option<usize>,
-    /// Passed ones show their output too.
+    /// Also print the output of passing tests.
     shows_all: bool,
 }
 
-/// What holds for all tests of a run.
+/// Options for all tests of a run.
 #[derive(Clone, Copy, Debug)]
-struct Manner {
-    /// Passed ones show their output too.
+struct RunOptions {
+    /// Also print the output of passing tests.
     shows_all: bool,
-    /// What takes longer is ended.
-    longest: Duration,
+    /// Tests that run longer are killed.
+    timeout: Duration,
 }
 
-/// A test of a program.
 #[derive(Clone, Debug)]
 struct Test<'a> {
     name: String,
@@ -69,14 +66,13 @@ struct Test<'a> {
     each: Vec<OsString>,
 }
 
-/// What came of one test.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     pub(crate) test: String,
     pub(crate) passed: bool,
-    pub(crate) said: String,
+    pub(crate) log_text: String,
     took: Duration,
-    /// What it and all that it started needed of the processors.
+    /// CPU time of the test and its children.
     busy: Duration,
 }
 
@@ -87,81 +83,81 @@ struct Running {
     log: PathBuf,
 }
 
-/// Whether a program's tests can be run one by one with these arguments; if not, it is run as it is.
+/// Whether this runner supports the binary's arguments. Otherwise libtest runs it directly.
 pub(crate) fn takes(program: &Program) -> bool {
-    Wanted::parse(&program.arguments).is_some()
+    LibtestArgs::parse(&program.arguments).is_some()
 }
 
-/// Runs all tests of these programs, the longest first, and ends those that take longer than `longest`. Of those
-/// whose names begin as one in `few` does, only so many run at once, after the others and beside nothing else.
+/// Runs all tests, slowest first, and kills those that exceed `timeout`. Tests that match a prefix in `limits` run
+/// last, separately, with that concurrency limit.
 pub(crate) fn run(
     programs: &[&Program],
-    few: &[(&str, usize)],
-    longest: Duration,
+    limits: &[(&str, usize)],
+    timeout: Duration,
 ) -> Result<Vec<Outcome>> {
     let (mut tests, mut shows_all, mut at_once) = (Vec::new(), false, None);
     for program in programs {
-        let wanted = Wanted::parse(&program.arguments).context("arguments not understood")?;
+        let wanted = LibtestArgs::parse(&program.arguments).context("unsupported test arguments")?;
         let test = |name| Test { name, program, each: wanted.each.clone() };
         tests.extend(list(program, &wanted)?.into_iter().map(test));
         (shows_all, at_once) = (wanted.shows_all, wanted.at_once);
     }
-    // New ones may take long.
+    // Tests without a recorded duration go first.
     let times = times();
     tests.sort_by_key(|test| Reverse(times.get(&test.name).copied().unwrap_or(u64::MAX)));
-    let most = |test: &Test<'_>| {
-        few.iter().find(|(name, _)| test.name.starts_with(name)).map_or(usize::MAX, |few| few.1)
+    let limit = |test: &Test<'_>| {
+        limits.iter().find(|(name, _)| test.name.starts_with(name)).map_or(usize::MAX, |limits| limits.1)
     };
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    tests.into_iter().for_each(|test| groups.entry(Reverse(most(&test))).or_default().push(test));
+    tests.into_iter().for_each(|test| groups.entry(Reverse(limit(&test))).or_default().push(test));
     let mut outcomes = Vec::new();
-    let manner = Manner { shows_all, longest };
-    for (Reverse(most), group) in groups {
-        let at_once = match most {
+    let options = RunOptions { shows_all, timeout };
+    for (Reverse(limit), group) in groups {
+        let at_once = match limit {
             usize::MAX => at_once,
-            most => Some(at_once.map_or(most, |count: usize| count.min(most))),
+            limit => Some(at_once.map_or(limit, |count: usize| count.min(limit))),
         };
-        run_group(&group, at_once, manner, &mut outcomes)?;
+        run_group(&group, at_once, options, &mut outcomes)?;
     }
-    note(&outcomes)?;
+    save_times(&outcomes)?;
     Ok(outcomes)
 }
 
-/// Runs one of them by itself.
-pub(crate) fn run_alone(programs: &[&Program], test: &str, longest: Duration) -> Result<Outcome> {
+/// Runs one test in isolation.
+pub(crate) fn run_alone(programs: &[&Program], test: &str, timeout: Duration) -> Result<Outcome> {
     for program in programs {
         let choice = vec![test.into(), "--exact".into()];
-        // Some are left out unless they are asked for, as this one is.
+        // The test may be marked `#[ignore]`.
         let each = vec!["--include-ignored".into()];
-        let wanted = Wanted { choice, each: each.clone(), ..Wanted::default() };
+        let wanted = LibtestArgs { choice, each: each.clone(), ..LibtestArgs::default() };
         if !list(program, &wanted)?.is_empty() {
             let test = Test { name: test.to_owned(), program, each };
             let mut outcomes = Vec::new();
-            run_group(&[test], Some(1), Manner { shows_all: false, longest }, &mut outcomes)?;
-            return outcomes.pop().context("it came to nothing");
+            run_group(&[test], Some(1), RunOptions { shows_all: false, timeout }, &mut outcomes)?;
+            return outcomes.pop().context("the test produced no result");
         }
     }
     bail!("there is no test {test}")
 }
 
-/// Runs tests in this order: so many at once, or as many as there is time for.
+/// Runs tests in order, with fixed concurrency or, for `None`, adaptively.
 fn run_group(
     tests: &[Test<'_>],
     at_once: Option<usize>,
-    manner: Manner,
+    options: RunOptions,
     outcomes: &mut Vec<Outcome>,
 ) -> Result<()> {
     let processors = thread::available_parallelism().map_or(1, usize::from);
-    let mut most = EACH_PROCESSOR * processors;
+    let mut limit = MAX_PER_CPU * processors;
     let (mut waiting, mut running) = (tests.iter(), Vec::<Running>::new());
     let (mut idle, mut begun) = (Idle::watch(), Instant::now());
     loop {
         let has_room = match at_once {
             Some(count) => running.len() < count,
-            None if running.len() < AT_LEAST => true,
+            None if running.len() < MIN_CONCURRENCY => true,
             None => {
-                let is_free = idle.share() >= FREE && free_memory() >= MEMORY;
-                running.len() < most && begun.elapsed() >= APART && is_free
+                let is_free = idle.share() >= MIN_IDLE && free_memory() >= MIN_FREE_MEMORY;
+                running.len() < limit && begun.elapsed() >= START_INTERVAL && is_free
             }
         };
         if has_room && let Some(test) = waiting.next() {
@@ -169,15 +165,15 @@ fn run_group(
             begun = Instant::now();
         }
         for mut test in std::mem::take(&mut running) {
-            let Some(outcome) = test.outcome(manner.longest)? else {
+            let Some(outcome) = test.outcome(options.timeout)? else {
                 running.push(test);
                 continue;
             };
-            if !outcome.passed || manner.shows_all {
-                println!("---- {} ----\n{}----", outcome.test, outcome.said);
+            if !outcome.passed || options.shows_all {
+                println!("---- {} ----\n{}----", outcome.test, outcome.log_text);
             }
             if !outcome.passed {
-                most = (most - 1).max(EACH_SLOW_PROCESSOR * processors);
+                limit = (limit - 1).max(MAX_PER_SLOW_CPU * processors);
             }
             println!("{outcome}");
             outcomes.push(outcome);
@@ -185,12 +181,12 @@ fn run_group(
         if running.is_empty() && waiting.len() == 0 {
             return Ok(());
         }
-        thread::sleep(MOMENT);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// What libtest would run, and nothing that is ignored.
-fn list(program: &Program, wanted: &Wanted) -> Result<Vec<String>> {
+/// Lists the selected tests, excluding ignored ones unless requested.
+fn list(program: &Program, wanted: &LibtestArgs) -> Result<Vec<String>> {
     let ask = |more: &[&str]| -> Result<Vec<String>> {
         let mut arguments = wanted.choice.clone();
         arguments.extend(["--list", "--format", "terse"].iter().chain(more).map(OsString::from));
@@ -209,8 +205,8 @@ fn list(program: &Program, wanted: &Wanted) -> Result<Vec<String>> {
     Ok(tests)
 }
 
-/// Leaves a table of what each test took, with what is known of others.
-fn note(outcomes: &[Outcome]) -> Result<()> {
+/// Merges the durations of `outcomes` into the timing table.
+fn save_times(outcomes: &[Outcome]) -> Result<()> {
     if outcomes.is_empty() {
         return Ok(());
     }
@@ -227,7 +223,7 @@ fn note(outcomes: &[Outcome]) -> Result<()> {
         .with_context(|| format!("writing {}", table().display()))
 }
 
-/// How many tenths of a second each test took the last time.
+/// Each test's last duration, in tenths of a second.
 fn times() -> BTreeMap<String, u64> {
     let text = fs::read_to_string(table()).unwrap_or_default();
     let line = |line: &str| {
@@ -238,17 +234,17 @@ fn times() -> BTreeMap<String, u64> {
     text.lines().filter_map(line).collect()
 }
 
-/// Seconds, seconds of the processors, test.
+/// Path of the timing table. Its columns are wall seconds, CPU seconds and test name.
 fn table() -> PathBuf {
     logs().join("times.tsv")
 }
 
-/// Where each test's output is kept.
+/// The directory of per-test logs.
 fn logs() -> PathBuf {
     paths::target().join("xtask/tests")
 }
 
-impl Wanted {
+impl LibtestArgs {
     fn parse(arguments: &[OsString]) -> Option<Self> {
         let mut wanted = Self::default();
         let mut arguments = arguments.iter();
@@ -281,7 +277,7 @@ impl Running {
     fn start(test: &Test<'_>) -> Result<Self> {
         let Test { name, program, each } = test;
         let log = logs().join(format!("{}.log", name.replace("::", ".")));
-        fs::create_dir_all(logs()).with_context(|| format!("making {}", logs().display()))?;
+        fs::create_dir_all(logs()).with_context(|| format!("creating {}", logs().display()))?;
         let file = File::create(&log).with_context(|| format!("writing {}", log.display()))?;
         let words = ["--exact", name, "--nocapture"].map(OsString::from);
         let command = program.command(&[&words, &each[..]].concat());
@@ -291,26 +287,26 @@ impl Running {
         Ok(Self { test: name.clone(), child, since: Instant::now(), log })
     }
 
-    /// What came of it, once it has ended.
-    fn outcome(&mut self, longest: Duration) -> Result<Option<Outcome>> {
+    /// The test's result, or `None` while it runs.
+    fn outcome(&mut self, timeout: Duration) -> Result<Option<Outcome>> {
         let took = self.since.elapsed();
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()));
         let (state, busy) = state(&stat.unwrap_or_default()).unwrap_or(('Z', Duration::ZERO));
-        // Once it has been waited for, nobody knows any more what it needed.
-        let hangs = took > longest;
+        // CPU time must be read before the zombie is reaped.
+        let hangs = took > timeout;
         if state != 'Z' && !hangs {
             return Ok(None);
         }
         if hangs {
-            self.child.kill().with_context(|| format!("ending {}", self.test))?;
+            self.child.kill().with_context(|| format!("killing {}", self.test))?;
         }
         let status = self.child.wait().with_context(|| format!("waiting for {}", self.test))?;
-        let mut said = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
+        let mut log_text = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
         if hangs {
-            said.push_str(&format!("it had not ended after {longest:?}, and was ended\n"));
+            log_text.push_str(&format!("killed after a timeout of {timeout:?}\n"));
         }
-        let passed = status.success() && has_passed(&said);
-        Ok(Some(Outcome { test: self.test.clone(), passed, said, took, busy }))
+        let passed = status.success() && has_passed(&log_text);
+        Ok(Some(Outcome { test: self.test.clone(), passed, log_text, took, busy }))
     }
 }
 
@@ -323,10 +319,10 @@ impl Drop for Running {
 
 #[cfg(test)]
 impl Outcome {
-    /// One that has failed, with these words.
-    pub(crate) fn failed(said: &str) -> Self {
-        let (test, said) = ("a::b".to_owned(), said.to_owned());
-        Self { test, passed: false, said, took: Duration::ZERO, busy: Duration::ZERO }
+    /// A failed outcome with this output.
+    pub(crate) fn failed(log_text: &str) -> Self {
+        let (test, log_text) = ("a::b".to_owned(), log_text.to_owned());
+        Self { test, passed: false, log_text, took: Duration::ZERO, busy: Duration::ZERO }
     }
 }
 
@@ -342,11 +338,11 @@ fn has_passed(output: &str) -> bool {
     output.contains("test result: ok. 1 passed") && !output.contains("FATAL: two owners")
 }
 
-/// Whether a process runs, and what it and those that it has waited for needed of the processors.
+/// Parses the process state and the CPU time, including reaped children, from `/proc/PID/stat`.
 fn state(stat: &str) -> Option<(char, Duration)> {
-    /// Of the clock that the kernel counts with for /proc, on every machine.
+    /// `USER_HZ`.
     const TICKS: u64 = 100;
-    // The name may hold anything.
+    // The command name may contain spaces and parentheses.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?.chars().next()?;
     let ticks: u64 = fields.skip(10).take(4).filter_map(|it| it.parse::<u64>().ok()).sum();
@@ -358,7 +354,7 @@ mod tests {
     use std::ffi::OsString;
     use std::time::Duration;
 
-    use super::{Wanted, has_passed, state};
+    use super::{LibtestArgs, has_passed, state};
 
     #[test]
     fn two_owners_fail_a_test_that_reports_success() {
@@ -376,7 +372,7 @@ mod tests {
     #[test]
     fn arguments_of_libtest_are_known_or_left_to_it() {
         let parse = |words: &str| {
-            Wanted::parse(&words.split_whitespace().map(OsString::from).collect::<Vec<_>>())
+            LibtestArgs::parse(&words.split_whitespace().map(OsString::from).collect::<Vec<_>>())
         };
         let wanted = parse("arp --skip nd --test-threads=4 --nocapture").unwrap();
         assert_eq!((wanted.at_once, wanted.shows_all), (Some(4), true));

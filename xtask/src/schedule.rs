@@ -1,4 +1,4 @@
-//! Which test program runs when, and beside which others.
+//! Orders the test binaries and decides which run concurrently.
 
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -12,32 +12,32 @@ use crate::relay::{Shown, Summary, run_relayed};
 use crate::runner::Outcome;
 use crate::{clusters, long, retry, runner};
 
-/// The program with the lab's tests.
+/// The binary with the lab tests.
 pub(crate) const LAB: &str = "suites";
 
-/// The one with virtual machines.
+/// The binary with the VM tests.
 const KERNELS: &str = "kernels";
 
-/// The one whose tests share a cluster that needs the whole machine.
+/// The binary whose tests share a cluster and need the whole machine.
 const CLUSTER: &str = "cluster";
 
 /// Programs whose tests mostly wait: several of them run at once.
-const WAITING: [&str; 3] = [LAB, "chaos", KERNELS];
+const CONCURRENT: [&str; 3] = [LAB, "chaos", KERNELS];
 
-/// Those of them that measure time or load the machine, by the beginning of their names, and how many may run
-/// at once.
-const FEW: [(&str, usize); 4] = [
+/// Concurrency limits for timing-sensitive or heavy tests, by name prefix.
+const CONCURRENCY_LIMITS: [(&str, usize); 4] = [
     ("kernels::", 2),
     ("balancing::floods::", 1),
     ("lifecycle::upgrade::", 1),
     (clusters::TESTS, 1),
 ];
 
-/// None of them takes as long. What hangs is ended.
-const LONGEST: Duration = Duration::from_secs(600);
+/// Timeout of each lab test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Programs that run beside the others, with a nice value: those that only compute and look at no clock make way.
-const BESIDE: [(&str, i8); 7] = [
+/// Binaries that run in the background, with their nice values. Those without timing requirements get the lowest
+/// priority.
+const BACKGROUND: [(&str, i8); 7] = [
     ("kube_vip", runner::NICE),
     ("differential", LOWEST),
     ("simulation", LOWEST),
@@ -47,34 +47,34 @@ const BESIDE: [(&str, i8); 7] = [
     ("loopback", 0),
 ];
 
-/// Tests in virtual machines that only compute. They make way for the lab, and come before the rest.
+/// CPU-bound VM tests, with a nice value between the lab's and the lowest.
 const VERIFIERS: (&str, i8) = ("kernels::verifier::", 10);
 
-/// The programs of a run.
+/// The test binaries of a run, by phase.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    /// From the beginning, each with its nice value.
+    /// Run in the background from the start, with these nice values.
     beside: Vec<(Program, i8)>,
-    /// One after another, before the lab.
+    /// Run sequentially before the lab tests.
     first: Vec<Program>,
-    /// Test by test.
+    /// Run with one process per test.
     lab: Vec<Program>,
-    /// While those run.
+    /// Run in the background during the lab tests.
     beside_lab: Vec<(Program, i8)>,
     last: Vec<Program>,
-    /// There are tests with clusters that do not run.
+    /// Whether any cluster tests are skipped.
     leaves_clusters: bool,
-    /// So many long tests do not run.
+    /// Number of skipped long tests.
     left_out: usize,
 }
 
 impl Schedule {
-    /// Nothing runs in the background unless all tests do.
+    /// Assigns binaries to phases. Only an unfiltered run uses the background.
     pub(crate) fn of(programs: Vec<Program>, is_everything: bool, all_clusters: bool) -> Self {
         let mut schedule = Self::default();
         for program in programs {
             let name = program.name();
-            let beside = BESIDE.iter().find(|(known, _)| is_everything && name == *known);
+            let beside = BACKGROUND.iter().find(|(known, _)| is_everything && name == *known);
             if let Some(&(_, nice)) = beside {
                 schedule.beside.push((program, nice));
             } else if name == CLUSTER && all_clusters {
@@ -87,7 +87,7 @@ impl Schedule {
                 let (tests, nice) = VERIFIERS;
                 schedule.beside_lab.push((program.with(&[tests, "--test-threads=1"]), nice));
                 schedule.lab.push(program.with(&["--skip", tests]));
-            } else if WAITING.contains(&name.as_str()) && runner::takes(&program) {
+            } else if CONCURRENT.contains(&name.as_str()) && runner::takes(&program) {
                 schedule.lab.push(program);
             } else {
                 schedule.first.push(program);
@@ -103,7 +103,7 @@ impl Schedule {
         self.left_out = long::tests().count();
     }
 
-    /// Runs them all; a test of the lab may take `soak` longer than usual.
+    /// Runs all phases. `soak` extends the timeout of lab tests.
     pub(crate) fn run(&self, soak: Duration, summary: &mut Summary) -> Result<()> {
         let mut beside = start(&self.beside)?;
         self.first.iter().try_for_each(|program| run_program(program, summary))?;
@@ -111,19 +111,19 @@ impl Schedule {
         if !self.lab.is_empty() {
             let step =
                 Step::start("testing the lab", "several at once; output in target/xtask/tests");
-            summary.add(&by_themselves(&self.lab.iter().collect::<Vec<_>>(), LONGEST + soak)?);
+            summary.add(&run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak)?);
             step.done("tested");
         }
         self.last.iter().try_for_each(|program| run_program(program, summary))?;
         beside.into_iter().try_for_each(|(program, run)| finish_program(program, run, summary))
     }
 
-    /// Says what has not run.
-    pub(crate) fn note_the_rest(&self) {
+    /// Reports the skipped tests.
+    pub(crate) fn report_skipped(&self) {
         if self.left_out > 0 {
             let (count, list) = (self.left_out, long::LIST);
             note(&format!(
-                "not run: the {count} tests in {list}; cargo xtask test --long has them"
+                "skipped the {count} tests in {list}; run them with cargo xtask test --long"
             ));
         }
         if self.leaves_clusters {
@@ -147,9 +147,9 @@ fn run_program(program: &Program, summary: &mut Summary) -> Result<()> {
     })
 }
 
-/// Waits for one that has run beside the others.
+/// Waits for a background binary and prints its output.
 fn finish_program(program: &Program, run: Background, summary: &mut Summary) -> Result<()> {
-    counted(program, "it has run beside the others; its output follows", summary, |summary| {
+    counted(program, "ran in the background; output follows", summary, |summary| {
         let (status, output) = run.finish()?;
         print!("{output}");
         output.lines().for_each(|line| summary.line(line));
@@ -157,7 +157,7 @@ fn finish_program(program: &Program, run: Background, summary: &mut Summary) -> 
     })
 }
 
-/// A program that ends badly without a failed test is a failure too.
+/// Runs a binary as a step. An unsuccessful exit without a failed test counts as one failure.
 fn counted(
     program: &Program,
     how: &str,
@@ -168,23 +168,23 @@ fn counted(
     let failed = summary.failed;
     let status = run(summary)?;
     if !status.success() && summary.failed == failed {
-        eprintln!("    it ended with {status} and no result; counted as one failure");
+        eprintln!("    no test result ({status}); counted as one failure");
         summary.failed += 1;
     }
     step.done("tested");
     Ok(())
 }
 
-/// Runs the tests of the lab, and a few that have failed once more.
-fn by_themselves(programs: &[&Program], longest: Duration) -> Result<Vec<Outcome>> {
-    let mut outcomes = runner::run(programs, &FEW, longest)?;
-    let again = retry::worth_another(&outcomes);
+/// Runs the lab tests and retries eligible failures once.
+fn run_with_retries(programs: &[&Program], timeout: Duration) -> Result<Vec<Outcome>> {
+    let mut outcomes = runner::run(programs, &CONCURRENCY_LIMITS, timeout)?;
+    let again = retry::candidates(&outcomes);
     let again: Vec<String> = again.iter().map(|outcome| outcome.test.clone()).collect();
     let mut late = Vec::new();
     for test in again {
-        let step = Step::start(&format!("{test} once more"), "it has failed");
-        let passed = runner::run_alone(programs, &test, longest)?.passed;
-        step.done(if passed { "passed by itself" } else { "failed again" });
+        let step = Step::start(&format!("retrying {test}"), "in isolation");
+        let passed = runner::run_alone(programs, &test, timeout)?.passed;
+        step.done(if passed { "passed on retry" } else { "failed again" });
         if passed {
             outcomes.iter_mut().filter(|it| it.test == test).for_each(|it| it.passed = true);
             late.push(test);

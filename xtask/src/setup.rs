@@ -1,4 +1,4 @@
-//! `cargo xtask setup`: finds what the other commands need, or installs it.
+//! `cargo xtask setup`: finds or installs the prerequisites of the other commands.
 
 use std::env::consts::ARCH;
 
@@ -10,10 +10,10 @@ use crate::progress::note;
 use crate::toolchain::{self, Choice, Kind, Toolchain, ToolchainArgs};
 use crate::{go, kubernetes, paths};
 
-/// Brings core for BPF, its cargo, and the inspection tool every developer wants beside them.
+/// Debian packages for rustc, cargo and a prebuilt BPF `core`.
 const PREBUILT_PACKAGES: &[&str] = &["rustc-web", "cargo-web", "libstd-rust-web-dev-bpf"];
 
-/// What the lab of the tests, the demo and the benchmark runs.
+/// Tools for the lab tests, demo and benchmarks.
 const LAB_PROGRAMS: &[Program] = &[
     Program { name: "ip", package: "iproute2", why: "makes the lab's hosts and links" },
     Program { name: "ethtool", package: "ethtool", why: "switches off offloads on lab links" },
@@ -23,35 +23,35 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "ipset", package: "ipset", why: "address sets of network plugins and IPVS" },
     Program { name: "ping", package: "iputils-ping", why: "echo requests to a VIP" },
     Program { name: "curl", package: "curl", why: "requests through the HTTP proxy" },
-    Program { name: "openssl", package: "openssl", why: "makes a certificate of version 1" },
+    Program { name: "openssl", package: "openssl", why: "creates X.509 v1 certificates" },
     Program { name: "sysctl", package: "procps", why: "kernel settings of lab hosts" },
     Program { name: "nsenter", package: "util-linux", why: "enters lab hosts" },
     Program { name: "unshare", package: "util-linux", why: "makes lab hosts" },
     Program { name: "bpftool", package: "bpftool", why: "shows programs and maps" },
-    Program { name: "systemctl", package: "systemd", why: "runs the unit as hosts do" },
+    Program { name: "systemctl", package: "systemd", why: "tests the systemd unit" },
 ];
 
-/// What runs other kernels in virtual machines.
+/// Tools for the VM tests.
 const MACHINE_PROGRAMS: &[Program] = &[
     Program {
         name: "qemu-system-x86_64",
         package: "qemu-system-x86",
         why: "runs other kernels in virtual machines",
     },
-    Program { name: "xz", package: "xz-utils", why: "unpacks their modules" },
-    Program { name: "strip", package: "binutils", why: "makes programs small for them" },
-    Program { name: "apparmor_parser", package: "apparmor", why: "confines programs in them" },
-    Program { name: "checkpolicy", package: "checkpolicy", why: "makes SELinux policies for them" },
+    Program { name: "xz", package: "xz-utils", why: "unpacks kernel modules" },
+    Program { name: "strip", package: "binutils", why: "shrinks binaries for VMs" },
+    Program { name: "apparmor_parser", package: "apparmor", why: "loads AppArmor profiles in VMs" },
+    Program { name: "checkpolicy", package: "checkpolicy", why: "compiles SELinux policies for VMs" },
 ];
 
-/// What runs virtual machines with ARM processors.
+/// Tools for ARM virtual machines.
 const ARM_PROGRAMS: &[Program] = &[Program {
     name: "qemu-system-aarch64",
     package: "qemu-system-arm",
     why: "runs programs for ARM in virtual machines",
 }];
 
-/// What Linux's build system needs besides a compiler.
+/// Kernel build tools, apart from the compiler.
 const KBUILD_PROGRAMS: &[Program] = &[
     Program { name: "make", package: "make", why: "compiles a kernel with pages of 64 KiB" },
     Program { name: "flex", package: "flex", why: "builds Kconfig's parser" },
@@ -59,40 +59,37 @@ const KBUILD_PROGRAMS: &[Program] = &[
     Program { name: "bc", package: "bc", why: "computes the kernel's time constants" },
 ];
 
-/// What compiles Kubernetes' own programs; it fetches a version of itself that fits.
+/// Builds the Kubernetes binaries. Any version can download the required one.
 const GO: Program =
     Program { name: "go", package: "golang-go", why: "compiles the API server of the tests" };
 
-/// What the benchmark compares with.
+/// Alternatives that the benchmark compares against.
 const PEER_PROGRAMS: &[Program] = &[Program {
     name: "keepalived",
     package: "keepalived",
     why: "the benchmark measures its failover too",
 }];
 
-/// What building bpf-linker needs besides LLVM.
+/// Build dependencies of bpf-linker, apart from LLVM.
 const BUILD_PROGRAMS: &[Program] = &[
     Program { name: "cc", package: "gcc", why: "builds bpf-linker" },
     Program { name: "c++", package: "g++", why: "builds bpf-linker against LLVM" },
 ];
 
-/// Finds or installs everything the other commands need
+/// Install the prerequisites of the other commands
 ///
-/// Looks for a compiler with core for the BPF target, bpf-linker, and the programs of the test lab
-/// (ip, ethtool, tcpdump, nft, ping, sysctl, nsenter, unshare, bpftool). What is there is left
-/// alone; what is missing is installed: packages with apt-get, which needs root, and bpf-linker
-/// with `cargo install`, which does not. Then fetches Kubernetes' own programs with micromamba, or
-/// compiles them with Go, unless `KUBEBUILDER_ASSETS` or PATH has them. The other commands call the
-/// part of this they need, so running it by hand is never necessary.
+/// Looks for a compiler with core for the BPF target, bpf-linker, and the lab tools (ip, ethtool, tcpdump, nft, ping,
+/// sysctl, nsenter, unshare, bpftool). Installs missing packages with apt-get, which needs root, and bpf-linker with
+/// `cargo install`. Then fetches the Kubernetes binaries with micromamba or builds them with Go, unless they are in
+/// `KUBEBUILDER_ASSETS` or PATH. The other commands install their own prerequisites, so running this is optional.
 ///
-/// The compiler is, in this order: what --toolchain asks for; a rustc that brings core for
-/// bpfel-unknown-none (/usr/bin/rustc, or the one named by `KUBE_VIP_BPF_RUSTC`); a nightly with
-/// rust-src; else Debian's packages are installed. bpf-linker is looked for in PATH, or named by
-/// `KUBE_VIP_BPF_LINKER`.
+/// Compilers are tried in this order: --toolchain; a rustc with core for bpfel-unknown-none (/usr/bin/rustc or
+/// `KUBE_VIP_BPF_RUSTC`); a nightly with rust-src; installing Debian's packages. bpf-linker is taken from
+/// `KUBE_VIP_BPF_LINKER` or PATH.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask setup                        install what is missing
-  cargo xtask setup --check                only say what is there and what is missing
+  cargo xtask setup --check                report without installing
   cargo xtask setup --toolchain nightly    no packages for the compiler: use nightly and rust-src")]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -102,30 +99,30 @@ pub(crate) struct Args {
     check: bool,
 }
 
-/// A part of the setup that a command asks for.
+/// A group of prerequisites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// A compiler for the kernel programs.
+    /// A compiler for the eBPF programs.
     Toolchain,
     /// bpf-linker.
     Linker,
-    /// The programs the lab runs.
+    /// The lab's networking tools.
     Lab,
-    /// What runs virtual machines.
+    /// QEMU and other tools for VM tests.
     Machines,
-    /// What runs those with ARM processors.
+    /// QEMU for ARM.
     Arm,
-    /// What compiles a kernel.
+    /// Kernel build tools.
     Kbuild,
-    /// Any Go.
+    /// Go of any version.
     Go,
-    /// What the benchmark compares with.
+    /// Alternatives that the benchmark compares against.
     Peer,
-    /// The clippy of the compiler for the kernel programs.
+    /// Clippy for the eBPF toolchain.
     BpfClippy,
 }
 
-/// What was found.
+/// The eBPF compiler and linker, if they were requested.
 #[derive(Debug, Default)]
 pub(crate) struct Tools {
     toolchain: Option<Toolchain>,
@@ -133,22 +130,20 @@ pub(crate) struct Tools {
 }
 
 impl Tools {
-    /// The compiler for the kernel programs.
     pub(crate) fn toolchain(&self) -> Result<&Toolchain> {
         self.toolchain.as_ref().context("setup was not asked for the BPF toolchain")
     }
 
-    /// bpf-linker.
     pub(crate) fn linker(&self) -> Result<&Linker> {
         self.linker.as_ref().context("setup was not asked for bpf-linker")
     }
 }
 
-/// A look at the machine: what is there, and what would have to be done.
+/// The installed and missing prerequisites.
 #[derive(Debug, Default)]
 struct Survey {
     tools: Tools,
-    /// Why no toolchain can be had.
+    /// The error to report if the toolchain cannot be installed.
     stop: Option<String>,
     there: Vec<String>,
     missing: Vec<String>,
@@ -182,13 +177,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let needs = [Need::Toolchain, Need::Linker, Need::Lab, Need::Machines, Need::Go];
     let survey = survey(&needs, args.toolchain)?;
     for line in &survey.there {
-        note(&format!("there:   {line}"));
+        note(&format!("found:   {line}"));
     }
     for line in &survey.missing {
         note(&format!("missing: {line}"));
     }
     if survey.missing.is_empty() {
-        note("all is there");
+        note("all prerequisites found");
         return if args.check { Ok(()) } else { compile() };
     }
     if args.check {
@@ -198,16 +193,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         bail!("{} missing\n{stop}", survey.missing.len());
     }
     install(survey, &needs, args.toolchain)?;
-    note("all is there now");
+    note("all prerequisites installed");
     compile()
 }
 
-/// What tests with API servers run.
+/// Fetches or builds the Kubernetes binaries and Helm.
 fn compile() -> Result<()> {
     kubernetes::Programs::ensure(kubernetes::Release::Quickest)?.add_helm()
 }
 
-/// What a command needs: found, or installed. Silent when all is there.
+/// Installs any missing prerequisites. Prints nothing if there are none.
 pub(crate) fn ensure(needs: &[Need], toolchain: ToolchainArgs) -> Result<Tools> {
     let survey = survey(needs, toolchain)?;
     if survey.missing.is_empty() { Ok(survey.tools) } else { install(survey, needs, toolchain) }
@@ -226,8 +221,8 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
                 PREBUILT_PACKAGES.iter().map(ToString::to_string),
             ),
             Choice::Stop(wanted) => {
-                survey.lacks("a compiler for the kernel programs".to_owned(), []);
-                survey.stop = Some(toolchain::both_ways(wanted));
+                survey.lacks("a compiler for the eBPF programs".to_owned(), []);
+                survey.stop = Some(toolchain::install_instructions(wanted));
             }
         }
     }
@@ -247,7 +242,7 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
     if needs.contains(&Need::Lab) {
         survey.programs(LAB_PROGRAMS);
     }
-    // Theirs is the only architecture for which the tests have kernels.
+    // The default test kernels exist only for x86-64.
     if needs.contains(&Need::Machines) && ARCH == "x86_64" {
         survey.programs(MACHINE_PROGRAMS);
     }
@@ -272,7 +267,7 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
     Ok(survey)
 }
 
-/// LLVM that Debian 12 has for its rustc-web, when no compiler is there to ask.
+/// The LLVM version of Debian 12's rustc-web, assumed while no compiler is installed.
 const PREBUILT_LLVM: u32 = 22;
 
 fn survey_linker(survey: &mut Survey) -> Result<()> {
@@ -298,9 +293,9 @@ fn survey_clippy(survey: &mut Survey) {
     }
     match toolchain.kind {
         Kind::Prebuilt => survey
-            .lacks("clippy for the kernel programs".to_owned(), ["rust-web-clippy".to_owned()]),
+            .lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()]),
         Kind::Nightly => {
-            survey.lacks("clippy for the kernel programs".to_owned(), []);
+            survey.lacks("clippy for the eBPF programs".to_owned(), []);
             survey.stop = Some(
                 "the nightly has no clippy; add it with\n  \
                  rustup component add clippy --toolchain nightly"
@@ -325,7 +320,7 @@ fn install(survey: Survey, needs: &[Need], args: ToolchainArgs) -> Result<Tools>
         bail!(
             "still missing after installing packages: {}\n{}",
             after.missing.join("; "),
-            toolchain::both_ways(args.toolchain)
+            toolchain::install_instructions(args.toolchain)
         );
     }
     if needs.contains(&Need::Linker) && after.tools.linker.is_none() {

@@ -1,8 +1,8 @@
-//! How much stack the kernel programs need, as kernels before 6.8 count it.
+//! Computes the stack usage of the eBPF programs as kernels before 6.8 do.
 //!
-//! A program and the functions it calls share 512 bytes. Those kernels round each frame up to 32 bytes, later
-//! ones to 16 (Linux kernel/bpf/verifier.c, `check_max_stack_depth_subprog`), so what loads on the
-//! developer's may be refused on a user's.
+//! A call chain shares 512 bytes. Those kernels round each frame up to 32 bytes, later ones to 16 (Linux
+//! kernel/bpf/verifier.c, `check_max_stack_depth_subprog`), so a program that loads on a new kernel may fail on an
+//! old one.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use object::{
     SymbolKind,
 };
 
-/// Bytes that a chain of calls has (`MAX_BPF_STACK`).
+/// Stack limit of a call chain (`MAX_BPF_STACK`).
 const LIMIT: u32 = 512;
 
-/// What a frame is rounded up to.
+/// Frame sizes are rounded up to a multiple of this.
 const FRAME: u32 = 32;
 
-/// Bytes of an instruction, and the registers there are (RFC 9669 §3).
+/// Instruction size and register count (RFC 9669 §3).
 const INSTRUCTION: usize = 8;
 const REGISTERS: usize = 11;
 const FRAME_POINTER: usize = 10;
 
-/// Instructions by their first byte (RFC 9669 §4 and §5).
+/// Opcodes and instruction classes (RFC 9669 §4 and §5).
 const MOVE: u8 = 0xbf;
 const ADD: u8 = 0x07;
 const CALL: u8 = 0x85;
@@ -33,27 +33,27 @@ const LOAD: u8 = 0x01;
 const STORE: u8 = 0x02;
 const STORE_REGISTER: u8 = 0x03;
 
-/// What a call's second register says that goes to a function, not to a helper.
+/// `BPF_PSEUDO_CALL`: the `src_reg` of a BPF-to-BPF call.
 const FUNCTION: u8 = 1;
 
-/// A function: its section and where it begins there.
-type Place = (usize, u64);
+/// A function's section index and offset.
+type Location = (usize, u64);
 
-/// What a function needs.
+/// A node of the call graph.
 #[derive(Debug)]
 struct Function {
     name: String,
-    /// Bytes of its own frame.
+    /// Frame size in bytes.
     frame: u32,
-    calls: Vec<Place>,
+    calls: Vec<Location>,
 }
 
 /// A chain of calls, from the program down.
 #[derive(Debug)]
 pub(crate) struct Chain {
-    /// Bytes, as counted.
+    /// Total of the rounded frame sizes.
     pub(crate) bytes: u32,
-    /// Each function and its own frame.
+    /// Each function's name and unrounded frame size.
     pub(crate) frames: Vec<(String, u32)>,
 }
 
@@ -65,38 +65,32 @@ impl std::fmt::Display for Chain {
     }
 }
 
-/// The deepest chain of calls below each program.
-///
-/// # Errors
-/// The object is not one of kernel programs.
+/// The call chain of each program that uses the most stack.
 pub(crate) fn deepest(object: &[u8]) -> Result<Vec<Chain>> {
     let functions = functions(object)?;
-    let called: Vec<&Place> = functions.values().flat_map(|function| &function.calls).collect();
+    let called: Vec<&Location> = functions.values().flat_map(|function| &function.calls).collect();
     let programs = functions.keys().filter(|place| !called.contains(place));
     programs.map(|place| below(&functions, *place, 0)).collect()
 }
 
-/// Stops the build where a program needs more than there is.
-///
-/// # Errors
-/// One does; the chain of calls that needs it is named.
+/// Fails, naming the call chain, if a program exceeds the stack limit.
 pub(crate) fn check(object: &[u8]) -> Result<()> {
-    for chain in deepest(object).context("reading how much stack the kernel programs need")? {
+    for chain in deepest(object).context("failed to compute eBPF stack usage")? {
         if chain.bytes > LIMIT {
             bail!(
-                "kernels before 6.8 refuse more than {LIMIT} bytes of stack, and here are {chain}"
+                "stack limit of {LIMIT} bytes exceeded on kernels before 6.8: {chain}"
             );
         }
     }
     Ok(())
 }
 
-fn below(functions: &BTreeMap<Place, Function>, place: Place, depth: usize) -> Result<Chain> {
+fn below(functions: &BTreeMap<Location, Function>, place: Location, depth: usize) -> Result<Chain> {
     /// `MAX_CALL_FRAMES`.
     const FRAMES: usize = 8;
     let function = functions.get(&place).with_context(|| format!("no function at {place:?}"))?;
     if depth == FRAMES {
-        bail!("more than {FRAMES} functions call each other, the last one is {}", function.name);
+        bail!("call depth exceeds {FRAMES} frames at {}", function.name);
     }
     let mut deepest = Chain { bytes: 0, frames: Vec::new() };
     for call in &function.calls {
@@ -110,7 +104,7 @@ fn below(functions: &BTreeMap<Place, Function>, place: Place, depth: usize) -> R
     Ok(deepest)
 }
 
-fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
+fn functions(object: &[u8]) -> Result<BTreeMap<Location, Function>> {
     let file = File::parse(object)?;
     let mut functions = BTreeMap::new();
     for section in file.sections().filter(|section| section.kind() == SectionKind::Text) {
@@ -138,7 +132,7 @@ fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
                 let distance = i64::from(i32::from_le_bytes(instruction[4..].try_into()?)) + 1;
                 let place = match targets.get(&(from + at)) {
                     Some((section, address, SymbolKind::Text)) => (*section, *address),
-                    // By the section, and so many instructions from its beginning.
+                    // A section symbol: the immediate is relative to the section's start.
                     Some((section, address, _)) => {
                         (*section, address.wrapping_add_signed(distance * INSTRUCTION as i64))
                     }
@@ -158,7 +152,7 @@ fn functions(object: &[u8]) -> Result<BTreeMap<Place, Function>> {
     Ok(functions)
 }
 
-/// Where instructions begin.
+/// The byte offset of each instruction.
 fn places(code: &[u8]) -> impl Iterator<Item = usize> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -168,7 +162,7 @@ fn places(code: &[u8]) -> impl Iterator<Item = usize> {
     })
 }
 
-/// The lowest byte below the frame pointer that a function reaches or hands on.
+/// A function's frame size: the lowest offset from the frame pointer that it accesses or takes the address of.
 fn frame(code: &[u8]) -> u32 {
     let mut registers: [Option<i64>; REGISTERS] = [None; REGISTERS];
     registers[FRAME_POINTER] = Some(0);
@@ -216,7 +210,7 @@ mod tests {
 
     use super::{Function, below, frame};
 
-    /// Instructions by code, registers (source above, destination below), offset and number.
+    /// Encodes instructions from opcode, registers (source in the high nibble), offset and immediate.
     fn code(instructions: &[(u8, u8, i16, i32)]) -> Vec<u8> {
         let bytes = |(code, registers, offset, number): &(u8, u8, i16, i32)| {
             [&[*code, *registers], &offset.to_le_bytes()[..], &number.to_le_bytes()[..]].concat()
@@ -231,7 +225,7 @@ mod tests {
         // A pointer for a helper: r2 = r10; r2 += -40.
         let (copied, moved) = ((0xbf, 0xa2, 0, 0), (0x07, 0x02, 0, -40));
         assert_eq!(frame(&code(&[stored, copied, moved])), 40);
-        // Somebody else's memory: r2 = r1; r2 += -64.
+        // Not a stack pointer: r2 = r1; r2 += -64.
         assert_eq!(frame(&code(&[stored, (0xbf, 0x12, 0, 0), (0x07, 0x02, 0, -64)])), 24);
         // Read through the pointer: r3 = *(u64 *)(r2 - 8).
         assert_eq!(frame(&code(&[copied, moved, (0x79, 0x23, -8, 0)])), 48);

@@ -1,4 +1,4 @@
-//! Takes out of a compiled object what neither the kernel nor the agent needs: half of it.
+//! Strips debug information from an eBPF object, halving its size, and makes it reproducible.
 
 use std::collections::HashMap;
 use std::fs;
@@ -11,33 +11,33 @@ use object::{File, Object as _, ObjectSection as _, ObjectSymbol as _};
 use crate::btf;
 use crate::progress::note;
 
-/// Where the tool may be.
+/// Candidates for `llvm-objcopy`.
 const TOOLS: [&str; 3] = ["/usr/lib/llvm-22/bin/llvm-objcopy", "llvm-objcopy", "rust-objcopy"];
 
-/// The types of functions, and which source line each instruction is of.
+/// The section with function and line information.
 const EXT: &str = ".BTF.ext";
 
-/// The header of that section (Linux Documentation/bpf/btf.rst §4.2): its length, then where in what follows
-/// each part begins and how long it is. The lines come last.
+/// Size of the `.BTF.ext` header and offset of its `line_info_off` field (Linux Documentation/bpf/btf.rst §4.2). Line
+/// information is last in the section.
 const HEADER: usize = 32;
 const LINES: usize = 16;
 
-/// Whether a tool for it is installed.
+/// Whether `llvm-objcopy` is installed.
 pub(crate) fn has_tool() -> bool {
     TOOLS.into_iter().any(|tool| Command::new(tool).arg("--version").output().is_ok())
 }
 
-/// The object without debugging sections, places for a linker, and source lines: the agent would carry them
-/// around, and the kernel keep them. Where no tool for it is installed, the object itself; `llvm-objdump
-/// -dS` finds source lines in the one that is given.
-pub(crate) fn needless(object: &Path) -> Result<Vec<u8>> {
+/// Returns the object without debug sections, BTF relocations and line information, which would take memory in the
+/// agent and the kernel. Without `llvm-objcopy` they stay. The input file is unchanged, for use with `llvm-objdump
+/// -dS`.
+pub(crate) fn stripped(object: &Path) -> Result<Vec<u8>> {
     let (copy, ext) = (object.with_extension("stripped.o"), object.with_extension("ext"));
-    let whole = fs::read(object).with_context(|| format!("cannot read {}", object.display()))?;
+    let whole = fs::read(object).with_context(|| format!("failed to read {}", object.display()))?;
     let (mut whole, object) = (numbered(whole)?, &object.with_extension("numbered.o"));
     btf::sort_declared(&mut whole)?;
-    fs::write(object, &whole).with_context(|| format!("cannot write {}", object.display()))?;
+    fs::write(object, &whole).with_context(|| format!("failed to write {}", object.display()))?;
     fs::write(&ext, without_lines(&whole)?)
-        .with_context(|| format!("cannot write {}", ext.display()))?;
+        .with_context(|| format!("failed to write {}", ext.display()))?;
     for tool in TOOLS {
         let mut command = Command::new(tool);
         command.args([
@@ -47,19 +47,17 @@ pub(crate) fn needless(object: &Path) -> Result<Vec<u8>> {
         ]);
         command.arg(format!("--update-section={EXT}={}", ext.display())).arg(object).arg(&copy);
         if command.output().is_ok_and(|output| output.status.success()) {
-            return fs::read(&copy).with_context(|| format!("cannot read {}", copy.display()));
+            return fs::read(&copy).with_context(|| format!("failed to read {}", copy.display()));
         }
     }
     note("llvm-objcopy is not installed: the objects keep their debugging sections");
     Ok(whole)
 }
 
-/// What comes before a hash in a symbol's name, and how many digits that has: of functions, and of constants without a
-/// name.
+/// Prefix and length of the hashes in the symbol names of functions and anonymous constants.
 const HASHES: [(&[u8], usize); 2] = [(b"17h", 16), (b"anon.", 32)];
 
-/// Hashes in names differ with the place that the source lies at. They get numbers instead, so that the same source
-/// gives the same object.
+/// Replaces symbol hashes, which depend on the checkout path, with sequence numbers.
 fn numbered(mut object: Vec<u8>) -> Result<Vec<u8>> {
     for (mark, digits) in HASHES {
         let find = |bytes: &[u8]| bytes.windows(mark.len()).position(|it| it == mark);
@@ -84,19 +82,19 @@ fn numbered(mut object: Vec<u8>) -> Result<Vec<u8>> {
     Ok(object)
 }
 
-/// The section without source lines.
+/// The `.BTF.ext` section without line information.
 fn without_lines(object: &[u8]) -> Result<Vec<u8>> {
     let file = File::parse(object)?;
     let section = file.section_by_name(EXT).with_context(|| format!("no section {EXT}"))?;
     let mut ext = section.data()?.to_vec();
     let number = |at: usize| -> Result<usize> {
-        let bytes = ext.get(at..at + 4).with_context(|| format!("{EXT} is cut short"))?;
+        let bytes = ext.get(at..at + 4).with_context(|| format!("{EXT} is truncated"))?;
         Ok(u32::from_le_bytes(bytes.try_into()?) as usize)
     };
     let (header, from, length) = (number(4)?, number(LINES)?, number(LINES + 4)?);
     ensure!(
         header == HEADER && header + from + length == ext.len(),
-        "{EXT} is laid out in another way"
+        "{EXT} has an unexpected layout"
     );
     ext.truncate(header + from);
     ext[LINES..HEADER].fill(0);

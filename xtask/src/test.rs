@@ -1,4 +1,4 @@
-//! `cargo xtask test`: everything that can be tested on one machine.
+//! `cargo xtask test`: prepares and runs the tests.
 
 use std::ffi::OsString;
 use std::panic::resume_unwind;
@@ -20,65 +20,61 @@ use crate::{build_ebpf, clusters, kernels, lint, mutation, privilege, seed};
 /// The packages whose tests make namespaces or load programs.
 const ROOT_PACKAGES: [&str; 2] = ["kube-vip-tests", "kube-vip-model"];
 
-/// What tells an agent with another map layout from the usual one.
+/// The patch that builds an agent with a different map layout.
 pub(crate) const OTHER_LAYOUT: &str = "tests/layout/other.patch";
 
-/// The test that needs such an agent.
+/// The test that needs [`OTHER_LAYOUT`].
 const UPGRADES: &str =
     "lifecycle::upgrade::upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet";
 
-/// Runs the tests: unit, property, packet and lab tests
+/// Run the unit, property, packet and lab tests
 ///
-/// Sets up what is missing, compiles the kernel programs and the agent, then runs `cargo test` for
-/// the workspace. Packet tests send packets through the real programs in the kernel; lab tests make
-/// hosts as network namespaces and run real agents in them. Both need root, so this does. Without
-/// root, `--unit` runs the rest. A run of everything includes `cargo xtask lint`, as one more test.
+/// Installs prerequisites, builds the eBPF programs and the agent, then runs the workspace's tests. Packet tests run
+/// the eBPF programs in the kernel; lab tests run agents in network namespaces. Both need root; `--unit` runs the
+/// rest without it. An unfiltered run includes `cargo xtask lint` as one more test.
 ///
-/// The test runner's output is shown as it comes; the last line is `N passed, M failed`. The exit
-/// code is 0 only if all passed. A few lab tests that have failed are run once more by themselves, since
-/// they depend on time; which ones is said before the last line.
+/// The last line of output is `N passed, M failed`, and the exit code is 0 only if all passed. Lab tests depend on
+/// timing, so a small number of failures are retried once in isolation and listed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask test                           everything but the long tests (root)
-  cargo xtask test --long                    those too (root)
-  cargo xtask test --full                    the same with all repetitions (root)
+  cargo xtask test --long                    include the long tests (root)
+  cargo xtask test --full                    as --long, with all repetitions (root)
   cargo xtask test arp                       tests with `arp` in their name (root)
   cargo xtask test services::                one suite of the lab (root)
   cargo xtask test kernels::arm -- --ignored
-                                             on ARM, in virtual machines; only if asked for (root)
-  cargo xtask test install:: -- --ignored    program, deb, rpm and image; only if asked for (root)
+                                             on ARM, in virtual machines; opt-in (root)
+  cargo xtask test install:: -- --ignored    program, deb, rpm and image; opt-in (root)
   cargo xtask test cluster::install -- --ignored
                                              image, chart and kustomize bases in a cluster (root)
-  cargo xtask test cluster::                 all tests with clusters that kubeadm makes (root)
+  cargo xtask test cluster::                 all kubeadm cluster tests (root)
   cargo xtask test -p kube-vip-tests         one package (root)
-  cargo xtask test arp -- --nocapture        arguments after -- are the test runner's
+  cargo xtask test arp -- --nocapture        arguments after -- go to the test runner
   cargo xtask test --packets 20000000 -p kube-vip-model
-                                             programs against model, for long (root)
-  cargo xtask test --soak 30 churn::         Services come and go for half an hour (root)
-  cargo xtask test --unit                    what needs neither root nor kernel programs
+                                             a long differential test (root)
+  cargo xtask test --soak 30 churn::         Service churn for 30 minutes (root)
+  cargo xtask test --unit                    tests that need neither root nor eBPF
   cargo xtask test --unit --random           the same, with other random cases")]
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// Only what needs neither root nor the kernel programs nor the lab's tools
+    /// Run only tests that need no root, eBPF programs or lab tools
     #[arg(long)]
     unit: bool,
-    /// Tests that draw their cases (properties, simulations, random faults) draw others than usual, by a
-    /// new seed or by this one; the seed is printed, so that a failure can be repeated
+    /// Run randomised tests (properties, simulations, faults) with a new or the given seed, which is printed
     #[arg(long, value_name = "SEED", num_args = 0..=1, require_equals = true)]
     random: Option<Option<u32>>,
-    /// The tests in tests/long.txt too
+    /// Include the tests in tests/long.txt
     #[arg(long)]
     long: bool,
     /// As --long, with all repetitions, default table sizes and complete API servers of the newest
     /// Kubernetes
     #[arg(long)]
     full: bool,
-    /// As --full, and random faults and random changes go on for so many minutes
+    /// As --full, and run the chaos and churn tests for this many minutes
     #[arg(long, value_name = "MINUTES")]
     soak: Option<u32>,
-    /// How many packets the programs are compared with their reference model over; 300,000 unless
-    /// said
+    /// Number of packets for the differential test against the reference model (default: 300,000)
     #[arg(long, value_name = "N")]
     packets: Option<u64>,
     /// Arguments for `cargo test`
@@ -95,21 +91,21 @@ impl Args {
 /// Variables of the test programs' environment.
 type Variables = Vec<(&'static str, OsString)>;
 
-/// Runs the tests; says whether all passed.
+/// Runs the tests and returns whether all passed.
 pub(crate) fn run(args: &Args) -> Result<bool> {
     let mut variables = sizes(args);
     let seed = args.random.map(|seed| seed.unwrap_or_else(seed::draw));
     variables.extend(seed.into_iter().flat_map(seed::variables));
     let tools = (!args.unit).then(|| prepare(args, &mut variables)).transpose()?;
     let mut summary = Summary::default();
-    // On a new machine the one mostly waits for servers, and the other for the processors.
+    // Overlap the downloads with the CPU-bound compilation.
     let (programs, peers) = thread::scope(|scope| {
         let peers = tools.is_some().then(|| scope.spawn(|| peers(args)));
         let programs = compile(args, variables, &mut summary);
         (programs, peers.map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic))))
     });
     let (mut programs, mut variables) = (programs?, peers.transpose()?.unwrap_or_default());
-    // After the tests, beside which the agent is compiled on all processors.
+    // Built after the tests, whose build compiles the agent in parallel with them.
     variables.extend(tools.map(|tools| agents(args, &tools)).transpose()?.unwrap_or_default());
     programs.iter_mut().for_each(|program| program.add_variables(&variables));
     if privilege::require_lab("testing", "").is_ok() {
@@ -118,7 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let is_everything = !args.unit && args.arguments.is_empty();
     let linter = is_everything.then(|| lint::start(args.toolchain)).transpose()?;
     let mut schedule =
-        Schedule::of(programs, is_everything, clusters::are_asked_for(&args.arguments));
+        Schedule::of(programs, is_everything, clusters::are_requested(&args.arguments));
     if is_everything && args.is_brief() && !args.long {
         schedule.shorten();
     }
@@ -129,11 +125,11 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
         None => {}
     }
     if summary.passed + summary.failed + summary.skipped == 0 {
-        bail!("no test ran; does `{}` match the name of any?", args.arguments.join(" "));
+        bail!("no test matches `{}`", args.arguments.join(" "));
     }
-    schedule.note_the_rest();
+    schedule.report_skipped();
     if let Some(seed) = seed {
-        println!("drawn by the seed {seed}; --random={seed} repeats it");
+        println!("random seed {seed}; reproduce with --random={seed}");
     }
     if summary.skipped > 0 {
         println!("{} skipped: they need root", summary.skipped);
@@ -150,12 +146,12 @@ fn include_root_tests(program: &mut Program) {
     }
 }
 
-/// Installs the lab's tools and compiles the kernel programs.
+/// Installs the lab's tools and compiles the eBPF programs.
 fn prepare(args: &Args, variables: &mut Variables) -> Result<Tools> {
     privilege::require_lab(
         "running packet and lab tests",
         &format!(
-            "Run everything with root:\n{}\nor what needs no root:\n  cargo xtask test --unit",
+            "Run everything with root:\n{}\nor only the unprivileged tests:\n  cargo xtask test --unit",
             privilege::with_sudo("cargo xtask test")
         ),
     )?;
@@ -167,9 +163,9 @@ fn prepare(args: &Args, variables: &mut Variables) -> Result<Tools> {
     Ok(tools)
 }
 
-/// Fetches or compiles the programs of others that tests run: Kubernetes, kernels and routers.
+/// Fetches or builds third-party test dependencies: Kubernetes, kernels and routers.
 fn peers(args: &Args) -> Result<Variables> {
-    let is_thorough = !args.is_brief() || clusters::are_asked_for(&args.arguments);
+    let is_thorough = !args.is_brief() || clusters::are_requested(&args.arguments);
     let release = if is_thorough { Release::Newest } else { Release::Quickest };
     let kubernetes = kubernetes::Programs::ensure(release)?;
     kubernetes.add_helm()?;
@@ -201,7 +197,7 @@ fn agents(args: &Args, tools: &Tools) -> Result<Variables> {
     Ok(variables)
 }
 
-/// How much the tests do.
+/// Environment variables that set test sizes and durations.
 fn sizes(args: &Args) -> Variables {
     let mut variables = Variables::new();
     if let Some(packets) = args.packets {
@@ -219,12 +215,12 @@ fn sizes(args: &Args) -> Variables {
     variables
 }
 
-/// Compiles the test programs; of the tests only the documentation's examples run.
+/// Compiles the test binaries and runs only the doctests.
 fn compile(args: &Args, variables: Variables, summary: &mut Summary) -> Result<Vec<Program>> {
     let mut cargo = build::cargo("test");
     let notes = Notes::ask(&mut cargo)?;
     cargo.arg("--no-fail-fast").args(selection(args)).envs(variables).args(&args.arguments);
-    let step = Step::start("compiling the tests", "with the examples in the documentation run");
+    let step = Step::start("compiling the tests", "also runs the doctests");
     let status = run_relayed(cargo, summary, Shown::ButHeadings)?;
     ensure!(
         status.success() || summary.failed > 0,
@@ -234,7 +230,7 @@ fn compile(args: &Args, variables: Variables, summary: &mut Summary) -> Result<V
     notes.read()
 }
 
-/// Which packages: all, unless the arguments name some.
+/// Package arguments for cargo: the whole workspace, unless the user named packages.
 fn selection(args: &Args) -> Vec<&'static str> {
     let ours = args.arguments.iter().take_while(|arg| *arg != "--");
     let names_packages = ours.into_iter().any(|arg| {
@@ -250,8 +246,7 @@ fn selection(args: &Args) -> Vec<&'static str> {
     }
 }
 
-/// Whether the test of upgrades may be among those that run: no name of a test, a suite or a package
-/// leaves it out.
+/// Whether these arguments may select the layout upgrade test.
 fn needs_other_layout(arguments: &[String]) -> bool {
     let mut ours = arguments.iter().take_while(|arg| *arg != "--").map(String::as_str);
     while let Some(word) = ours.next() {

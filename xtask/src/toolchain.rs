@@ -1,7 +1,7 @@
-//! Which compiler builds the kernel programs.
+//! Selects the compiler for the eBPF programs.
 //!
-//! `core` for the BPF target comes in no rustup toolchain. Either a distribution's rustc brings it
-//! prebuilt, or a nightly builds it from `rust-src`.
+//! rustup does not ship `core` for the BPF target. It comes either prebuilt with a distribution's rustc, or from a
+//! nightly's `rust-src`.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -12,33 +12,32 @@ use clap::ValueEnum;
 
 use crate::{child, paths};
 
-/// The target of the kernel programs.
 pub(crate) const BPF_TARGET: &str = "bpfel-unknown-none";
 
-/// Names another rustc with a prebuilt BPF core.
+/// Environment variable for the path of a rustc with a prebuilt BPF `core`.
 const RUSTC_VARIABLE: &str = "KUBE_VIP_BPF_RUSTC";
 
-/// Where a distribution puts its rustc, beside any rustup in a home directory.
+/// The distribution's rustc, which rustup may shadow in `PATH`.
 const DISTRIBUTION_RUSTC: &str = "/usr/bin/rustc";
 
 /// Where `core` for the BPF target comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
-    /// A rustc that brings core for BPF ready built, such as Debian's rustc-web
+    /// A rustc with a prebuilt core for BPF, such as Debian's rustc-web
     Prebuilt,
     /// A nightly toolchain with the component rust-src, which builds core itself
     Nightly,
 }
 
-/// The option every command that builds the kernel programs has.
+/// The `--toolchain` option, shared by all commands that build eBPF programs.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct ToolchainArgs {
-    /// Where core for the BPF target comes from; without it, the first of these that is there
+    /// Source of core for the BPF target (default: the first one installed)
     #[arg(long, value_enum, env = "KUBE_VIP_BPF_TOOLCHAIN")]
     pub(crate) toolchain: Option<Kind>,
 }
 
-/// A compiler that can build the kernel programs.
+/// A compiler that can build the eBPF programs.
 #[derive(Clone, Debug)]
 pub(crate) struct Toolchain {
     pub(crate) kind: Kind,
@@ -50,7 +49,7 @@ pub(crate) struct Toolchain {
 }
 
 impl Toolchain {
-    /// One line for people.
+    /// A one-line description.
     pub(crate) fn describe(&self) -> String {
         let first = self.version.lines().next().unwrap_or_default();
         let core = match self.kind {
@@ -66,18 +65,18 @@ impl Toolchain {
     }
 }
 
-/// What to do about the toolchain.
+/// The result of toolchain selection.
 #[derive(Debug)]
 pub(crate) enum Choice<T> {
-    /// This one is there.
+    /// Use this installed toolchain.
     Use(T),
     /// Install the distribution's packages, then look again.
     InstallPrebuilt,
-    /// Nothing is there and nothing can be installed: say both ways.
+    /// No toolchain is installed or installable; holds the requested kind.
     Stop(Option<Kind>),
 }
 
-/// Chooses: what was asked for, else what is there, else what can be installed.
+/// Selects an installed toolchain of the requested kind, or of any kind, and otherwise one to install.
 pub(crate) fn choose<T>(
     wanted: Option<Kind>,
     mut probe: impl FnMut(Kind) -> Result<Option<T>>,
@@ -101,7 +100,7 @@ pub(crate) fn choose<T>(
 }
 
 /// The message for [`Choice::Stop`].
-pub(crate) fn both_ways(wanted: Option<Kind>) -> String {
+pub(crate) fn install_instructions(wanted: Option<Kind>) -> String {
     let prebuilt = format!(
         "  - a rustc that has core for {BPF_TARGET}: on Debian 12 the packages rustc-web and \
          libstd-rust-web-dev-bpf\n    (`cargo xtask setup` as root installs them); elsewhere name \
@@ -112,14 +111,15 @@ pub(crate) fn both_ways(wanted: Option<Kind>) -> String {
     match wanted {
         Some(Kind::Prebuilt) => {
             format!(
-                "no rustc with core for {BPF_TARGET} is here, and no apt-get to install one. Needed:\n{prebuilt}"
+                "no rustc with core for {BPF_TARGET} found, and apt-get is unavailable. \
+                 Install:\n{prebuilt}"
             )
         }
         Some(Kind::Nightly) => {
-            format!("no nightly toolchain with rust-src is here. Needed:\n{nightly}")
+            format!("no nightly toolchain with rust-src found. Install:\n{nightly}")
         }
         None => format!(
-            "nothing here can compile for {BPF_TARGET}. One of these is needed:\n{prebuilt}\n{nightly}"
+            "no compiler for {BPF_TARGET} found. Install one of:\n{prebuilt}\n{nightly}"
         ),
     }
 }
@@ -147,7 +147,7 @@ fn probe_prebuilt() -> Result<Option<Toolchain>> {
             named.display()
         );
     }
-    // A distribution's older rustc is as good as none: its packages can be upgraded.
+    // Treat an outdated rustc as missing, so that its packages get upgraded.
     Ok(found.filter(|found| new_enough(&found.version, env!("CARGO_PKG_RUST_VERSION"))))
 }
 
@@ -191,12 +191,12 @@ fn has_bpf_core(sysroot: &Path) -> bool {
     })
 }
 
-/// What the compiler of the user-space programs says of itself.
+/// The `rustc -vV` output of the user-space compiler.
 pub(crate) fn version() -> Result<String> {
     child::output(Command::new("rustc").arg("-vV").current_dir(paths::root()))
 }
 
-/// The target that cargo builds for if it is told nothing.
+/// The host target triple.
 pub(crate) fn host() -> Result<String> {
     field(&version()?, "host").map(str::to_owned).context("`rustc -vV` names no host")
 }
@@ -217,7 +217,7 @@ fn new_enough(version: &str, minimum: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Kind, both_ways, choose, field, new_enough};
+    use super::{Choice, Kind, install_instructions, choose, field, new_enough};
 
     fn chosen(wanted: Option<Kind>, there: &[Kind], can_install: bool) -> String {
         let probe = |kind| Ok(there.contains(&kind).then_some(kind));
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_stop_names_both_ways() {
-        let message = both_ways(None);
+        let message = install_instructions(None);
         assert!(message.contains("libstd-rust-web-dev-bpf") && message.contains("rust-src"));
     }
 

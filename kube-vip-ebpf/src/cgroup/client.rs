@@ -1,4 +1,4 @@
-//! Whose socket it is: whether it is led at all, and what stands for the client's address.
+//! Classifies a socket by network namespace, to decide whether to redirect it and which client address to assume.
 
 use kube_vip_common::address::Address;
 use kube_vip_common::hash::FlowHash;
@@ -6,22 +6,22 @@ use kube_vip_common::node::{Range4, THIS_NODE};
 use kube_vip_common::settings::ALL_CLIENTS;
 use kube_vip_common::source;
 
-use super::socket::{Call, Name, initial_namespace};
+use super::socket::{Call, SocketAddress, initial_namespace};
 use crate::family::{self, Family};
 use crate::frame::numbers;
 use crate::maps::{self, NODES, SETTINGS};
 
-/// Whose a socket is.
+/// The network namespace of a socket.
 #[derive(Clone, Copy)]
 pub(super) enum Client {
-    /// A process in the host's own network.
+    /// The agent's namespace.
     Host,
-    /// A process in another network namespace, by its number.
+    /// Another namespace, identified by its cookie.
     Namespace(u64),
 }
 
 impl Client {
-    /// Whose the socket is, where it is one that is led.
+    /// `None` if sockets in the caller's namespace are not redirected.
     #[inline(always)]
     pub(super) fn of(call: &Call) -> Option<Self> {
         let settings = SETTINGS.get(0)?;
@@ -36,10 +36,10 @@ impl Client {
         }
     }
 
-    /// Whether the socket is certain to have an address that may use a frontend which is not for
-    /// everybody: the host's own as in [`hash`](Self::hash), or any of the host's Pods.
+    /// Whether a restricted frontend's source ranges cover the host's address or, for a Pod, the node's whole Pod
+    /// CIDR.
     #[inline(always)]
-    pub(super) fn may_use(self, frontend: u32, vip: Name) -> bool {
+    pub(super) fn may_use(self, frontend: u32, vip: SocketAddress) -> bool {
         let Some(node) = NODES.get(THIS_NODE.into()) else {
             return false;
         };
@@ -59,9 +59,9 @@ impl Client {
         maps::may_use(frontend, first, source::bits(v4, prefix))
     }
 
-    /// What stands for the address that the socket will have, as in [`hash`](Self::hash); nothing for a Pod.
+    /// The socket's assumed source address (see [`hash`](Self::hash)); `None` for a Pod.
     #[inline(always)]
-    pub(super) fn address(self, vip: Name) -> Option<Address> {
+    pub(super) fn address(self, vip: SocketAddress) -> Option<Address> {
         let node = NODES.get(THIS_NODE.into())?;
         match self {
             Self::Host if vip.v4().is_some() => Some(node.v4),
@@ -70,12 +70,11 @@ impl Client {
         }
     }
 
-    /// What chooses the backend where all connections of a client go to one. The address a socket
-    /// will have is not known before it is routed, so the host's first address in the file stands
-    /// for its processes: the one their packets have where no program leads them, and then the
-    /// owner chooses the same backend. A Pod's address is as stable as its namespace.
+    /// The hash for session affinity. The source address is unknown before routing, so host processes use the host's
+    /// first configured address; the owner would select the same backend for their unredirected packets. Pods use the
+    /// namespace cookie, which is as stable as their address.
     #[inline(always)]
-    pub(super) fn hash(self, seed: u64, vip: Name) -> FlowHash {
+    pub(super) fn hash(self, seed: u64, vip: SocketAddress) -> FlowHash {
         match self {
             Self::Namespace(number) => FlowHash::new(seed).mix(number),
             Self::Host => match NODES.get(THIS_NODE.into()) {

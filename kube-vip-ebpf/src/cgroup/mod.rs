@@ -1,12 +1,11 @@
-//! System calls of processes on this host that name a VIP, or are answered from a backend of one.
+//! Socket-level load balancing for local processes, by cgroup `sock_addr` programs.
 //!
-//! Their packets do not pass XDP: on the owner they would end at its own kernel, and a backend on
-//! the same host could not be told from its client. So the socket is led to a backend when it
-//! connects or sends ([`lead`]), costs nothing per packet from then on, and sees the VIP where it
-//! asks for its peer ([`show`]).
+//! Local traffic never passes the ingress hook, and a local backend's replies would not pass the egress hook. So
+//! [`redirect`] replaces the VIP with a backend in `connect` and `sendmsg`, at no cost per packet, and [`reverse`]
+//! restores the VIP in `recvmsg` and `getpeername`.
 //!
-//! An IPv6 socket that speaks IPv4 names mapped addresses, which is the form the maps have anyway.
-//! What it sends to one without connecting comes as IPv4 (Linux net/ipv6/udp.c, `udpv6_sendmsg`).
+//! Dual-stack sockets use IPv4-mapped addresses, as the maps do. Their unconnected sends to such addresses reach the
+//! IPv4 hook (Linux net/ipv6/udp.c, `udpv6_sendmsg`).
 
 use aya_ebpf::programs::SockAddrContext;
 
@@ -16,42 +15,42 @@ mod reverse;
 mod socket;
 
 use self::socket::Call;
-pub use self::socket::{Named, V4, V6};
+pub use self::socket::{AddressFamily, V4, V6};
 
-/// What becomes of a system call.
+/// Return value of a cgroup program.
 #[repr(i32)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It ends with an error.
+    /// Fail the system call.
     Refuse = 0,
-    /// It goes on, with the address as it is now.
+    /// Continue with the possibly rewritten address.
     Proceed = 1,
 }
 
-/// `connect`, of TCP and UDP sockets.
+/// Handles `connect` on TCP and UDP sockets.
 #[inline(always)]
-pub fn connect<N: Named>(ctx: SockAddrContext) -> Verdict {
+pub fn connect<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
     redirect::connect::<N>(&Call::new(ctx.sock_addr))
 }
 
-/// `sendto`, `sendmsg` and `sendmmsg` that name an address, of UDP sockets.
+/// Handles UDP `sendto`, `sendmsg` and `sendmmsg` with a destination address.
 #[inline(always)]
-pub fn sendmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
+pub fn sendmsg<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
     redirect::send::<N>(&Call::new(ctx.sock_addr))
 }
 
-/// `recvfrom`, `recvmsg` and `recvmmsg` that ask for the sender, of UDP sockets.
+/// Handles UDP `recvfrom`, `recvmsg` and `recvmmsg` that return the source address.
 ///
 /// Minimum kernel: 5.2.
 #[inline(always)]
-pub fn recvmsg<N: Named>(ctx: SockAddrContext) -> Verdict {
+pub fn recvmsg<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
     reverse::vip::<N>(&Call::new(ctx.sock_addr))
 }
 
-/// `getpeername`.
+/// Handles `getpeername`.
 ///
 /// Minimum kernel: 5.8.
 #[inline(always)]
-pub fn getpeername<N: Named>(ctx: SockAddrContext) -> Verdict {
+pub fn getpeername<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
     reverse::vip::<N>(&Call::new(ctx.sock_addr))
 }

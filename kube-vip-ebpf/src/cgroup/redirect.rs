@@ -1,4 +1,4 @@
-//! To a backend: the address that a system call names is exchanged for one.
+//! Replaces the VIP in `connect` and `sendmsg` with a backend address.
 //!
 //! Without session affinity the slot is random: the source port is not known yet, so there is no flow to hash.
 
@@ -13,36 +13,35 @@ use kube_vip_common::stats::Reason;
 use super::Verdict;
 use super::client::Client;
 use super::reverse::key;
-use super::socket::{Call, Name, Named};
+use super::socket::{Call, SocketAddress, AddressFamily};
 use crate::family::{Ports, protocol};
 use crate::ingress::pick;
 use crate::maps::{self, BACKENDS, CLIENTS, FILTER};
 use crate::{abandoned, count, helpers};
 
-/// A backend in the words of a socket.
+/// The selected backend's socket address and id.
 #[derive(Clone, Copy)]
-struct Chosen {
-    name: Name,
+struct Selected {
+    name: SocketAddress,
     id: u32,
 }
 
-/// A new connection, or a new peer of a UDP socket: chosen anew.
+/// Selects a new backend for every `connect`, including on UDP sockets.
 #[inline(always)]
-pub(super) fn connect<N: Named>(call: &Call) -> Verdict {
-    lead::<N>(call, false)
+pub(super) fn connect<N: AddressFamily>(call: &Call) -> Verdict {
+    redirect::<N>(call, false)
 }
 
-/// A datagram. Like a flow in XDP, those of one socket to one frontend stay with their backend as
-/// long as that is one.
+/// Redirects a datagram. A socket keeps its backend for a frontend while that backend is in service.
 #[inline(always)]
-pub(super) fn send<N: Named>(call: &Call) -> Verdict {
-    lead::<N>(call, true)
+pub(super) fn send<N: AddressFamily>(call: &Call) -> Verdict {
+    redirect::<N>(call, true)
 }
 
 #[inline(always)]
-fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
+fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
     let vip = N::name(call);
-    // Most calls are about addresses that are not ours: one array access.
+    // Fast path: one array access rules out most addresses.
     let bit = match vip.v4() {
         Some(v4) => Bit::of_v4(u32::from_ne_bytes(v4)),
         None => Bit::of_v6(vip.address[0], vip.address[1]),
@@ -61,7 +60,7 @@ fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
         return Verdict::Proceed;
     };
     if frontend.flags & HOST_ADDRESS != 0 && call.priority() == PROBE_PRIORITY {
-        // The agent's own look at a backend is for that one and no other.
+        // The agent's health checks must reach the exact backend.
         return Verdict::Proceed;
     }
     if !abandoned::redirects_sockets(frontend.flags & HOST_ADDRESS != 0) {
@@ -77,7 +76,7 @@ fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
     }
     let Some(chosen) = known.or_else(|| choose(frontend, client, vip)) else {
         if frontend.flags & HOST_ADDRESS != 0 {
-            // The kernel may have something of its own at that port.
+            // A local process may listen on this port.
             return Verdict::Proceed;
         }
         count::call(Reason::ClientRefused);
@@ -92,8 +91,8 @@ fn lead<N: Named>(call: &Call, stays: bool) -> Verdict {
     Verdict::Proceed
 }
 
-/// What becomes of a call where the frontend may not be for the caller. A Pod's packets will have an address
-/// that is not known yet: they go as they are, and are judged by it on their way.
+/// Handles a caller that the source ranges do not cover. A Pod's address is not known yet, so its call proceeds
+/// unchanged and its packets are checked at ingress.
 #[inline(always)]
 fn excluded(client: Client) -> Verdict {
     match client {
@@ -108,18 +107,18 @@ fn excluded(client: Client) -> Verdict {
 
 /// The backend that earlier datagrams went to.
 #[inline(always)]
-fn known(cookie: u64, vip: Name, protocol: u8) -> Option<Chosen> {
+fn known(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
     let end = maps::endpoint(&CLIENTS, &key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
-    let name = Name::new(&address, port);
-    let there = flags & (IN_USE | DOWN) == IN_USE && name == Name::new(&end.address, end.port);
-    there.then_some(Chosen { name, id: end.backend })
+    let name = SocketAddress::new(&address, port);
+    let there = flags & (IN_USE | DOWN) == IN_USE && name == SocketAddress::new(&end.address, end.port);
+    there.then_some(Selected { name, id: end.backend })
 }
 
 #[inline(always)]
-fn choose(frontend: Frontend, client: Client, vip: Name) -> Option<Chosen> {
+fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Selected> {
     let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
-        // The port that the socket will have is not known yet, so chance stands for it.
+        // The source port is not known yet, so use a random hash.
         FlowHash::new(u64::from(helpers::random()) << 32)
     } else {
         client.hash(frontend.seed, vip)
@@ -134,21 +133,21 @@ fn choose(frontend: Frontend, client: Client, vip: Name) -> Option<Chosen> {
         return None;
     }
     let backend = BACKENDS.get(slot.backend())?;
-    Some(Chosen { name: Name::new(&backend.address, backend.port), id: slot.backend() })
+    Some(Selected { name: SocketAddress::new(&backend.address, backend.port), id: slot.backend() })
 }
 
-/// Remembers both ways what is not remembered yet.
+/// Records the redirect in `CLIENTS`, in both directions for UDP. Returns false if an insert fails.
 #[inline(always)]
-fn remember(cookie: u64, vip: Name, chosen: Chosen, protocol: u8, known: bool) -> bool {
-    let end = |name: Name| ClientEnd {
+fn remember(cookie: u64, vip: SocketAddress, chosen: Selected, protocol: u8, known: bool) -> bool {
+    let end = |name: SocketAddress| ClientEnd {
         address: name.to_address(),
         port: name.port,
         pad: 0,
         backend: chosen.id,
     };
     let back = key(cookie, chosen.name, protocol, TO_VIP);
-    let same = |old: ClientEnd| Name::new(&old.address, old.port) == vip;
-    // Looked at each time: the way back must not be the one that is forgotten first.
+    let same = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
+    // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
     let shown = maps::endpoint(&CLIENTS, &back).is_some_and(same);
     let shown = shown || CLIENTS.insert(back, end(vip), 0).is_ok();
     if known || protocol != protocol::UDP {

@@ -1,4 +1,4 @@
-//! A system call on a socket: the address it names, and whose socket it is.
+//! Safe access to the `bpf_sock_addr` context.
 
 use aya_ebpf::bindings::bpf_sock_addr;
 use aya_ebpf::helpers::generated as raw;
@@ -9,15 +9,15 @@ use crate::frame::{numbers, octets};
 /// A system call on a socket.
 pub struct Call(*mut bpf_sock_addr);
 
-/// An address with its port. The address is in two words as they lie in memory, IPv4 mapped.
+/// A socket address. The IP address is two native-endian words, with IPv4 mapped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Name {
+pub struct SocketAddress {
     pub(super) address: [u64; 2],
     /// Host order.
     pub(super) port: u16,
 }
 
-impl Name {
+impl SocketAddress {
     #[inline(always)]
     pub(super) fn new(address: &Address, port: u16) -> Self {
         Self { address: numbers(&address.octets), port }
@@ -28,7 +28,7 @@ impl Name {
         Address { octets: octets(self.address) }
     }
 
-    /// The IPv4 address, where it is one.
+    /// `None` unless the address is IPv4-mapped.
     #[inline(always)]
     pub(super) fn v4(self) -> Option<[u8; 4]> {
         let [high, low] = self.address;
@@ -37,8 +37,7 @@ impl Name {
     }
 }
 
-/// Reads a field of the context. Volatile, so that LLVM reads it as the whole word it is: the
-/// verifier takes no other pieces of it.
+/// Reads a context field. Volatile, so that LLVM does not narrow the load, which the verifier would reject.
 macro_rules! read {
     ($call:expr, $($field:tt)+) => {
         // SAFETY: the context is valid for the program's whole run.
@@ -46,7 +45,7 @@ macro_rules! read {
     };
 }
 
-/// Writes one, likewise.
+/// Writes a context field; volatile to keep the store's full width.
 macro_rules! write {
     ($call:expr, $value:expr, $($field:tt)+) => {
         // SAFETY: as for reading; these fields may be written.
@@ -76,7 +75,7 @@ impl Call {
         unsafe { (&raw const (*socket).priority).read_volatile() }
     }
 
-    /// The kernel's number of the socket.
+    /// The socket cookie.
     ///
     /// Minimum kernel: 4.12.
     #[inline(always)]
@@ -85,7 +84,7 @@ impl Call {
         unsafe { raw::bpf_get_socket_cookie(self.0.cast()) }
     }
 
-    /// The kernel's number of the socket's network namespace.
+    /// The cookie of the socket's network namespace.
     ///
     /// Minimum kernel: 5.7, in all programs for socket addresses.
     #[inline(always)]
@@ -106,36 +105,34 @@ impl Call {
     }
 }
 
-/// The kernel's number of the initial network namespace.
+/// The cookie of the initial network namespace.
 ///
 /// Minimum kernel: 5.7.
 #[inline(always)]
 pub(super) fn initial_namespace() -> u64 {
-    // SAFETY: no context stands for the initial namespace.
+    // SAFETY: the helper accepts a null context, which selects the initial namespace.
     unsafe { raw::bpf_get_netns_cookie(core::ptr::null_mut()) }
 }
 
-/// How a system call of a family names an address.
-pub trait Named {
-    /// The address it names.
-    fn name(call: &Call) -> Name;
-    /// Makes it name another.
-    fn set(call: &Call, name: Name);
+/// Reads and writes the address argument of a system call, for one address family.
+pub trait AddressFamily {
+    fn name(call: &Call) -> SocketAddress;
+    fn set(call: &Call, name: SocketAddress);
 }
 
 /// `struct sockaddr_in`.
 pub struct V4;
 
-impl Named for V4 {
+impl AddressFamily for V4 {
     #[inline(always)]
-    fn name(call: &Call) -> Name {
+    fn name(call: &Call) -> SocketAddress {
         let [a, b, c, d] = read!(call, user_ip4).to_ne_bytes();
         let low = u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
-        Name { address: [0, low], port: call.port() }
+        SocketAddress { address: [0, low], port: call.port() }
     }
 
     #[inline(always)]
-    fn set(call: &Call, name: Name) {
+    fn set(call: &Call, name: SocketAddress) {
         let [.., a, b, c, d] = name.address[1].to_ne_bytes();
         write!(call, u32::from_ne_bytes([a, b, c, d]), user_ip4);
         call.set_port(name.port);
@@ -145,20 +142,20 @@ impl Named for V4 {
 /// `struct sockaddr_in6`.
 pub struct V6;
 
-impl Named for V6 {
+impl AddressFamily for V6 {
     #[inline(always)]
-    fn name(call: &Call) -> Name {
+    fn name(call: &Call) -> SocketAddress {
         let [a, b, c, d] = [
             read!(call, user_ip6[0]),
             read!(call, user_ip6[1]),
             read!(call, user_ip6[2]),
             read!(call, user_ip6[3]),
         ];
-        Name { address: [join(a, b), join(c, d)], port: call.port() }
+        SocketAddress { address: [join(a, b), join(c, d)], port: call.port() }
     }
 
     #[inline(always)]
-    fn set(call: &Call, name: Name) {
+    fn set(call: &Call, name: SocketAddress) {
         let [high, low] = name.address;
         let ([a, b], [c, d]) = (split(high), split(low));
         write!(call, a, user_ip6[0]);
@@ -169,7 +166,7 @@ impl Named for V6 {
     }
 }
 
-/// Two words that follow each other in memory as one.
+/// Concatenates two words in memory order.
 #[inline(always)]
 fn join(first: u32, second: u32) -> u64 {
     let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());

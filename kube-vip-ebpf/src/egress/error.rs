@@ -1,5 +1,5 @@
-//! ICMP errors about what was delivered to a backend here: nobody there, packet too big. They quote
-//! the packet as it was delivered; the client knows only the one that it sent to the VIP.
+//! Rewrites outgoing ICMP errors about packets delivered to a local backend. They quote the rewritten packet, but the
+//! client only recognises the one that it sent to the VIP.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
@@ -13,31 +13,30 @@ use crate::frame::{Cursor, Word};
 use crate::maps::FILTER;
 use crate::{count, helpers, record};
 
-/// Where the checksum is in a control message, and the destination port and the checksum of UDP in
-/// what is quoted.
+/// Offsets of the ICMP checksum, and of the destination port and UDP checksum in the quoted transport header.
 const CHECK: usize = 2;
 const QUOTED_PORT: usize = 2;
 const QUOTED_CHECK: usize = 6;
 
-/// What has to change.
+/// The offsets and values needed to rewrite an ICMP error.
 struct Change<F: Family> {
     network: usize,
     message: usize,
     quoted: usize,
-    /// Behind the quoted header.
+    /// Offset of the quoted transport header.
     head: usize,
     sender: F::Bytes,
     backend: (F::Bytes, u16),
     vip: (F::Bytes, u16),
-    /// The client's port as the backend knows it, and as it is.
+    /// The client's substitute port and original port.
     client: (u16, u16),
-    /// Of a quoted UDP header; 0 where there is none.
+    /// The quoted UDP checksum, or 0 if there is none.
     check: u16,
 }
 
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
-    let Some(change) = about_delivered::<F>(&ctx, network) else {
+    let Some(change) = parse::<F>(&ctx, network) else {
         return Action::Next;
     };
     if rewrite(&ctx, &change).is_err() {
@@ -48,7 +47,7 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
 }
 
 #[inline(always)]
-fn about_delivered<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
+fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     let mut cursor = Cursor::read(ctx);
     cursor.skip(network & 0xff);
     let ip = cursor.take::<F::Header>()?;
@@ -68,12 +67,12 @@ fn about_delivered<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<
     }
     let head = cursor.offset(ctx);
     let [[s0, s1, d0, d1], [_, _, c0, c1]] = *cursor.take::<[Word; 2]>()?;
-    // Beyond the packet's end by its own word nothing is under its checksum.
+    // Bytes beyond the IP length are not covered by the checksum.
     if (cursor.offset(ctx) - network) as u64 > F::length(ip).into() {
         return None;
     }
     let (client, backend) = (F::source(inner), F::destination(inner));
-    // As the backend's own packets have them.
+    // Ports in the reply direction.
     let ports = Ports {
         source: u16::from_be_bytes([d0, d1]),
         destination: u16::from_be_bytes([s0, s1]),
@@ -86,7 +85,7 @@ fn about_delivered<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<
     let reply = F::tuple(backend, client, ports);
     let origin = record::reply::<F>(&reply).or_else(|| record::half::<F>(&reply))?;
     let (vip, port, _) = F::parts(&origin);
-    let client_port = match origin.clients() {
+    let client_port = match origin.substitute_port() {
         0 => ports.destination,
         changed => changed,
     };
@@ -134,14 +133,14 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     F::replace_source(ctx, network, sender, vip)
 }
 
-/// Handles a control message whose IPv4 header is at `network`.
+/// Handles an ICMP message whose IPv4 header is at offset `network`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn error_leaving4(ctx: *mut __sk_buff, network: u64) -> i32 {
     handle::<V4>(TcContext::new(ctx), network as usize) as i32
 }
 
-/// Handles a control message whose IPv6 header is at `network`.
+/// Handles an ICMP message whose IPv6 header is at offset `network`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn error_leaving6(ctx: *mut __sk_buff, network: u64) -> i32 {

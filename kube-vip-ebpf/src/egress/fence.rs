@@ -1,6 +1,7 @@
-//! The fence: no ARP and no neighbour discovery leaves in the name of a VIP that is not owned now,
-//! whoever sends it: an agent thawed in the middle of its burst, the kernel resolving a next hop. What is left of
-//! that without an agent is said in [`abandoned`].
+//! The fence: drops outgoing ARP and neighbour discovery for VIPs that this host does not currently own.
+//!
+//! It covers every sender, such as an agent that resumes after a stall or the kernel resolving a next hop. See
+//! [`abandoned`] for its behaviour without an agent.
 
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::mark::AGENT_PRIORITY;
@@ -10,7 +11,7 @@ use network_types::arp::ArpHdr;
 use network_types::ip::Ipv6Hdr;
 
 use super::Action;
-use crate::abandoned::{self, Speaker};
+use crate::abandoned::{self, ClaimSource};
 use crate::family::{Family, Halves, V4, V6, protocol};
 use crate::frame::{Both, Cursor};
 use crate::{count, maps};
@@ -18,13 +19,13 @@ use crate::{count, maps};
 const ROUTER_SOLICITATION: u8 = 133;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Flag of an advertisement that answers somebody (RFC 4861 §4.4).
+/// The Solicited flag of a neighbour advertisement (RFC 4861 §4.4).
 const SOLICITED: u8 = 0x40;
 
-/// What `bpf_get_socket_uid` says of packets without a socket (Linux `DEFAULT_OVERFLOWUID`).
+/// Result of `bpf_get_socket_uid` for packets without a socket (Linux `DEFAULT_OVERFLOWUID`).
 const NO_SOCKET: u32 = 65534;
 
-/// ARP of any kind with a VIP as sender, `network` bytes into the frame.
+/// Fences ARP packets whose sender address is a VIP. The ARP header is at offset `network`.
 #[inline(never)]
 pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
@@ -32,11 +33,11 @@ pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
     };
-    abandoned::believes_all();
-    judge::<V4>(arp.spa, speaker(&ctx), Reason::ArpFenced)
+    abandoned::accepts_all_claims();
+    check_claim::<V4>(arp.spa, claim_source(&ctx), Reason::ArpFenced)
 }
 
-/// Whether the packet is one of the messages that name a sender or target for caches.
+/// Whether the packet is an ND message that can update neighbour caches.
 #[inline(always)]
 pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
     let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
@@ -46,7 +47,7 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
     })
 }
 
-/// Neighbour advertisements for a VIP; solicitations, of routers too, that a VIP sends.
+/// Fences advertisements for a VIP, and neighbour and router solicitations from one.
 #[inline(never)]
 pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
@@ -54,37 +55,37 @@ pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     let (Some(ip), Some(head)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
         return Action::Next;
     };
-    let mut speaker = speaker(&ctx);
-    if speaker == Speaker::Process && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0) {
-        // The kernel has a socket for these.
-        speaker = Speaker::Kernel;
+    let mut claim_source = claim_source(&ctx);
+    if claim_source == ClaimSource::Process && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0) {
+        // The kernel sends these through an internal socket, so they appear to come from a process.
+        claim_source = ClaimSource::Kernel;
     }
     if head[0] == ADVERTISEMENT
         && let Some(target) = cursor.take::<[u8; 16]>()
-        && judge::<V6>(Halves::of(target), speaker, Reason::NdFenced) == Action::Drop
+        && check_claim::<V6>(Halves::of(target), claim_source, Reason::NdFenced) == Action::Drop
     {
         return Action::Drop;
     }
-    judge::<V6>(V6::source(ip), speaker, Reason::NdFenced)
+    check_claim::<V6>(V6::source(ip), claim_source, Reason::NdFenced)
 }
 
-/// Who sends it.
+/// Classifies the packet's sender by socket priority and UID.
 #[inline(always)]
-fn speaker(ctx: &TcContext) -> Speaker {
+fn claim_source(ctx: &TcContext) -> ClaimSource {
     // SAFETY: the context is valid for the program's whole run.
     let priority = unsafe { (&raw const (*ctx.skb.skb).priority).read_volatile() };
     match priority {
-        AGENT_PRIORITY => Speaker::Agent,
-        _ if ctx.get_socket_uid() == NO_SOCKET => Speaker::Kernel,
-        _ => Speaker::Process,
+        AGENT_PRIORITY => ClaimSource::Agent,
+        _ if ctx.get_socket_uid() == NO_SOCKET => ClaimSource::Kernel,
+        _ => ClaimSource::Process,
     }
 }
 
 #[inline(always)]
-fn judge<F: Family>(sender: F::Bytes, speaker: Speaker, reason: Reason) -> Action {
+fn check_claim<F: Family>(sender: F::Bytes, claim_source: ClaimSource, reason: Reason) -> Action {
     let address = F::address(sender);
     match maps::vip(&address).filter(|vip| vip.flags & VIRTUAL != 0) {
-        Some(vip) if !abandoned::lets_speak(&address, vip, speaker) => {
+        Some(vip) if !abandoned::allows_claim(&address, vip, claim_source) => {
             count::reason(reason);
             Action::Drop
         }

@@ -1,4 +1,4 @@
-//! A reply in fragments: the others leave in the name that the first one, which has ports, left in.
+//! Fragmented replies: later fragments have no ports, so they get the source VIP recorded for the first.
 
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::fragment::{Fate, FragmentKey, LEFT};
@@ -10,7 +10,7 @@ use crate::family::Family;
 use crate::frame::Key as _;
 use crate::maps::{self, FRAGS};
 
-/// Remembers where the first fragment came from.
+/// Records the VIP that the first fragment was rewritten to.
 #[inline(always)]
 pub(super) fn remember<F: Family>(
     source: F::Bytes,
@@ -27,11 +27,11 @@ pub(super) fn remember<F: Family>(
         ttl: 0,
     };
     let key = FragmentKey::from_words(F::fragment_key(source, client, id, LEFT));
-    // Where that fails the others leave as they are, and nobody puts them together.
+    // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
     let _ = FRAGS.insert(key, fate, 0);
 }
 
-/// Another fragment of a reply, if it is one.
+/// Rewrites a later fragment if its first fragment was a balanced reply.
 #[inline(always)]
 pub(super) fn follow<F: Family>(
     ctx: &TcContext,

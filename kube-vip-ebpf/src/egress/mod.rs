@@ -1,4 +1,4 @@
-//! What leaves through an uplink: the fence, then replies.
+//! The TC egress program: fences ARP and neighbour discovery, and restores the VIP as the source of replies.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -15,33 +15,33 @@ mod fragments;
 mod reply;
 pub mod slow_path;
 
-/// What becomes of a packet. The values mean the same to TCX and to clsact with direct action.
+/// Return value of the egress program, valid for both TCX and clsact in direct-action mode.
 #[repr(i32)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// On, to the next program (`TCX_NEXT`, `TC_ACT_UNSPEC`).
+    /// Continue with the next program (`TCX_NEXT`, `TC_ACT_UNSPEC`).
     Next = -1,
-    /// It ends here (`TCX_DROP`, `TC_ACT_SHOT`).
+    /// `TCX_DROP`, `TC_ACT_SHOT`.
     Drop = 2,
 }
 
 impl Action {
-    /// What a stage answered.
+    /// Decodes the return value of a global function.
     #[inline(always)]
     const fn from_number(number: i32) -> Self {
         if number == Self::Drop as i32 { Self::Drop } else { Self::Next }
     }
 }
 
-/// The stages of an IP version for packets that few are like.
-trait Unusual {
-    /// A SYN-ACK whose MSS is to be limited.
+/// Selects the slow-path global functions for an IP version.
+trait SlowPath {
+    /// Clamps the MSS of a SYN-ACK.
     fn clamp(ctx: &TcContext);
-    /// The IP header is at `network`.
+    /// Handles any IP packet whose header is at offset `network`.
     fn unusual(ctx: &TcContext, network: usize) -> Action;
 }
 
-impl Unusual for V4 {
+impl SlowPath for V4 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
         clamp::clamp4(ctx.skb.skb);
@@ -57,7 +57,7 @@ impl Unusual for V4 {
     }
 }
 
-impl Unusual for V6 {
+impl SlowPath for V6 {
     #[inline(always)]
     fn clamp(ctx: &TcContext) {
         clamp::clamp6(ctx.skb.skb);
@@ -75,26 +75,26 @@ impl Unusual for V6 {
 
 /// The context by value, for a function that is not inlined.
 #[inline(always)]
-fn again(ctx: &TcContext) -> TcContext {
+fn reborrow(ctx: &TcContext) -> TcContext {
     TcContext::new(ctx.skb.skb)
 }
 
-/// What leaves with VLAN tags in the frame itself.
+/// Handles a frame with in-band VLAN tags.
 #[inline(always)]
 fn tagged(ctx: &TcContext) -> Action {
     let found = slow_path::behind_tags(ctx.skb.skb);
-    // LLVM knows that it is small and would leave out what tells the verifier so.
+    // LLVM knows that the offset is small and would remove the mask that proves it to the verifier.
     let network = core::hint::black_box((found >> 8) as usize);
     match found & 0xff {
         slow_path::IPV4 => V4::unusual(ctx, network),
         slow_path::IPV6 => V6::unusual(ctx, network),
-        slow_path::DISCOVERY => fence::discovery(again(ctx), network),
-        slow_path::ARP => fence::arp(again(ctx), network),
+        slow_path::DISCOVERY => fence::discovery(reborrow(ctx), network),
+        slow_path::ARP => fence::arp(reborrow(ctx), network),
         _ => Action::Next,
     }
 }
 
-/// Judges one packet.
+/// Entry point: processes one outgoing packet.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Action {
     let action = process(ctx);
@@ -121,10 +121,10 @@ fn process(ctx: &TcContext) -> Action {
         ethertype::IPV4 => reply::handle::<V4>(ctx, cursor),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
         ethertype::IPV6 if fence::is_discovery(&cursor) => {
-            fence::discovery(again(ctx), size_of::<EthHdr>())
+            fence::discovery(reborrow(ctx), size_of::<EthHdr>())
         }
         ethertype::IPV6 => reply::handle::<V6>(ctx, cursor),
-        ethertype::ARP => fence::arp(again(ctx), size_of::<EthHdr>()),
+        ethertype::ARP => fence::arp(reborrow(ctx), size_of::<EthHdr>()),
         other if ethertype::is_tag(other) => tagged(ctx),
         _ => Action::Next,
     }

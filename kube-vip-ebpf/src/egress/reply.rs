@@ -1,7 +1,6 @@
-//! A backend's reply: its source becomes the VIP again.
+//! Rewrites the source of a backend's reply to the VIP.
 //!
-//! The packet may carry a partial checksum or stand for many segments, so it is changed by the
-//! kernel's helpers, which know about both.
+//! The packet may have a partial checksum or be a GSO packet, so all changes go through the kernel's helpers.
 
 use aya_ebpf::programs::TcContext;
 use kube_vip_common::filter::BACKENDS;
@@ -10,7 +9,7 @@ use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
-use super::{Action, Unusual, clamp};
+use super::{Action, SlowPath, clamp};
 use crate::family::{Family, Ports, Record as _, protocol, sequence};
 use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
@@ -21,13 +20,12 @@ use crate::{count, helpers, record};
 const TCP_CHECK: usize = 16;
 const UDP_CHECK: usize = 6;
 
-/// Type of the chunk that answers the one that begins an association (RFC 9260 §3.3.3).
+/// SCTP chunk type (RFC 9260 §3.3.3).
 const INIT_ACK: u8 = 2;
 
-/// What a packet without tags, fragments and extension headers is rewritten by; others are looked
-/// at by a stage of their own.
+/// Fast path for TCP and UDP without VLAN tags, fragmentation or extension headers. Other packets take the slow path.
 #[inline(always)]
-pub(super) fn handle<F: Family + Unusual>(
+pub(super) fn handle<F: Family + SlowPath>(
     ctx: &TcContext,
     mut cursor: Cursor<'_, false>,
 ) -> Action {
@@ -37,7 +35,7 @@ pub(super) fn handle<F: Family + Unusual>(
     match F::plain(ip, &mut cursor) {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             let answers = protocol == protocol::TCP && is_syn_ack(&cursor);
-            let outcome = whole::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, true);
+            let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, true);
             if answers && outcome.is_rewritten() && clamp::is_wanted::<F>() {
                 F::clamp(ctx);
             }
@@ -47,13 +45,13 @@ pub(super) fn handle<F: Family + Unusual>(
     }
 }
 
-/// What was found out about a packet, and done.
+/// The result of trying to rewrite a reply.
 pub(super) enum Outcome<E> {
-    /// It is no reply of a balanced connection.
+    /// Not a reply of a balanced connection.
     None,
-    /// It comes from this VIP now.
+    /// Rewritten according to this reply record.
     Rewritten(E),
-    /// It could not be rewritten.
+    /// A helper failed; the packet must be dropped.
     Failed,
 }
 
@@ -77,10 +75,10 @@ impl<E> Outcome<E> {
     }
 }
 
-/// A reply, or the first fragment of one; its IP header is at `network`, the cursor behind that. Only
-/// `plain` ones end a connection's record: for others there is no room on the stack.
+/// Rewrites a reply or its first fragment. The IP header is at offset `network`, and the cursor is after it. FIN and
+/// RST are tracked only for `plain` packets, because the slow path lacks the stack space.
 #[inline(always)]
-pub(super) fn whole<F: Family>(
+pub(super) fn rewrite<F: Family>(
     ctx: &TcContext,
     network: usize,
     ip: &F::Header,
@@ -112,16 +110,16 @@ pub(super) fn whole<F: Family>(
         return Outcome::None;
     };
     if origin.marks() & DIRECT != 0 && opens != 0 {
-        // The answer to a client that spoke straight to the backend.
+        // This SYN-ACK belongs to a direct connection, so the balanced flow's records are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, origin), &reply);
         count::reason(Reason::FlowReplaced);
         return Outcome::None;
     }
     if plain && word & ENDS != 0 {
-        record::reply_ends::<F>(&reply, (word >> SAID) as u32);
+        record::track_reply_close::<F>(&reply, (word >> FLAGS_SHIFT) as u32);
     }
     let (vip, port, backend) = F::parts(origin);
-    let to = match origin.clients() {
+    let to = match origin.substitute_port() {
         0 => Ports { source: port, ..ports },
         client_port => Ports { source: port, destination: client_port, ..ports },
     };
@@ -135,7 +133,7 @@ pub(super) fn whole<F: Family>(
             count::replied(backend, packets, bytes);
             Outcome::Rewritten(*origin)
         }
-        // Half rewritten it would reach the client from a stranger.
+        // A partly rewritten reply would reach the client with the wrong source.
         Err(_) => {
             count::reason(Reason::ReplyFailed);
             Outcome::Failed
@@ -143,15 +141,14 @@ pub(super) fn whole<F: Family>(
     }
 }
 
-/// Packets that an skb stands for, and its bytes without tags.
+/// The skb's segment count, and its length without VLAN tags.
 #[inline(always)]
 pub(super) fn size(ctx: &TcContext, network: usize) -> (u64, u64) {
     (helpers::segments(ctx), u64::from(ctx.len()) + size_of::<EthHdr>() as u64 - network as u64)
 }
 
-/// What of a segment matters to records, as one number, for the sake of the stack: what the client of
-/// a connection that opens will acknowledge, as [`sequence`] has it, and above that
-/// [`record::said`].
+/// Packs a segment's flow-tracking data into one word to save stack. The low bits hold the acknowledgement that a
+/// SYN-ACK or INIT ACK expects (see [`sequence`]); the high bits hold [`record::flag_bits`].
 #[inline(always)]
 fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
@@ -162,7 +159,7 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
             true => sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1)),
             false => 0,
         };
-        opens | u64::from(record::said(signs)) << SAID
+        opens | u64::from(record::flag_bits(signs)) << FLAGS_SHIFT
     } else if protocol == protocol::SCTP
         && let Some([_, _, _, [INIT_ACK, ..], tag]) = cursor.take::<[Word; 5]>()
     {
@@ -172,12 +169,11 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     }
 }
 
-const SAID: u32 = 33;
-const OPENS: u64 = (1 << SAID) - 1;
-const ENDS: u64 = (record::SAID_END as u64) << SAID;
+const FLAGS_SHIFT: u32 = 33;
+const OPENS: u64 = (1 << FLAGS_SHIFT) - 1;
+const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
 
-/// The VIP that a reply belongs to, by its record, which learns of the reply what proves that the
-/// client exists or that the flow lives.
+/// Looks up a reply's record, and updates its handshake state or UDP timestamp.
 #[inline(always)]
 fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'static F::Endpoint> {
     if opens == 0
@@ -189,7 +185,7 @@ fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'sta
         }
         return Some(origin);
     }
-    // A connection that opens may have the tuple of one that is closing.
+    // A new connection may reuse the tuple of a closing one, so the half-open table comes first.
     match maps::in_place(F::half(), reply) {
         Some(origin) => {
             if opens != 0 || protocol == protocol::UDP {
@@ -211,7 +207,7 @@ fn rewrite_transport<F: Family>(
     vip: F::Bytes,
     to: Ports,
 ) -> Result<(), i64> {
-    // The checksum of SCTP covers ports, which stay, and no addresses (RFC 9260 §6.8).
+    // The SCTP checksum does not cover addresses, and SCTP ports are never rewritten (RFC 9260 §6.8).
     if ports.protocol != protocol::SCTP {
         let udp = ports.protocol == protocol::UDP;
         let check = transport + if udp { UDP_CHECK } else { TCP_CHECK };

@@ -1,4 +1,4 @@
-//! What leaves and is no plain TCP or UDP, or has VLAN tags in front of it.
+//! Egress slow path: VLAN-tagged frames, fragments, extension headers, ICMP and SCTP.
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
@@ -10,16 +10,15 @@ use crate::ethertype;
 use crate::family::{Family, Payload, V4, V6, protocol};
 use crate::frame::{Cursor, Word};
 
-/// What is behind VLAN tags, for a stage of its own.
+/// Payload kinds returned by [`behind_tags`].
 pub(super) const NOTHING: u32 = 0;
 pub(super) const IPV4: u32 = 1;
 pub(super) const IPV6: u32 = 2;
 pub(super) const DISCOVERY: u32 = 3;
 pub(super) const ARP: u32 = 4;
 
-/// Looks behind one or two tags that are in the frame itself: a tag in the packet's metadata, where
-/// VLAN devices put the outermost one, is not seen here and not in the way. What is there in the
-/// lowest byte, and where it begins above.
+/// Skips up to two in-band VLAN tags. Returns the payload kind in the low byte and its offset in the higher bits.
+/// VLAN devices keep the outermost tag in skb metadata, which needs no skipping.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
@@ -48,10 +47,9 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
     kind | network << 8
 }
 
-/// Answer of a stage: it is an ICMP error, for another one.
+/// Return value that sends the packet to the ICMP error stage.
 pub(super) const ERROR: i32 = 1;
 
-/// An IP packet whose header is at `network`.
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     let mut cursor = Cursor::read(&ctx);
@@ -74,7 +72,7 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return Action::Next as i32;
     }
-    let outcome = reply::whole::<F>(&ctx, network, ip, cursor, protocol, false);
+    let outcome = reply::rewrite::<F>(&ctx, network, ip, cursor, protocol, false);
     if let Outcome::Rewritten(origin) = &outcome
         && is_fragment
     {

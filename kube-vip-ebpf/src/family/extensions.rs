@@ -12,9 +12,9 @@ const ROUTING: u8 = 43;
 const FRAGMENT: u8 = 44;
 const DESTINATION: u8 = 60;
 
-/// Most extension headers that are stepped over: each once, destination options twice (RFC 8200
-/// §4.1). What a longer chain carries is taken for a protocol of its own.
-const EXTENSIONS: usize = 5;
+/// Maximum number of extension headers to skip: each once, destination options twice (RFC 8200 §4.1). The rest of a
+/// longer chain is treated as an unknown protocol.
+const MAX_EXTENSIONS: usize = 5;
 
 /// Parts of the fragment header's first word (RFC 8200 §4.5).
 const OFFSET: u16 = !7;
@@ -25,8 +25,8 @@ const fn is_extension(protocol: u8) -> bool {
     matches!(protocol, HOP_BY_HOP | ROUTING | FRAGMENT | DESTINATION)
 }
 
-/// What a chain of extension headers leads to, in a number: its length, the protocol behind it, what
-/// it is, and the identification out of a fragment header.
+/// A parsed extension header chain, packed into one word: length, upper-layer protocol, fragment kind and fragment
+/// id.
 struct Chain(u64);
 
 const LENGTH: u64 = 0x3fff;
@@ -62,17 +62,17 @@ impl Chain {
     }
 }
 
-/// Steps over the extension headers that begin at `start` with one of kind `next`: a packed [`Chain`].
+/// Walks the extension headers from offset `start`, where `next` is the first one's type. Returns a packed [`Chain`].
 #[inline(always)]
 fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
     // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
     let mut cursor = unsafe { Cursor::<false>::unchecked(frame) };
     cursor.skip((start & LENGTH) as usize);
     let (mut length, mut kind, mut id) = (0, WHOLE, 0);
-    for _ in 0..EXTENSIONS {
+    for _ in 0..MAX_EXTENSIONS {
         match next {
             HOP_BY_HOP | ROUTING | DESTINATION => {
-                // Stepped over, not judged.
+                // Skipped without validation.
                 let Some([protocol, units]) = cursor.peek::<[u8; 2]>() else {
                     kind = MALFORMED;
                     break;
@@ -93,7 +93,7 @@ fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
                     (kind, id) = (LATER, u32::from_ne_bytes(*word));
                     break;
                 }
-                // Neither offset nor more: it is the whole packet (RFC 6946).
+                // An atomic fragment (offset 0, M flag clear) is a complete packet (RFC 6946).
                 if place & MORE != 0 {
                     (kind, id) = (FIRST, u32::from_ne_bytes(*word));
                 }

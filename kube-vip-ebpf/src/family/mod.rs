@@ -1,4 +1,4 @@
-//! What differs between IPv4 and IPv6, so that each stage is written once.
+//! The [`Family`] trait abstracts over IPv4 and IPv6, so that each stage is written once.
 
 mod extensions;
 mod v4;
@@ -17,19 +17,18 @@ use kube_vip_common::node::{Hop, Node};
 
 use crate::frame::{Addresses, Cursor, Key as _, Wire};
 use crate::hook::{Frame, Hook};
-use crate::maps::SMALLEST;
+use crate::maps::MIN_FLOWS;
 
 pub use self::v4::V4;
 pub use self::v6::{Halves, V6};
 
-/// 0 where no VIP is of IPv6; set by the agent when it loads the programs.
+/// Set to 0 by the agent at load time if there is no IPv6 VIP.
 #[unsafe(no_mangle)]
 static HAS_IPV6: Global<u8> = Global::new(1);
 
-/// Whether IPv6 concerns this host's programs. Where it does not the verifier leaves out what it would
-/// need, because the number is constant when it looks.
+/// Whether IPv6 is enabled. This is a load-time constant, so the verifier prunes the disabled code.
 ///
-/// Minimum kernel for that to save time: 6.8. Older ones look at functions that nobody calls, too.
+/// That saves load time from Linux 6.8; older kernels also verify unreachable functions.
 #[inline(always)]
 pub(crate) fn has_v6() -> bool {
     HAS_IPV6.load() != 0
@@ -65,14 +64,14 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Those of a packet the other way.
+    /// Swaps source and destination.
     #[inline(always)]
     #[must_use]
-    pub fn turned(self) -> Self {
+    pub fn reversed(self) -> Self {
         Self { source: self.destination, destination: self.source, ..self }
     }
 
-    /// As they end a key of the flow maps.
+    /// The last word of a flow key.
     #[inline(always)]
     fn word(self) -> u64 {
         let ([a, b], [c, d]) = (self.source.to_ne_bytes(), self.destination.to_ne_bytes());
@@ -80,14 +79,14 @@ impl Ports {
         u64::from_ne_bytes([a, b, c, d, e, f, g, h])
     }
 
-    /// As they travel.
+    /// Both ports in network byte order.
     #[inline(always)]
     fn wire(self) -> u64 {
         let ([a, b], [c, d]) = (self.source.to_be_bytes(), self.destination.to_be_bytes());
         u64::from_ne_bytes([a, b, c, d, 0, 0, 0, 0])
     }
 
-    /// As they end a key of `FRONTENDS`.
+    /// The last word of a `FRONTENDS` key.
     #[inline(always)]
     pub fn frontend_word(self) -> u64 {
         let [a, b] = self.destination.to_ne_bytes();
@@ -96,22 +95,22 @@ impl Ports {
     }
 }
 
-/// A sequence number as one number that is not 0, which stands for none: the two halves of an
-/// `Option` would be two registers, one of them not always written.
+/// Encodes a sequence number as a non-zero word, leaving 0 for "none". An `Option` would take two registers, one of
+/// them sometimes uninitialised.
 #[inline(always)]
 pub const fn sequence(number: u32) -> u64 {
     1 << 32 | number as u64
 }
 
-/// Two numbers as a word of a key, in the order they lie in memory.
+/// Concatenates two words in memory order.
 #[inline(always)]
 fn halves(first: u32, second: u32) -> u64 {
-    // Of single bytes LLVM would keep a mask and an `or` each.
+    // Building this from bytes would cost a mask and an `or` for each.
     let (first, second) = (u64::from(first), u64::from(second));
     if cfg!(target_endian = "little") { first | second << 32 } else { first << 32 | second }
 }
 
-/// How packets of a translated connection are to leave: what a value of `NAT4` or `NAT6` is made of.
+/// One direction of a NAT flow: the family-independent form of a `NAT4` or `NAT6` value.
 #[derive(Clone, Copy)]
 pub struct Translation<B> {
     /// Source to rewrite to.
@@ -122,47 +121,44 @@ pub struct Translation<B> {
     pub ports: Ports,
     /// Index into `BACKENDS`.
     pub backend: u32,
-    /// It is what the backend sends.
+    /// Whether this is the reply direction.
     pub reply: bool,
-    /// Where it goes on the link.
     pub link: Link,
-    /// What changes with the packets.
-    pub life: Life,
+    pub tracking: NatState,
 }
 
-/// The next hop of a translated connection.
+/// The next hop of a NAT flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Link {
-    /// Interface; 0 while it is not known.
+    /// Egress interface; 0 while unknown.
     pub ifindex: u32,
-    /// Where frames go, and own Ethernet address there.
+    /// Next-hop and source MAC addresses.
     pub addresses: Addresses,
 }
 
 impl Link {
-    /// Nothing is known.
     pub const UNKNOWN: Self = Self { ifindex: 0, addresses: [0; 3] };
 }
 
-/// How far a translated connection has come.
+/// The connection-tracking state of a NAT flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Life {
+pub struct NatState {
     /// See [`kube_vip_common::nat`].
     pub state: u16,
-    /// Second in which it was last used.
+    /// Time of the last packet, in `CLOCK` seconds.
     pub seen: u32,
 }
 
-/// What lies behind the IP header.
+/// The kind of payload that follows the IP header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Payload {
-    /// This protocol, at the cursor.
+    /// An unfragmented packet of this protocol, whose header is at the cursor.
     Protocol(u8),
     /// The first fragment of a packet of this protocol, whose header is at the cursor.
     FirstFragment(u8),
-    /// A fragment without the header.
+    /// A fragment without a transport header.
     LaterFragment,
-    /// The header is cut short or contradicts itself.
+    /// A truncated or inconsistent header.
     Malformed,
 }
 
@@ -177,20 +173,19 @@ impl Payload {
     }
 }
 
-/// A [`Payload`] as one number, for use after a while. Of the protocol where there is none LLVM would keep
-/// whatever lies on the stack, and kernels before 6.3 refuse to read what was not written there.
+/// A [`Payload`] packed into one word that can be spilled to the stack. LLVM leaves the enum's unused protocol byte
+/// uninitialised, and kernels before 6.3 reject reads of uninitialised stack.
 #[derive(Clone, Copy)]
-pub struct Kept(u32);
+pub struct PackedPayload(u32);
 
-impl Kept {
+impl PackedPayload {
     const FIRST: u32 = 1 << 8;
     const LATER: u32 = 2 << 8;
     const MALFORMED: u32 = 3 << 8;
 
-    /// What it stands for.
     #[inline(always)]
     pub fn payload(self) -> Payload {
-        // Not before it is needed.
+        // Prevents LLVM from unpacking early.
         let number = core::hint::black_box(self.0);
         match number & !0xff {
             0 => Payload::Protocol(number as u8),
@@ -201,7 +196,7 @@ impl Kept {
     }
 }
 
-impl From<Payload> for Kept {
+impl From<Payload> for PackedPayload {
     #[inline(always)]
     fn from(payload: Payload) -> Self {
         Self(match payload {
@@ -224,29 +219,26 @@ pub trait Family {
     /// Value of the flow maps.
     type Endpoint: Record + 'static;
     /// Value of `NAT4` or `NAT6`.
-    type Nat: Rewriting<Bytes = Self::Bytes> + 'static;
+    type Nat: NatEntry<Bytes = Self::Bytes> + 'static;
 
     /// Whether this is IPv4.
     const IS_V4: bool = Self::ICMP == protocol::ICMP;
-    /// IP protocol number of this version's control messages.
+    /// IP protocol number of ICMP or ICMPv6.
     const ICMP: u8;
-    /// IP protocol number of a packet of this version inside another one.
+    /// IP protocol number for encapsulating this IP version.
     const ENCAPSULATED: u8;
 
-    /// Source address.
     fn source(ip: &Self::Header) -> Self::Bytes;
-    /// Destination address.
     fn destination(ip: &Self::Header) -> Self::Bytes;
     /// TTL or hop limit.
     fn ttl(ip: &Self::Header) -> u8;
-    /// Sets TTL or hop limit and what depends on it in the header.
+    /// Sets the TTL or hop limit and updates the IPv4 header checksum.
     fn set_ttl(ctx: impl Hook, ip: &mut Self::Header, ttl: u8);
-    /// Sets the destination and what depends on it in the header.
+    /// Sets the destination and updates the IPv4 header checksum.
     fn set_destination(ctx: impl Hook, ip: &mut Self::Header, destination: Self::Bytes);
-    /// Sets the source and what depends on it in the header.
+    /// Sets the source and updates the IPv4 header checksum.
     fn set_source(ctx: impl Hook, ip: &mut Self::Header, source: Self::Bytes);
-    /// Sets both addresses and the TTL, and what depends on them in the header; `change` is what
-    /// the addresses mean for a checksum.
+    /// Sets both addresses and the TTL. `change` is the checksum delta of the addresses.
     fn translate(
         ctx: impl Hook,
         ip: &mut Self::Header,
@@ -257,7 +249,7 @@ pub trait Family {
     );
     /// Swaps source and destination.
     fn turn(ip: &mut Self::Header);
-    /// Writes a whole header; `length` is that of what follows it.
+    /// Writes a complete header for a payload of `length` bytes.
     fn write(
         ip: &mut Self::Header,
         source: Self::Bytes,
@@ -265,35 +257,33 @@ pub trait Family {
         protocol: u8,
         length: u16,
     );
-    /// What checksums cover besides the segment (RFC 9293 §3.1, RFC 8200 §8.1).
+    /// The pseudo-header sum (RFC 9293 §3.1, RFC 8200 §8.1).
     fn pseudo(source: Self::Bytes, destination: Self::Bytes, protocol: u8, length: u16) -> Sum;
-    /// Length of the packet in bytes, by its own word.
+    /// Total packet length according to the header.
     fn length(ip: &Self::Header) -> u32;
     /// Whether errors and resets may be sent to this source (RFC 1122 §3.2.2, RFC 4443 §2.4).
     fn is_answerable(source: Self::Bytes) -> bool;
-    /// The protocol of a packet that is whole and has it right behind the header and its options,
-    /// where the cursor is put; of others perhaps the number of something else in that place, which
-    /// is neither TCP nor UDP.
+    /// Fast-path parser: skips IPv4 options and returns the next protocol. For fragments and extension headers the
+    /// result is `None` or a number other than TCP and UDP.
     fn plain<const W: bool>(ip: &Self::Header, cursor: &mut Cursor<'_, W>) -> Option<u8>;
-    /// As [`plain`](Self::plain), of a header without options.
+    /// Like [`plain`](Self::plain), but `None` if there are IPv4 options.
     fn bare(ip: &Self::Header) -> Option<u8>;
-    /// Finds what lies behind the header and all that belongs to it, and puts the cursor there.
+    /// Skips options or extension headers and classifies the payload.
     fn payload<const W: bool>(
         frame: impl Frame,
         ip: &Self::Header,
         cursor: &mut Cursor<'_, W>,
     ) -> Payload;
 
-    /// Whether a UDP socket of this host is connected to whom the packet comes from.
-    fn is_awaited(ctx: impl Hook, ip: &Self::Header, ports: Ports) -> bool;
+    /// Whether a local UDP socket is connected to the packet's sender.
+    fn has_connected_socket(ctx: impl Hook, ip: &Self::Header, ports: Ports) -> bool;
 
-    /// Whether control messages of this type are errors that quote a packet.
+    /// Whether this ICMP type is an error that quotes a packet.
     fn is_error(kind: u8) -> bool;
-    /// What it means for an error's checksum that an address changes in the header it quotes, or in
-    /// the one before it.
+    /// The ICMP checksum delta for changing an address in the outer or quoted header.
     fn error_change(old: Self::Bytes, new: Self::Bytes) -> Sum;
 
-    /// The address as the maps have it.
+    /// Converts an address to its map representation.
     fn address(bytes: Self::Bytes) -> Address;
     /// Key of `FRONTENDS`, in words.
     fn frontend_key(destination: Self::Bytes, ports: Ports) -> [u64; 3];
@@ -304,17 +294,17 @@ pub trait Family {
         id: u32,
         direction: u32,
     ) -> [u64; 5];
-    /// The address out of the maps.
+    /// Converts an address from its map representation.
     fn bytes(address: &Address) -> Self::Bytes;
-    /// Its place in the filter.
+    /// The address's bit in `FILTER`.
     fn bit(bytes: Self::Bytes) -> Bit;
     /// This family's address of a node.
     fn of_node(node: &Node) -> Self::Bytes;
-    /// Whether an address is of a node's Pods.
+    /// Whether an address is in the node's Pod CIDR.
     fn is_pod_of(node: &Node, address: Self::Bytes) -> bool;
-    /// This family's way to a node.
+    /// This family's next hop to a node.
     fn hop(node: &Node) -> &Hop;
-    /// What a change of address means for a checksum that covers it.
+    /// The checksum delta for replacing `old` with `new`.
     fn change(old: Self::Bytes, new: Self::Bytes) -> Sum;
 
     /// Hash of the client's address alone.
@@ -343,33 +333,29 @@ pub trait Family {
     /// `HALF4` or `HALF6`.
     fn half() -> &'static Records<Self>;
 
-    /// The host that has a connection, by `STRAYS4` or `STRAYS6`.
-    fn told(tuple: &Self::Tuple) -> Option<u32>;
+    /// The node that reported this connection in `STRAYS4` or `STRAYS6`.
+    fn stray_node(tuple: &Self::Tuple) -> Option<u32>;
 
     /// Looks up `NAT4` or `NAT6`.
     fn translation(tuple: &Self::Tuple) -> Option<&'static Self::Nat>;
-    /// Whether a direction of a translated connection is there, and leads back to where the packets
-    /// with this tuple come from.
-    fn nat_answers(tuple: &Self::Tuple, flow: &Self::Tuple) -> bool;
-    /// How far one direction of a translated connection has come.
-    fn nat_life(tuple: &Self::Tuple) -> Option<Life>;
-    /// The tuple of its other direction.
+    /// Whether the NAT entry for `tuple` exists and is the reverse of `flow`.
+    fn nat_is_reverse(tuple: &Self::Tuple, flow: &Self::Tuple) -> bool;
+    /// The state of a NAT entry.
+    fn nat_state(tuple: &Self::Tuple) -> Option<NatState>;
+    /// The key of a NAT entry's opposite direction.
     fn nat_other(tuple: &Self::Tuple) -> Option<Self::Tuple>;
-    /// As the map has it.
+    /// Builds a NAT map value.
     fn nat_value(to: &Translation<Self::Bytes>) -> Self::Nat;
-    /// Writes one direction of a translated connection where there is none; false where there is
-    /// one, or the map refused.
+    /// Inserts a NAT entry. Returns false if it exists or the insert fails.
     fn nat_insert(tuple: &Self::Tuple, value: &Self::Nat) -> bool;
-    /// Writes what has changed in one direction of a translated connection, and its next hop where
-    /// that is known.
-    fn nat_update(tuple: &Self::Tuple, life: Life, link: Link);
-    /// Forgets one direction of a translated connection.
+    /// Updates a NAT entry's state, and its next hop unless `link` is unknown.
+    fn nat_update(tuple: &Self::Tuple, tracking: NatState, link: Link);
+    /// Deletes one direction of a NAT flow.
     fn nat_remove(tuple: &Self::Tuple) -> bool;
-    /// Tells the agent that a direction of a translated connection has changed; false where there
-    /// was no room.
-    fn nat_tell(tuple: &Self::Tuple) -> bool;
+    /// Notifies the agent that a NAT entry changed. Returns false if the ring buffer is full.
+    fn nat_notify(tuple: &Self::Tuple) -> bool;
 
-    /// Makes a checksum at `check` that covers a pseudo-header follow a change of address.
+    /// Updates the L4 checksum at offset `check` for a changed pseudo-header address.
     fn replace_in_pseudo(
         ctx: &TcContext,
         check: usize,
@@ -377,8 +363,7 @@ pub trait Family {
         new: Self::Bytes,
         udp: bool,
     ) -> Result<(), i64>;
-    /// Makes an ICMP or ICMPv6 checksum at `check` follow a change of address, be it in the header
-    /// of the packet or in one that is quoted.
+    /// Updates the ICMP or ICMPv6 checksum at offset `check` for a changed outer or quoted address.
     fn replace_in_error(
         ctx: &TcContext,
         check: usize,
@@ -392,14 +377,14 @@ pub trait Family {
         old: Self::Bytes,
         new: Self::Bytes,
     ) -> Result<(), i64>;
-    /// The same by one helper call, where the header can still be read as `ip`.
+    /// Like [`replace_source`](Self::replace_source) in one helper call; `ip` must still be a valid packet pointer.
     fn store_source(
         ctx: &TcContext,
         at: usize,
         ip: &Self::Header,
         new: Self::Bytes,
     ) -> Result<(), i64>;
-    /// As [`replace_source`](Self::replace_source), the destination.
+    /// Changes the destination in the header at `at`, and its checksum.
     fn replace_destination(
         ctx: &TcContext,
         at: usize,
@@ -408,26 +393,25 @@ pub trait Family {
     ) -> Result<(), i64>;
 }
 
-/// A map of connections.
-pub type Records<F> = LruHashMap<<F as Family>::Tuple, <F as Family>::Endpoint, SMALLEST>;
+/// A flow table.
+pub type Records<F> = LruHashMap<<F as Family>::Tuple, <F as Family>::Endpoint, MIN_FLOWS>;
 
-/// What the two values of the flow maps have in common.
+/// Common accessors for IPv4 and IPv6 flow records.
 pub trait Record: Copy {
-    /// A copy out of the map.
+    /// Copies the record in aligned words.
     #[must_use]
     fn copy(&self) -> Self;
-    /// As [`client_port`](Self::client_port).
-    fn clients(&self) -> u16;
-    /// What the client will acknowledge, as [`sequence`] has it; 0 while the backend has not
-    /// answered.
+    /// Reads [`client_port`](Self::client_port).
+    fn substitute_port(&self) -> u16;
+    /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
     fn answer(&self) -> u64;
-    /// As [`stamp`](Self::stamp).
+    /// Reads [`stamp`](Self::stamp).
     fn seen(&self) -> u32;
-    /// As [`flags`](Self::flags).
+    /// Reads [`flags`](Self::flags).
     fn marks(&self) -> u16;
-    /// Its flags: [`DIRECT`](kube_vip_common::flow::DIRECT) and its like.
+    /// Flags such as [`DIRECT`](kube_vip_common::flow::DIRECT).
     fn flags(&mut self) -> &mut u16;
-    /// The client's port as the other side knows it, host order; 0: it stays.
+    /// Client port to rewrite to, host order, or 0 to keep it.
     fn client_port(&mut self) -> &mut u16;
     /// A time or a sequence number.
     fn stamp(&mut self) -> &mut u32;
@@ -442,7 +426,7 @@ macro_rules! record {
             }
 
             #[inline(always)]
-            fn clients(&self) -> u16 {
+            fn substitute_port(&self) -> u16 {
                 self.client_port
             }
 
@@ -481,30 +465,28 @@ macro_rules! record {
 
 record!(Endpoint4, Endpoint6);
 
-/// What the two values of the maps of translated connections have in common: how a packet leaves. It is read
-/// where it lies, as a copy would take a third of the stack.
-pub trait Rewriting {
+/// Common accessors for IPv4 and IPv6 NAT entries. They are read in place, since a copy would take a third of the
+/// stack.
+pub trait NatEntry {
     /// Bytes of an address.
     type Bytes;
     /// Source to rewrite to.
     fn source(&self) -> Self::Bytes;
     /// Destination to rewrite to.
     fn destination(&self) -> Self::Bytes;
-    /// Ports to rewrite to, with the protocol, which is the packet's.
+    /// Ports to rewrite to, combined with the packet's `protocol`.
     fn ports(&self, protocol: u8) -> Ports;
     /// Index into `BACKENDS`.
     fn backend(&self) -> u32;
-    /// It is what the backend sends.
+    /// Whether this is the reply direction.
     fn is_reply(&self) -> bool;
-    /// Where it goes on the link.
     fn link(&self) -> Link;
-    /// What changes with the packets.
-    fn life(&self) -> Life;
+    fn tracking(&self) -> NatState;
 }
 
-macro_rules! rewriting {
+macro_rules! nat_entry {
     ($($nat:ty: $bytes:ty = $of:expr;)+) => {
-        $(impl Rewriting for $nat {
+        $(impl NatEntry for $nat {
             type Bytes = $bytes;
 
             #[inline(always)]
@@ -538,14 +520,14 @@ macro_rules! rewriting {
             }
 
             #[inline(always)]
-            fn life(&self) -> Life {
-                Life { state: self.state, seen: self.seen }
+            fn tracking(&self) -> NatState {
+                NatState { state: self.state, seen: self.seen }
             }
         })+
     };
 }
 
-rewriting! {
+nat_entry! {
     Nat4: [u8; 4] = |bytes: &[u8; 4]| *bytes;
     Nat6: Halves = Halves::of;
 }

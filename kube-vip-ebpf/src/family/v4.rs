@@ -13,7 +13,7 @@ use kube_vip_common::nat::{Nat4, REPLY};
 use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv4Hdr;
 
-use super::{Family, Life, Link, Payload, Ports, Records, Translation, protocol};
+use super::{Family, NatState, Link, Payload, Ports, Records, Translation, protocol};
 use crate::frame::{Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
@@ -22,19 +22,19 @@ use crate::maps::{self, FLOWS4, HALF4, NAT_CHANGES4, NAT4, REVERSE4, STRAYS4};
 /// IPv4 (RFC 791).
 pub struct V4;
 
-/// More fragments, or an offset: a part of a packet (RFC 791 §3.1).
+/// Mask of the More Fragments flag and the fragment offset (RFC 791 §3.1).
 const FRAGMENT: [u8; 2] = [0x3f, 0xff];
 /// More fragments, no offset.
 const MORE_FRAGMENTS: [u8; 2] = [0x20, 0];
 
-/// What lies behind the header.
+/// Skips the options and classifies the payload.
 #[inline(always)]
 fn content<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
     let words = usize::from(ip.vihl & 0xf);
     if words < 5 {
         return Payload::Malformed;
     }
-    // Options are stepped over, not judged.
+    // Options are not validated.
     cursor.skip((words - 5) * 4);
     match u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) {
         0 => Payload::Protocol(ip.proto),
@@ -175,16 +175,16 @@ impl Family for V4 {
 
     #[inline(always)]
     fn payload<const W: bool>(_: impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
-        // What tells fragments apart between the same two addresses (RFC 791 §3.2).
+        // Identification and protocol distinguish fragmented packets between two addresses (RFC 791 §3.2).
         let [high, low] = ip.id;
         cursor.fragment = u32::from_ne_bytes([high, low, ip.proto, 0]);
         content(ip, cursor)
     }
 
     #[inline(always)]
-    fn is_awaited(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
+    fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
         let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
-        helpers::is_awaited(ctx, &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()], 12)
+        helpers::has_connected_socket(ctx, &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()], 12)
     }
 
     #[inline(always)]
@@ -195,8 +195,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn error_change(_: [u8; 4], _: [u8; 4]) -> Sum {
-        // The quoted header's own checksum changes by as much the other way, and there is no
-        // pseudo-header.
+        // The quoted header's checksum cancels out the change, and ICMP has no pseudo-header.
         Sum::default()
     }
 
@@ -304,7 +303,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn told(tuple: &Tuple4) -> Option<u32> {
+    fn stray_node(tuple: &Tuple4) -> Option<u32> {
         maps::read(&STRAYS4, tuple, |stray| stray.node)
     }
 
@@ -314,17 +313,17 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn nat_answers(tuple: &Tuple4, flow: &Tuple4) -> bool {
-        let leads_back = |nat: &Nat4| {
+    fn nat_is_reverse(tuple: &Tuple4, flow: &Tuple4) -> bool {
+        let is_reverse = |nat: &Nat4| {
             (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
                 && (nat.source, nat.destination) == (flow.destination, flow.source)
         };
-        maps::read(&NAT4, tuple, leads_back).unwrap_or(false)
+        maps::read(&NAT4, tuple, is_reverse).unwrap_or(false)
     }
 
     #[inline(always)]
-    fn nat_life(tuple: &Tuple4) -> Option<Life> {
-        maps::read(&NAT4, tuple, |nat| Life { state: nat.state, seen: nat.seen })
+    fn nat_state(tuple: &Tuple4) -> Option<NatState> {
+        maps::read(&NAT4, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
     #[inline(always)]
@@ -347,10 +346,10 @@ impl Family for V4 {
             source_port: to.ports.source,
             destination_port: to.ports.destination,
             backend: to.backend,
-            seen: to.life.seen,
+            seen: to.tracking.seen,
             ifindex: to.link.ifindex,
             link: to.link.addresses,
-            state: to.life.state,
+            state: to.tracking.state,
             flags: if to.reply { REPLY } else { 0 },
         }
     }
@@ -361,9 +360,9 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn nat_update(tuple: &Tuple4, life: Life, link: Link) {
+    fn nat_update(tuple: &Tuple4, tracking: NatState, link: Link) {
         maps::change(&NAT4, tuple, |nat| {
-            (nat.state, nat.seen) = (life.state, life.seen);
+            (nat.state, nat.seen) = (tracking.state, tracking.seen);
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
@@ -377,7 +376,7 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn nat_tell(tuple: &Tuple4) -> bool {
+    fn nat_notify(tuple: &Tuple4) -> bool {
         NAT_CHANGES4.output(tuple, 0).is_ok()
     }
 

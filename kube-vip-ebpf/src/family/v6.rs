@@ -13,7 +13,7 @@ use kube_vip_common::nat::{Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv6Hdr;
 
-use super::{Family, Life, Link, Payload, Ports, Records, Translation, extensions, protocol};
+use super::{Family, NatState, Link, Payload, Ports, Records, Translation, extensions, protocol};
 use crate::frame::{self, Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
@@ -22,8 +22,7 @@ use crate::maps::{self, FLOWS6, HALF6, NAT_CHANGES6, NAT6, REVERSE6, STRAYS6};
 /// IPv6 (RFC 8200).
 pub struct V6;
 
-/// An IPv6 address as two numbers, bytes as they lie in memory: sixteen single bytes would each take
-/// a register or a place on the stack.
+/// An IPv6 address as two native-endian words. Sixteen separate bytes would each take a register or stack slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Halves {
     high: u64,
@@ -31,20 +30,18 @@ pub struct Halves {
 }
 
 impl Halves {
-    /// Out of memory.
     #[inline(always)]
     pub fn of(bytes: &[u8; 16]) -> Self {
         let [high, low] = frame::numbers(bytes);
         Self { high, low }
     }
 
-    /// The bytes.
     #[inline(always)]
     pub fn octets(self) -> [u8; 16] {
         frame::octets([self.high, self.low])
     }
 
-    /// Four numbers, for sums.
+    /// The address as four words, for checksums.
     #[inline(always)]
     pub fn numbers(self) -> [u32; 4] {
         let Self { high, low } = self;
@@ -169,10 +166,10 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn is_awaited(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
+    fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let (from, to) = (Self::source(ip), Self::destination(ip));
         let tuple = [from.high, from.low, to.high, to.low, ports.wire()];
-        helpers::is_awaited(ctx, &tuple, 36)
+        helpers::has_connected_socket(ctx, &tuple, 36)
     }
 
     #[inline(always)]
@@ -183,7 +180,7 @@ impl Family for V6 {
 
     #[inline(always)]
     fn error_change(old: Halves, new: Halves) -> Sum {
-        // What is quoted is part of the message, what is before it of the pseudo-header.
+        // The checksum covers quoted addresses as payload, and outer addresses through the pseudo-header.
         Self::change(old, new)
     }
 
@@ -295,7 +292,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn told(tuple: &Tuple6) -> Option<u32> {
+    fn stray_node(tuple: &Tuple6) -> Option<u32> {
         maps::read(&STRAYS6, tuple, |stray| stray.node)
     }
 
@@ -305,18 +302,18 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn nat_answers(tuple: &Tuple6, flow: &Tuple6) -> bool {
-        let leads_back = |nat: &Nat6| {
+    fn nat_is_reverse(tuple: &Tuple6, flow: &Tuple6) -> bool {
+        let is_reverse = |nat: &Nat6| {
             (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
                 && (Halves::of(&nat.source), Halves::of(&nat.destination))
                     == (Halves::of(&flow.destination), Halves::of(&flow.source))
         };
-        maps::read(&NAT6, tuple, leads_back).unwrap_or(false)
+        maps::read(&NAT6, tuple, is_reverse).unwrap_or(false)
     }
 
     #[inline(always)]
-    fn nat_life(tuple: &Tuple6) -> Option<Life> {
-        maps::read(&NAT6, tuple, |nat| Life { state: nat.state, seen: nat.seen })
+    fn nat_state(tuple: &Tuple6) -> Option<NatState> {
+        maps::read(&NAT6, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
     #[inline(always)]
@@ -339,10 +336,10 @@ impl Family for V6 {
             source_port: to.ports.source,
             destination_port: to.ports.destination,
             backend: to.backend,
-            seen: to.life.seen,
+            seen: to.tracking.seen,
             ifindex: to.link.ifindex,
             link: to.link.addresses,
-            state: to.life.state,
+            state: to.tracking.state,
             flags: if to.reply { REPLY } else { 0 },
         }
     }
@@ -353,9 +350,9 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn nat_update(tuple: &Tuple6, life: Life, link: Link) {
+    fn nat_update(tuple: &Tuple6, tracking: NatState, link: Link) {
         maps::change(&NAT6, tuple, |nat| {
-            (nat.state, nat.seen) = (life.state, life.seen);
+            (nat.state, nat.seen) = (tracking.state, tracking.seen);
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
@@ -369,7 +366,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn nat_tell(tuple: &Tuple6) -> bool {
+    fn nat_notify(tuple: &Tuple6) -> bool {
         NAT_CHANGES6.output(tuple, 0).is_ok()
     }
 

@@ -1,4 +1,4 @@
-//! What differs between XDP and TC ingress, so that the balancer is written once.
+//! Abstracts over XDP and TC ingress, so that the balancer is written once.
 //!
 //! A [`Hook`] is a copyable handle to a packet's metadata. Its bytes are reached only through the unique
 //! [`Packet`](crate::packet::Packet).
@@ -14,9 +14,7 @@ pub use self::xdp::Xdp;
 
 /// A context in the type that a global function must declare for it.
 pub enum Raw {
-    /// Of an XDP program.
     Xdp(*mut xdp_md),
-    /// Of a TC program.
     Tc(*mut __sk_buff),
 }
 
@@ -67,9 +65,9 @@ pub trait Frame: Copy {
 /// A change of the data that a TCP or UDP checksum covers.
 #[derive(Clone, Copy)]
 pub struct ChecksumChange {
-    /// In the pseudo-header.
+    /// Checksum delta of the pseudo-header.
     pub addresses: Sum,
-    /// In the transport header.
+    /// Checksum delta of the transport header.
     pub ports: Sum,
     /// A result of zero is sent as all ones (RFC 768).
     pub is_udp: bool,
@@ -97,7 +95,7 @@ impl Headroom {
     }
 }
 
-/// The place where a packet arrives. The defaults describe a frame as it was on the wire.
+/// An ingress attach point. The default methods suit a frame without offloads.
 pub trait Hook: Frame {
     /// The receiving interface. For native XDP on a bond, that is one of its ports.
     fn ifindex(self) -> u32;
@@ -105,13 +103,13 @@ pub trait Hook: Frame {
     /// The number of bytes that the frame is known to have.
     fn received(self) -> u64;
 
-    /// The number of wire packets that this one stands for.
+    /// The number of GSO segments, at least 1.
     #[inline(always)]
     fn segments(self) -> u64 {
         1
     }
 
-    /// The payload of each of them in bytes, or 0 if this is not a GSO packet.
+    /// Payload bytes per segment, or 0 if this is not a GSO packet.
     #[inline(always)]
     fn segment_size(self) -> u32 {
         0

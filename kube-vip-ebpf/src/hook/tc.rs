@@ -139,7 +139,7 @@ impl Hook for Tc {
 }
 
 impl Tc {
-    /// The EtherType, as it lies in memory. Devices without an Ethernet header have one too.
+    /// The EtherType in network byte order. Devices without an Ethernet header have one too.
     #[inline(always)]
     pub(crate) fn protocol(self) -> u16 {
         field!(self.0, protocol) as u16
@@ -157,7 +157,7 @@ impl Tc {
         field!(self.0, pkt_type) == PACKET_OTHERHOST && !self.is_tagged()
     }
 
-    /// Has the kernel accept the frame. Returns false on failure.
+    /// Sets the packet type to `PACKET_HOST`. Returns false on failure.
     #[inline(always)]
     pub(crate) fn set_for_host(self) -> bool {
         self.context().change_type(PACKET_HOST).is_ok()

@@ -1,5 +1,4 @@
-//! Frames from other agents. What the mark is and when it is believed:
-//! [`kube_vip_common::mark`].
+//! Recognises frames forwarded by a peer. See [`kube_vip_common::mark`] for the TTL mark and when it is trusted.
 
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::vip::{HELD, VIRTUAL};
@@ -13,36 +12,36 @@ use crate::ownership;
 /// How a packet has come to this host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Arrival {
-    /// In a frame whose source has yet to be looked up.
+    /// Directly on the link; the sender is not identified yet.
     Link,
-    /// Out of a peer's tunnel, through which only its agent sends.
+    /// Decapsulated from a peer's tunnel, which only its data plane uses.
     Tunnel,
 }
 
-/// The position an agent gave this frame; nothing where no agent sent it.
+/// The position in the frame's TTL mark; `None` if the mark is absent or untrusted.
 #[inline(always)]
 pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let position = mark::position(F::ttl(ip))?;
     let is_agents =
-        is_believed::<F>(ethernet, ip) || position == mark::LAST && !owned::<F>(F::destination(ip));
+        is_from_peer::<F>(ethernet, ip) || position == mark::LAST && !owned::<F>(F::destination(ip));
     is_agents.then_some(position)
 }
 
 #[inline(always)]
-fn is_believed<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
+fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
     let Some(number) = maps::peer(ethernet.src_addr) else {
         return false;
     };
     let Some(node) = NODES.get(number).filter(|_| number != u32::from(THIS_NODE)) else {
         return false;
     };
-    // A client on that host sends from the same Ethernet address: its packets are a client's. Through
-    // a tunnel only its agent sends.
+    // Clients on the peer's host share its MAC address, so exclude its source IP. Tunnel packets always come from its
+    // data plane.
     F::source(ip) != F::of_node(node) || node::tunnelled(number).octets == ethernet.src_addr
 }
 
-/// Whether clients' packets for the destination come to this host. Few ask, and its stack is not to be
-/// everybody's.
+/// Whether clients send packets for `destination` to this host. Rarely called, and not inlined to keep callers' stack
+/// frames small.
 #[inline(never)]
 pub(super) fn owned<F: Family>(destination: F::Bytes) -> bool {
     let vip = maps::vip(&F::address(destination));

@@ -34,12 +34,11 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     if (arp.htype, arp.ptype, arp.hlen, arp.plen) != ETHERNET_IPV4 {
         return Action::Next;
     }
-    // Whatever it is about: others go by what this finds out.
-    let believed = abandoned::believes_all();
-    // A sender that names a VIP as its own claims it, whatever the message is: a reply, an
-    // announcement (RFC 5227 §1.1: request with both addresses equal), a request for somebody else.
+    // Called for every ARP packet, because it also updates the agent liveness state that other paths read.
+    let accepts_all = abandoned::accepts_all_claims();
+    // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request.
     if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
-        if believed || nd::is_legitimate(vip, arp.sha) {
+        if accepts_all || nd::is_legitimate(vip, arp.sha) {
             return Action::Next;
         }
         event::conflict(ctx, ARP_CONFLICT, Address::from_v4(arp.spa), arp.sha);
@@ -51,7 +50,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let Some(vip) = maps::vip(&V4::address(arp.tpa)).filter(|vip| vip.flags & VIRTUAL != 0) else {
         return Action::Next;
     };
-    if abandoned::leaves_answers(vip) {
+    if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
     let own = maps::vip_mac(&V4::address(arp.tpa), ctx.ifindex());
@@ -59,8 +58,8 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         count::reason(Reason::ArpSwallowed);
         return Action::Drop;
     };
-    // A probe (sender 0.0.0.0, RFC 5227 §2.1.1) is answered like any request: that is how somebody
-    // else's duplicate address detection learns that the address is taken.
+    // ARP probes (sender 0.0.0.0, RFC 5227 §2.1.1) are answered too, so that other hosts' duplicate address detection
+    // works.
     arp.oper = REPLY;
     (arp.tha, arp.tpa, arp.sha, arp.spa) = (arp.sha, arp.spa, own, arp.tpa);
     ethernet.dst_addr = arp.tha;

@@ -1,4 +1,4 @@
-//! A packet for a frontend: its slot, and the way to the backend in it.
+//! Looks up a packet's frontend and Maglev slot, then delivers it locally or forwards it.
 
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS, RESTRICTED};
 use kube_vip_common::hash::FlowHash;
@@ -6,7 +6,7 @@ use kube_vip_common::mark::{self, PROBE_TTL};
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
-use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, is_anothers, pick};
+use super::{Action, Arrival, Chosen, Verdict, agent, deliver, forward, is_for_other_host, pick};
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
 use crate::packet::length;
@@ -26,7 +26,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         return Verdict::Unbalanced;
     };
     let host_address = frontend.flags & HOST_ADDRESS != 0;
-    // An agent's own look at a backend: for that backend and no other.
+    // A peer's health check must reach the exact backend.
     if host_address && F::ttl(ip) == PROBE_TTL {
         return Verdict::Done(Action::Pass);
     }
@@ -37,7 +37,7 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
         && abandoned::watches_routes(transport.opens)
         && !host_address
         && mark::position(F::ttl(ip)).is_none()
-        && !is_anothers(ctx, ethernet)
+        && !is_for_other_host(ctx, ethernet)
         && abandoned::yield_routes() != 0
     {
         return Verdict::Done(Action::Next);
@@ -57,22 +57,22 @@ pub(super) fn handle<F: Family, const PLAIN: bool>(
     let restricted = frontend.flags & RESTRICTED != 0;
     let chosen = Chosen { slot, position, host_address, restricted };
     let ours = chosen.is_ours();
-    // Or its client's last connection by the same port was, and a new one has to end that.
+    // Includes SYNs, which must remove the NAT entry of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
-    // Without any backend too: connections known here go on until they end.
+    // Established flows continue even if the frontend has no backends.
     if ours || slot.was_here() {
-        let goes_on = transport.has_connections() && !transport.opens;
+        let is_ongoing = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
             return verdict;
         }
         if ours {
-            return if goes_on { Verdict::Stray(chosen) } else { Verdict::Open(chosen) };
+            return if is_ongoing { Verdict::Stray(chosen) } else { Verdict::Open(chosen) };
         }
     }
     forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)
 }
 
-/// What chooses the slot of a client's packet to a VIP.
+/// The hash that selects the slot: of the 5-tuple, or of the client address with session affinity.
 #[inline(always)]
 pub(super) fn hash<F: Family>(
     frontend: Frontend,

@@ -1,4 +1,4 @@
-//! What balancing has found out about a packet, for the stage that finishes it.
+//! The result of backend selection, passed to later stages.
 
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::Slot;
@@ -8,13 +8,12 @@ use super::{Action, Refusal, Verdict};
 /// The packet's slot and where the packet came from.
 #[derive(Clone, Copy)]
 pub struct Chosen {
-    /// The slot, as the table has it.
     pub slot: Slot,
-    /// The position that an agent gave the packet; nothing where it comes straight from a client.
+    /// The position in a trusted TTL mark; `None` if the packet comes directly from a client.
     pub position: Option<u8>,
-    /// The frontend is on a host's own address: what is refused is left to the kernel.
+    /// The frontend is on a host address, so packets pass to the kernel instead of being rejected.
     pub host_address: bool,
-    /// The frontend is not for everybody.
+    /// The frontend has source ranges.
     pub restricted: bool,
 }
 
@@ -24,7 +23,7 @@ const HOST_ADDRESS: u64 = 1 << 36;
 const RESTRICTED: u64 = 1 << 37;
 
 impl Chosen {
-    /// As a number of 56 bits: the slot below, then the position plus one.
+    /// Packs the slot (bits 0–31), the position plus one (bits 32–35) and the flags.
     #[inline(always)]
     pub const fn pack(self) -> u64 {
         let position = match self.position {
@@ -36,7 +35,6 @@ impl Chosen {
         self.slot.to_bits() as u64 | position << POSITION | host_address | restricted
     }
 
-    /// Out of the number.
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
         let position = match (word >> POSITION & POSITION_MASK) as u8 {
@@ -58,27 +56,27 @@ impl Chosen {
         self.position.is_some()
     }
 
-    /// Whether a connection that begins here stays here: the slot leads nowhere else, or another agent has
-    /// chosen this host. Its table and ours may differ for a moment.
+    /// Whether this host handles a new connection: the slot is local or empty, or a peer forwarded the packet. The
+    /// peer's table may briefly differ.
     #[inline(always)]
     pub(super) const fn is_ours(self) -> bool {
         self.from_agent() || self.slot.node() == THIS_NODE || !self.slot.is_some()
     }
 
-    /// Whether a connection with the packet's tuple may have begun at another host, though one with
-    /// that tuple is recorded here: the slot has moved, or another host has looked elsewhere already.
+    /// Whether the connection may be on another host despite a local record: the slot has moved, or this is a
+    /// second-chance packet.
     #[inline(always)]
     pub(super) const fn may_be_elsewhere(self) -> bool {
-        self.slot.has_history() || self.is_sought()
+        self.slot.has_history() || self.is_second_chance()
     }
 
-    /// Whether another host has looked for the packet's connection in vain.
+    /// Whether this is a second-chance packet: another host failed to find its connection.
     #[inline(always)]
-    pub(super) const fn is_sought(self) -> bool {
+    pub(super) const fn is_second_chance(self) -> bool {
         matches!(self.position, Some(1..))
     }
 
-    /// The client is told, unless the kernel may know better.
+    /// Rejects the packet, except that a client's packet to a host address passes to the kernel.
     #[inline(always)]
     pub(super) const fn refuse(self, refusal: Refusal) -> Verdict {
         if self.host_address && !self.from_agent() {

@@ -1,6 +1,6 @@
-//! A port for the client of a flow that begins. At a backend a client's port leads to one flow, so those
-//! of several VIPs may want the same one. A flow that is over needs it no more, but its records stay until
-//! the map is full.
+//! Resolves source port collisions. Flows from one client port to several VIPs have the same reply tuple if they
+//! share a backend, so later ones get a substitute port. Records of closed flows are reclaimed here; otherwise they
+//! stay until LRU eviction.
 
 use kube_vip_common::flow::{has_ended, is_forgotten};
 use kube_vip_common::stats::Reason;
@@ -15,25 +15,25 @@ use crate::{count, record};
 
 stage!(run[client_port4, client_port6, tc_client_port4, tc_client_port6] = chosen(handle));
 
-/// Ports that are tried: the client's own and others.
-const PORTS: u32 = 8;
+/// Number of ports to try, including the client's own.
+const PORT_ATTEMPTS: u32 = 8;
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` drops the packet: parsing failed or no port is free.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport::Transport { ports, .. }) = transport::headers::<F>(packet)?;
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (server, client) = (F::bytes(&backend.address), F::source(ip));
-    for turn in 0..2 * PORTS {
-        let number = turn % PORTS;
-        // SCTP's checksum covers ports, so they stay (RFC 9260 §6.8).
+    for turn in 0..2 * PORT_ATTEMPTS {
+        let number = turn % PORT_ATTEMPTS;
+        // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).
         if number > 0 && ports.protocol == protocol::SCTP {
             continue;
         }
         let port = nth(ports, number);
         let replies = Ports { source: backend.port, destination: port, ..ports };
-        // 0 is none (RFC 6335 §6).
-        if port != 0 && is_free::<F>(&F::tuple(server, client, replies), turn >= PORTS) {
+        // Port 0 is reserved (RFC 6335 §6).
+        if port != 0 && is_free::<F>(&F::tuple(server, client, replies), turn >= PORT_ATTEMPTS) {
             return Some(Verdict::Begin(chosen, port));
         }
     }
@@ -41,30 +41,30 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     None
 }
 
-/// A port that the backend may know the client by; the first is its own.
+/// The candidate port for attempt `number`; attempt 0 is the client's own.
 #[inline(always)]
 const fn nth(ports: Ports, number: u32) -> u16 {
-    /// Below it are those of well-known services (RFC 6335 §6).
+    /// Excludes the system ports (RFC 6335 §6).
     const FIRST: u32 = 1024;
     if number == 0 {
         return ports.source;
     }
-    // Spread, so that clients that count their ports upwards do not meet themselves.
+    // Hashed, to avoid collisions with clients that allocate ports sequentially.
     let mixed = (ports.source as u32 ^ number << 16 ^ (ports.destination as u32) << 8)
         .wrapping_mul(0x9e37_79b1);
     (FIRST + (mixed >> 16) % (65536 - FIRST)) as u16
 }
 
-/// Whether no flow needs the tuple of these replies; what is left of one that is over goes. Who is in a
-/// hurry takes it from a flow that has just begun, too, and from one that its backend may remember.
+/// Whether the reply tuple is available; deletes stale records. `force` also reclaims it from half-open flows and
+/// those in TIME-WAIT.
 #[inline(never)]
-fn is_free<F: Family>(reply: &F::Tuple, hurry: bool) -> bool {
+fn is_free<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
     if let Some(vip) = maps::in_place(F::half(), reply) {
-        if !hurry {
+        if !force {
             return false;
         }
-        // Not there any more is just as well, here and below.
+        // Removal fails only if the entry is already gone.
         let _ = F::half().remove(record::flow_tuple::<F>(client, ports, vip));
         let _ = F::half().remove(reply);
     }
@@ -73,20 +73,20 @@ fn is_free<F: Family>(reply: &F::Tuple, hurry: bool) -> bool {
     };
     let flow = record::flow_tuple::<F>(client, ports, vip);
     let now = maps::clock();
-    let goes_on = maps::read(F::flows(), &flow, |backend| {
+    let is_ongoing = maps::read(F::flows(), &flow, |backend| {
         let (address, port, _) = F::parts(backend);
         if address != server || port != ports.source {
-            // It has begun anew, elsewhere.
+            // The client's tuple now belongs to a flow to another backend.
             return false;
         }
         let (marks, seen) = (backend.marks(), backend.seen());
         match ports.protocol {
             protocol::UDP => !is_over(now, seen) || !is_over(now, vip.seen()),
-            _ if hurry => !has_ended(marks, seen, now),
+            _ if force => !has_ended(marks, seen, now),
             _ => !is_forgotten(marks, seen, now),
         }
     });
-    if goes_on == Some(true) {
+    if is_ongoing == Some(true) {
         return false;
     }
     let _ = F::replies().remove(reply);

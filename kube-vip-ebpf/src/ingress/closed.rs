@@ -1,8 +1,8 @@
 //! Refuses a TCP segment that another agent forwarded here.
 //!
-//! The frame comes from that agent's Ethernet address, so where its client is on the link only the
-//! kernel's routing knows. The segment is passed up to a port of this host that is taken and never
-//! listened on; the kernel resets it, and the way back leads through the reply path like any other.
+//! The frame has the peer's source MAC, so only the kernel's routing table knows the next hop to the client. The
+//! segment is delivered to a reserved closed port. The kernel sends the RST, and the egress program rewrites it like
+//! any reply.
 
 use kube_vip_common::backend::NOBODY;
 use kube_vip_common::mark::ORDINARY_TTL;
@@ -34,7 +34,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);
     let reply_ports = Ports { source: port, destination: ports.source, protocol: ports.protocol };
     let reply = F::tuple(here, client, reply_ports);
-    // Nobody proved anything here, so it may be evicted by its like.
+    // The source may be spoofed, so the record goes into the half-open table.
     F::half().insert(&reply, F::endpoint(vip, ports.destination, NOBODY), 0).ok()?;
     transport.set_destination(ctx, port, F::change(vip, here));
     F::set_destination(ctx, ip, here);

@@ -1,11 +1,11 @@
-//! A flow begins. Until its client proves that it exists what is recorded of it has a place of its
-//! own: a TCP client proves it by the handshake's last segment (`ingress/stray.rs`), a UDP client by a
-//! packet after the first reply (`ingress/open.rs`).
+//! Records a new flow in the half-open table.
 //!
-//! An SCTP client proves it by the tag of the INIT ACK.
+//! The flow is promoted once the client shows that its address is not spoofed: by the final ACK of the TCP handshake
+//! or the tag of the SCTP INIT ACK (`ingress/stray.rs`), or by a UDP packet after the first reply
+//! (`ingress/open.rs`).
 //!
-//! Where a connection's slot has another backend by now, a SYN with exactly its addresses and ports begins a new
-//! flow and breaks the old one.
+//! If a connection's slot has moved to another backend, a SYN with the same tuple starts a new flow and breaks the
+//! old one.
 
 use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
@@ -25,8 +25,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
 }
 
-/// With that port of the client's at the backend; 0 is the one it has there, or its own. Nothing where
-/// the packet is not what the caller saw.
+/// `port` is the source port towards the backend; 0 keeps the recorded or original one. `None` if parsing fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -45,12 +44,12 @@ fn handle<F: Family>(
     })
 }
 
-/// Numbers that are no port: of a record that leads to another backend, and of none.
+/// Sentinels outside the port range: the record has another backend, or does not exist.
 const OTHER: u32 = 1 << 16;
 const NONE: u32 = 2 << 16;
 
-/// Remembers both directions of a new flow to a backend, and returns the client's port in the record; nothing
-/// where a map refused or another flow has the tuple of the replies.
+/// Records both directions of a new flow and returns its substitute port, or 0. `None` if an insert fails or another
+/// flow has the reply tuple.
 #[inline(always)]
 fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     let (client, _, ports) = F::tuple_parts(flow);
@@ -58,7 +57,7 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
     let port_of_same = |other: &F::Endpoint| {
         let same = F::parts(other) == F::parts(&endpoint);
-        if same { u32::from(other.clients()) } else { OTHER }
+        if same { u32::from(other.substitute_port()) } else { OTHER }
     };
     let known = maps::read(F::flows(), flow, port_of_same).unwrap_or(NONE);
     let fits = known < OTHER && ports.protocol != protocol::UDP;
@@ -77,10 +76,10 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     let is_ours = |vip: &F::Endpoint| is_origin::<F>(vip, flow, &reply);
     let whole = maps::read(F::replies(), &reply, is_ours);
     if fits && whole == Some(true) {
-        // A SYN out of the blue must not harm the connection that has the records: the backend tells
-        // which it is (RFC 5961 §4).
-        record::not_direct::<F>(F::replies(), &reply);
-        record::anew::<F>(flow);
+        // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
+        // §4).
+        record::clear_direct::<F>(F::replies(), &reply);
+        record::reopen::<F>(flow);
         return Some(known as u16);
     }
     if known != NONE {
@@ -89,10 +88,10 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
     match whole {
         Some(false) => return None,
         Some(true) if ports.protocol == protocol::UDP => {
-            // The next reply is to be the proof.
+            // The flow must be confirmed again by a new reply.
             let _ = F::replies().remove(&reply);
         }
-        Some(true) => record::not_direct::<F>(F::replies(), &reply),
+        Some(true) => record::clear_direct::<F>(F::replies(), &reply),
         None => {}
     }
     if !reserve::<F>(flow, &reply, id) {
@@ -102,10 +101,10 @@ fn begin<F: Family>(flow: &F::Tuple, id: u32, port: u16) -> Option<u16> {
         count::reason(Reason::PortChanged);
     }
     let endpoint = &endpoint;
-    F::half().insert(flow, endpoint, 0).ok().map(|()| endpoint.clients())
+    F::half().insert(flow, endpoint, 0).ok().map(|()| endpoint.substitute_port())
 }
 
-/// Takes the tuple of replies for a flow, unless another flow has it.
+/// Reserves the reply tuple. Returns false if another flow has it.
 #[inline(always)]
 fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
@@ -125,17 +124,17 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     renewed == Some(true)
 }
 
-/// Whether replies with that tuple are those to the flow.
+/// Whether the reply record `origin` belongs to `flow`.
 #[inline(always)]
 fn is_origin<F: Family>(origin: &F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
     let (address, port, _) = F::parts(origin);
     address == vip
         && port == ports.destination
-        && origin.clients() == clients_port::<F>(flow, reply)
+        && origin.substitute_port() == clients_port::<F>(flow, reply)
 }
 
-/// The client's port, where its backend knows another one.
+/// The client's original port if it was substituted, otherwise 0.
 #[inline(always)]
 fn clients_port<F: Family>(flow: &F::Tuple, reply: &F::Tuple) -> u16 {
     let ((_, _, ports), (_, _, back)) = (F::tuple_parts(flow), F::tuple_parts(reply));

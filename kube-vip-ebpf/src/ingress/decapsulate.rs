@@ -1,9 +1,8 @@
-//! What comes out of a tunnel: an agent's frame like any other, once the outer header is gone.
+//! Removes the outer header of a peer's IPIP or IP6IP6 packet and balances the inner packet.
 //!
-//! Hosts may have other tunnels between them (overlay networks by IPIP among them), so only what
-//! bears the mark and is for an address of ours is taken for ours. Anybody can forge all of that: it is
-//! believed of peers that send through tunnels, and leads to nothing but what is balanced
-//! ([`unbalanced`](super::unbalanced)).
+//! Other tunnels, such as IPIP overlays, may run between the hosts, so the inner packet must have the TTL mark and a
+//! destination in `VIPS`. Both can be forged. Packets are therefore accepted only from peers that use tunnels, and
+//! cannot reach the host's own ports (see [`unbalanced`](super::unbalanced)).
 
 use kube_vip_common::node::{LINKED, THIS_NODE};
 use kube_vip_common::stats::Reason;
@@ -11,7 +10,7 @@ use kube_vip_common::vip::OWN;
 use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
-use super::{Action, Arrival, Verdict, is_anothers, judge};
+use super::{Action, Arrival, Verdict, is_for_other_host, classify};
 use crate::family::{Family, Ports};
 use crate::frame::{Cursor, Word, addresses, addresses_of, is_for};
 use crate::hook::{Headroom, Hook};
@@ -27,7 +26,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     verdict.pack()
 }
 
-/// Nothing where the frame has changed under our hands.
+/// `None` if parsing or resizing the frame fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -35,7 +34,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
-    // Each question goes to an array first, which costs a third of a hash map.
+    // Each check tries an array first, which costs a third of a hash map lookup.
     if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
         let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
             return NOT_OURS;
@@ -56,11 +55,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return NOT_OURS;
     }
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
-    if !came_as_it_would_leave::<F>(ctx, ethernet, sender) && is_anothers(ctx, ethernet) {
+    if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;
     }
     if sender & LINKED != 0 {
-        // A host without peers ends no tunnel of ours, and refuses none.
+        // A host without peers is not a tunnel endpoint, so it does not reject tunnel packets.
         if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
             return Some(Verdict::Unbalanced);
         }
@@ -73,13 +72,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     packet.adjust_head(Headroom::Bytes(-(size_of::<F::Header>() as i32)))?;
     let mut cursor = Cursor::new(packet);
     let stripped = cursor.take::<EthHdr>()?;
-    // The router's address would say nothing of who sent it; this one is in `PEERS`.
+    // Replace the router's MAC with the pseudo MAC that identifies the sender in `PEERS`.
     stripped.dst_addr = destination;
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
     count::reason(Reason::Decapsulated);
-    Some(match judge::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
-        // No agent puts one tunnel into another, and what no filter knows may be for this host's own ports.
+    Some(match classify::<F>(Arrival::Tunnel, ctx, stripped, cursor) {
+        // Peers never nest tunnels, and a packet that misses the filter must not reach this host's own ports.
         Verdict::Decapsulate | Verdict::Done(Action::Next) => Verdict::Unbalanced,
         verdict => verdict,
     })
@@ -94,9 +93,9 @@ fn is_for_frontend<F: Family>(ip: &F::Header, cursor: &Cursor<'_>) -> bool {
     maps::is_frontend(F::frontend_key(F::destination(ip), ports))
 }
 
-/// Whether a frame came by the interface, and to the address, that frames to that node leave from.
+/// Whether the frame arrived on the interface and MAC address that this host uses to reach `node`.
 #[inline(always)]
-fn came_as_it_would_leave<F: Family>(ctx: impl Hook, ethernet: &EthHdr, node: u32) -> bool {
+fn matches_reverse_path<F: Family>(ctx: impl Hook, ethernet: &EthHdr, node: u32) -> bool {
     let Some(node) = NODES.get(node) else { return false };
     let hop = F::hop(node);
     hop.ifindex == ctx.ifindex() && is_for(addresses(ethernet), addresses_of(hop))

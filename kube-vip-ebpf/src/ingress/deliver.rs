@@ -1,5 +1,5 @@
-//! To a backend on this host: destination rewritten to it, then up. The client's address stays, so
-//! connection tracking, policies and the backend itself see who it is.
+//! Delivers a packet to a local backend by DNAT. The source address is preserved for conntrack, network policies and
+//! the backend.
 
 use kube_vip_common::backend::{DOWN, IN_USE};
 use kube_vip_common::flow::{CLIENT_DONE, ENDS, has_ended};
@@ -13,7 +13,7 @@ use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, SETTINGS};
 use crate::{count, record};
 
-/// A packet of a flow that is known here; nothing where it is not.
+/// Delivers a packet of an established flow; `None` if it has no live record.
 #[inline(always)]
 pub(super) fn known<F: Family>(
     ctx: impl Hook,
@@ -23,21 +23,20 @@ pub(super) fn known<F: Family>(
     chosen: Chosen,
 ) -> Option<Verdict> {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    // Ports are used again: what became of a SYN's flow is for its own stage to judge, here or
-    // elsewhere.
+    // Ports are reused, so a SYN always goes through flow creation, here or on another host.
     if transport.opens {
         if !chosen.is_ours() {
-            // What follows must not come to the old one's backend, which may be gone without a word.
+            // Later segments must not match the old record, whose connection may have died without a FIN or RST.
             let _ = F::flows().remove(&flow);
         } else if chosen.may_be_elsewhere() {
-            record::over::<F>(&flow);
+            record::remove_if_closed::<F>(&flow);
         }
         return None;
     }
     let endpoint = maps::in_place(F::flows(), &flow)?;
     if transport.is_udp() {
-        // It has no end of its own.
-        if !goes_on::<F>(&flow, endpoint) {
+        // UDP flows end only by timeout or backend removal.
+        if !is_ongoing::<F>(&flow, endpoint) {
             return None;
         }
     } else {
@@ -46,7 +45,7 @@ pub(super) fn known<F: Family>(
             if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
                 return None;
             }
-            record::ends::<F>(&flow, record::said(signs), CLIENT_DONE);
+            record::track_close::<F>(&flow, record::flag_bits(signs), CLIENT_DONE);
         }
     }
     Some(to::<F>(ctx, ip, transport, endpoint, length, chosen))
@@ -64,8 +63,8 @@ pub(super) fn to<F: Family>(
 ) -> Verdict {
     let (address, port, backend) = F::parts(endpoint);
     transport.set_destination(ctx, port, F::change(F::destination(ip), address));
-    if endpoint.clients() != 0 {
-        transport.set_source(ctx, endpoint.clients());
+    if endpoint.substitute_port() != 0 {
+        transport.set_source(ctx, endpoint.substitute_port());
     }
     F::set_destination(ctx, ip, address);
     if chosen.from_agent() {
@@ -76,11 +75,11 @@ pub(super) fn to<F: Family>(
     Verdict::Done(Action::Pass)
 }
 
-/// Whether a UDP flow goes on: its backend is one still, and its client was not silent for too long.
-/// Whether its backend was silent too is looked at elsewhere (`ingress/open.rs`).
+/// Whether a UDP flow's backend is in service and its client is not idle; refreshes the timestamp. `ingress/open.rs`
+/// checks for backend activity.
 #[inline(always)]
-fn goes_on<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
-    if !is_there::<F>(endpoint) {
+fn is_ongoing<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
+    if !is_in_service::<F>(endpoint) {
         return false;
     }
     let now = maps::clock();
@@ -91,21 +90,21 @@ fn goes_on<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
     alive
 }
 
-/// Whether a UDP flow that was seen then has been idle for too long.
+/// Whether the UDP idle timeout has passed since `seen`.
 #[inline(always)]
 pub(super) fn is_over(now: u32, seen: u32) -> bool {
     let limit = SETTINGS.get(0).map_or(0, |settings| settings.udp_idle);
     now.wrapping_sub(seen) > limit
 }
 
-/// Whether the backend of a flow still is one.
+/// Whether a flow's backend is still in service.
 #[inline(always)]
-pub(super) fn is_there<F: Family>(endpoint: &F::Endpoint) -> bool {
+pub(super) fn is_in_service<F: Family>(endpoint: &F::Endpoint) -> bool {
     let (address, port, id) = F::parts(endpoint);
     is_backend::<F>(id, address, port)
 }
 
-/// Whether that number still is that backend's.
+/// Whether `id` still refers to a healthy backend with this address and port.
 #[inline(always)]
 pub(super) fn is_backend<F: Family>(id: u32, address: F::Bytes, port: u16) -> bool {
     BACKENDS.get(id).is_some_and(|backend| {

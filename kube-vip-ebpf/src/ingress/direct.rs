@@ -1,5 +1,5 @@
-//! A client that speaks straight to a backend here. If it uses the port that a balanced connection
-//! of its had before, the record of that would rewrite the backend's replies: it has to end.
+//! Handles clients that connect directly to a local backend. If one reuses the port of an earlier balanced
+//! connection, the stale record must be removed, or it would rewrite the backend's replies.
 
 use kube_vip_common::stats::Reason;
 
@@ -9,12 +9,12 @@ use crate::{count, record};
 
 #[inline(always)]
 pub(super) fn handle<F: Family>(ip: &F::Header, transport: &Transport<'_>) {
-    // Inside a TCP connection nothing can have changed since its SYN.
+    // Only a connection's first packet needs this check.
     if transport.has_connections() && !transport.opens {
         return;
     }
     let (client, backend, ports) = (F::source(ip), F::destination(ip), transport.ports);
-    let reply = F::tuple(backend, client, ports.turned());
+    let reply = F::tuple(backend, client, ports.reversed());
     let Some(origin) = record::reply::<F>(&reply).or_else(|| record::half::<F>(&reply)) else {
         return;
     };
@@ -23,6 +23,6 @@ pub(super) fn handle<F: Family>(ip: &F::Header, transport: &Transport<'_>) {
         record::mark_direct::<F>(&reply);
         return;
     }
-    record::forget::<F>(&record::flow_tuple::<F>(client, ports.turned(), &origin), &reply);
+    record::forget::<F>(&record::flow_tuple::<F>(client, ports.reversed(), &origin), &reply);
     count::reason(Reason::FlowReplaced);
 }

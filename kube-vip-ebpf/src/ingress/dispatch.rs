@@ -1,11 +1,11 @@
-//! What few packets need, by stages of their own; each may leave the ones after it something to do.
+//! Runs the slow-path stages in order. Each stage's verdict selects the next.
 //!
-//! The stages are in groups, so that a packet is compared with few of them, and leaves once it is done with.
+//! Stages are grouped to minimise comparisons, and a final verdict returns early.
 
 use super::verdict::{
-    ASTRAY, BEGIN, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND, LEFT,
-    LOCATED, LOST, NAT, NAT_BEGIN, NAT_OPEN, NAT_SEEK, OPEN, PROBE, RECORDED, REDIRECT, REFUSE,
-    STRAY, TUNNEL, UNBALANCED, UNUSUAL,
+    UNKNOWN, BEGIN, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND, MAYBE_NAT,
+    LOCATED, UNESTABLISHED, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, RECORDED, REDIRECT, REFUSE,
+    STRAY, TUNNEL, UNBALANCED, SLOW_PATH,
 };
 use super::{
     Action, Verdict, client_port, create_flow, decapsulate, egress_reply, error, fragments,
@@ -35,7 +35,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
             return word;
         }
     }
-    if word & KIND == UNUSUAL {
+    if word & KIND == SLOW_PATH {
         word = unusual::<F>(packet);
     }
     if word & KIND == OPEN {
@@ -44,21 +44,21 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
             return word;
         }
     }
-    let left = word & KIND == LEFT;
-    // A stray may have been translated before its slot moved.
-    if word & KIND == NAT || word & KIND == STRAY || left {
+    let maybe_nat = word & KIND == MAYBE_NAT;
+    // A connection without a flow record may have used NAT before its slot moved.
+    if word & KIND == NAT || word & KIND == STRAY || maybe_nat {
         word = nat::run::<F>(packet, word);
         if Verdict::is_final(word) {
             return word;
         }
-        if left && word & KIND == LOST {
+        if maybe_nat && word & KIND == UNESTABLISHED {
             word = nat_miss::run::<F>(packet, word & !KIND);
         }
     }
     if word & KIND == NAT_OPEN {
         word = nat_open::<F>(packet, word);
     }
-    if word & KIND == LOST {
+    if word & KIND == UNESTABLISHED {
         word = lost::<F>(packet, word);
     }
     if word & KIND == UNBALANCED {
@@ -80,7 +80,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word
 }
 
-/// No plain TCP or UDP.
+/// Stages for fragments, extension headers, SCTP and ICMP errors.
 #[inline(always)]
 fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     let mut word = slow_path::run::<F>(packet, 0);
@@ -99,7 +99,7 @@ fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
     word
 }
 
-/// A flow begins here.
+/// Stages for a new flow to a local backend.
 #[inline(always)]
 fn open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word = open::run::<F>(packet, word & !KIND);
@@ -118,12 +118,12 @@ fn open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word
 }
 
-/// A translated flow begins.
+/// Stages for a new NAT flow.
 #[inline(always)]
 fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word = nat_open::run::<F>(packet, word & !KIND);
-    for _ in 0..nat_seek::TURNS {
-        if word & KIND != NAT_SEEK {
+    for _ in 0..nat_port::MAX_ROUNDS {
+        if word & KIND != NAT_PORT {
             break;
         }
         word = nat_port::run::<F>(packet, word & !KIND);
@@ -134,20 +134,20 @@ fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64
     word
 }
 
-/// A connection goes on that has no record here.
+/// Stages for a packet of an unknown connection.
 #[inline(always)]
 fn lost<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     word = stray::run::<F>(packet, word & !KIND);
-    if word & KIND == ASTRAY {
+    if word & KIND == UNKNOWN {
         word = uncopied::run::<F>(packet, word & !KIND);
     }
-    if word & KIND == ASTRAY {
+    if word & KIND == UNKNOWN {
         word = second_chance::run::<F>(packet, word & !KIND);
     }
     word
 }
 
-/// No frontend's, and no reply to a translated flow unless `word` says so.
+/// Stages for a packet that matches no frontend. `word` is the verdict of `nat_reply`.
 #[inline(always)]
 fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
     if word & KIND == UNBALANCED {

@@ -16,7 +16,7 @@ use crate::{count, ownership};
 const V4: ([u8; 2], u8) = ([8, 0], 0);
 const V6: ([u8; 2], u8) = ([128, 0], 129);
 
-/// Nothing where it is no echo request.
+/// `None` if the packet is not an echo request.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,
@@ -34,7 +34,7 @@ pub(super) fn handle<F: Family>(
         count::reason(Reason::EchoSwallowed);
         return Some(Action::Drop);
     }
-    // Swapped addresses sum to the same; only the type changes.
+    // Swapping the addresses does not affect the checksum; only the type does.
     let change = Sum::default()
         .remove(u16::from_ne_bytes([*kind, *code]).into())
         .add(u16::from_ne_bytes([reply, *code]).into());

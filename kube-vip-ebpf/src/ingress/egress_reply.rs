@@ -6,7 +6,7 @@ use kube_vip_common::vip::EGRESS;
 use kube_vip_common::{egress, mark, node};
 use network_types::eth::EthHdr;
 
-use super::{Action, Onward, Verdict, error, is_anothers, transport};
+use super::{Action, TunnelTarget, Verdict, error, is_for_other_host, transport};
 use crate::family::{Family, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -27,7 +27,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let (ethernet, ip) = (cursor.take::<EthHdr>()?, cursor.take::<F::Header>()?);
     let address = F::address(F::destination(ip));
-    if maps::vip(&address)?.flags & EGRESS == 0 || is_anothers(ctx, ethernet) {
+    if maps::vip(&address)?.flags & EGRESS == 0 || is_for_other_host(ctx, ethernet) {
         return None;
     }
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
@@ -37,7 +37,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         && let Some(node) = maps::egress_tunnel(&address, block)
     {
         let (slot, position) = (Slot::new(0, node.into()), mark::entry(F::ttl(ip)));
-        return Some(Verdict::Tunnel(Onward { slot, position }));
+        return Some(Verdict::Tunnel(TunnelTarget { slot, position }));
     }
     count::reason(Reason::PassedUp);
     Some(Verdict::Done(Action::Pass))

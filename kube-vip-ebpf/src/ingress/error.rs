@@ -1,6 +1,7 @@
-//! ICMP errors about what a backend sent: packet too big, nobody there. They come to the VIP, quote
-//! a packet from the VIP, and have to reach the host that has the flow: its slot is that of the
-//! packet's other direction. There the quotation becomes the packet that the backend sent.
+//! Routes ICMP errors about a backend's replies to that backend.
+//!
+//! Such errors are addressed to the VIP. The reversed quoted tuple selects the flow's slot, and the host that has the
+//! flow rewrites the quoted packet to match the one that the backend sent.
 
 use kube_vip_common::checksum::{self, Sum};
 use kube_vip_common::frontend::HOST_ADDRESS;
@@ -9,7 +10,7 @@ use kube_vip_common::node::{NAT, THIS_NODE};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, agent, balance, forward, is_anothers, pick};
+use super::{Action, Verdict, agent, balance, forward, is_for_other_host, pick};
 use crate::family::{Family, Payload, Ports, Record as _, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -19,35 +20,35 @@ use crate::{count, record};
 
 stage!(run[error4, error6, tc_error4, tc_error6] = raw(stage));
 
-/// The first eight bytes of what is quoted: all that is sure to be there (RFC 792).
+/// An ICMP header, or the eight transport bytes that every error quotes (RFC 792).
 type Head = [[u8; 2]; 4];
 
-/// Whether it is an error that quotes a packet, of a control message at the cursor.
+/// Whether the ICMP message at the cursor is an error that quotes a packet.
 #[inline(always)]
 pub(super) fn is_one<F: Family>(cursor: &Cursor<'_>) -> bool {
     cursor.peek::<u8>().is_some_and(F::is_error)
 }
 
-/// An error about a packet that came from where the error goes, by its parts.
-pub(super) struct Quoting<'a, F: Family> {
+/// A parsed ICMP error whose destination is the quoted packet's source.
+pub(super) struct IcmpError<'a, F: Family> {
     pub(super) ethernet: &'a mut EthHdr,
     pub(super) ip: &'a mut F::Header,
     /// The error's checksum.
     pub(super) error: &'a mut [u8; 2],
     pub(super) quoted: &'a mut F::Header,
-    /// Ports of the packet that is quoted.
+    /// Ports of the quoted packet.
     pub(super) source: &'a mut [u8; 2],
     pub(super) destination: &'a mut [u8; 2],
-    /// Its checksum, if it is UDP.
+    /// The quoted checksum; meaningful for UDP only.
     pub(super) check: &'a mut [u8; 2],
     pub(super) protocol: u8,
 }
 
-/// Nothing where it is none.
+/// Parses an ICMP error; `None` unless it is valid and quotes TCP, UDP or SCTP.
 #[inline(always)]
 pub(super) fn quoting<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
-) -> Option<Quoting<'a, F>> {
+) -> Option<IcmpError<'a, F>> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
@@ -62,12 +63,12 @@ pub(super) fn quoting<'a, F: Family>(
         return None;
     }
     let [source, destination, _, check] = cursor.take::<Head>()?;
-    // Beyond the packet's end by its own word nothing is under its checksum.
+    // Bytes beyond the IP length are not covered by the checksum.
     let end = cursor.offset(ctx) - size_of::<EthHdr>();
     if F::source(quoted) != F::destination(ip) || end as u64 > F::length(ip).into() {
         return None;
     }
-    Some(Quoting { ethernet, ip, error, quoted, source, destination, check, protocol })
+    Some(IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol })
 }
 
 #[inline(always)]
@@ -75,14 +76,14 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
 }
 
-/// Nothing where it is about no packet of a frontend.
+/// `None` if the quoted packet belongs to no frontend.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
-    let Quoting { ethernet, ip, error, quoted, source, destination, check, protocol } =
+    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol } =
         quoting::<F>(packet)?;
     let (client, vip) = (F::destination(quoted), F::source(quoted));
-    // As the client's own packets have them.
+    // Ports in the client → VIP direction.
     let ports = Ports {
         source: u16::from_be_bytes(*destination),
         destination: u16::from_be_bytes(*source),
@@ -99,13 +100,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         if let Some(endpoint) = record::flow::<F>(&flow).or_else(|| record::half::<F>(&flow)) {
             let (address, port, backend) = F::parts(&endpoint);
             let port = port.to_be_bytes();
-            let client_port = match endpoint.clients() {
+            let client_port = match endpoint.substitute_port() {
                 0 => *destination,
                 changed => changed.to_be_bytes(),
             };
             let in_ports = swapped(*source, port).join(swapped(*destination, client_port));
             let in_check = follow(protocol, check, F::change(vip, address).join(in_ports));
-            // Once in what is quoted, once before the message.
+            // The address changes twice: in the quoted header and in the outer header.
             let in_message = F::error_change(vip, address).join(F::error_change(vip, address));
             // The error's checksum cancels out the changes of address below.
             ctx.update_packet_sum(Sum::default().add(in_message.checksum().into()));
@@ -123,7 +124,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }
         if ours {
             let left = frontend.flags & HOST_ADDRESS != 0 && !from_agent;
-            if left || is_anothers(ctx, ethernet) {
+            if left || is_for_other_host(ctx, ethernet) {
                 return Some(Verdict::Done(Action::Pass));
             }
             count::reason(Reason::ErrorUnmatched);
@@ -133,7 +134,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let hop = NODES.get(slot.node().into()).map(F::hop).filter(|hop| hop.ifindex != 0);
     Some(match hop {
         None => forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr),
-        // Its host has no agent that would know the flow.
+        // The backend's host has no agent to look up the flow.
         Some(hop) if hop.way == NAT => {
             forward::dropped(ctx, Reason::ErrorUnmatched, ethernet.src_addr)
         }
@@ -141,14 +142,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     })
 }
 
-/// What a change of port means for a checksum that covers it.
+/// The checksum delta for a changed port.
 #[inline(always)]
 pub(super) fn swapped(old: [u8; 2], new: [u8; 2]) -> Sum {
     Sum::default().remove(u16::from_ne_bytes(old).into()).add(u16::from_ne_bytes(new).into())
 }
 
-/// Makes the checksum of a quoted UDP header follow a change; what that means for the error's own.
-/// That of TCP is beyond the eight bytes, and nobody looks at it.
+/// Applies `change` to a quoted UDP checksum and returns the resulting ICMP checksum delta. The TCP checksum is
+/// beyond the eight quoted bytes, and receivers ignore it.
 #[inline(always)]
 pub(super) fn follow(protocol: u8, check: &mut [u8; 2], change: Sum) -> Sum {
     let before = u16::from_ne_bytes(*check);

@@ -1,5 +1,5 @@
-//! To a peer. On this L2: new Ethernet addresses and the mark, nothing else, and no state. Behind a
-//! router a stage of its own does more.
+//! Stateless forwarding to a peer. On the same L2 network it only rewrites the MAC addresses and sets the TTL mark.
+//! Peers behind a router go to [`tunnel`](super::tunnel).
 
 use kube_vip_common::mark;
 use kube_vip_common::node::{Hop, LINK, NAT, Node};
@@ -7,30 +7,29 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
-use super::{Action, Chosen, Verdict, flooded, is_anothers};
+use super::{Action, Chosen, Verdict, flooded, is_for_other_host};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::maps::NODES;
 use crate::packet::length;
 use crate::{count, log};
 
-/// What a stage of its own sends on.
+/// Arguments of the tunnel stage.
 #[derive(Clone, Copy)]
-pub struct Onward {
-    /// Where to.
+pub struct TunnelTarget {
+    /// The destination node and backend.
     pub slot: Slot,
-    /// The position it gets.
+    /// The position for the TTL mark.
     pub position: u8,
 }
 
-impl Onward {
-    /// As a number of 56 bits: the slot below, the position above.
+impl TunnelTarget {
+    /// Packs the slot (bits 0–31) and the position (bits 32–39).
     #[inline(always)]
     pub const fn pack(self) -> u64 {
         self.slot.to_bits() as u64 | (self.position as u64) << 32
     }
 
-    /// Out of the number.
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
         Self { slot: Slot::from_bits(word as u32), position: (word >> 32) as u8 }
@@ -50,29 +49,30 @@ pub(super) fn handle<F: Family>(
         return dropped(ctx, Reason::NoNextHop, ethernet.src_addr);
     };
     let hop = F::hop(node);
-    // A client that sends with the node's own Ethernet address is there, whatever its address.
-    let is_there = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
-    // That node does not know the address yet. The client tries again, and must not be taken for one there.
-    if is_there && F::ttl(ip) == mark::RETURNED_TTL {
+    // A client with the node's source MAC runs on that node, whatever its IP address.
+    let is_from_node = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
+    // The node does not know the VIP yet and routed the packet back. Drop it rather than mistake it for a client on
+    // that node; the client retries.
+    if is_from_node && F::ttl(ip) == mark::RETURNED_TTL {
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
-    if hop.way == NAT || is_there || is_client_of::<F>(ip, node) {
+    if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) {
         return Verdict::Nat(chosen);
     }
     if may_be_translated && chosen.slot.was_here() {
-        return Verdict::Left(chosen);
+        return Verdict::MaybeNat(chosen);
     }
     to::<F>(ctx, ethernet, ip, hop, chosen.slot)
 }
 
-/// Whether a packet's client is on that node: the backend's reply would never leave it.
+/// Whether the client runs on `node`, so that a backend's reply there would bypass the egress program.
 #[inline(always)]
 pub(super) fn is_client_of<F: Family>(ip: &F::Header, node: &Node) -> bool {
     let client = F::source(ip);
     client == F::of_node(node) || F::is_pod_of(node, client)
 }
 
-/// To the node in that slot, which is reached like this.
+/// Forwards the packet to the slot's node through `hop`.
 #[inline(always)]
 pub(super) fn to<F: Family>(
     ctx: impl Hook,
@@ -82,11 +82,11 @@ pub(super) fn to<F: Family>(
     slot: Slot,
 ) -> Verdict {
     let stays = hop.ifindex == ctx.ifindex();
-    // For another host, and only flooded here: it forwards it itself.
+    // A frame flooded by the switch is forwarded by the host that it is addressed to.
     let is_flooded = if stays {
         ethernet.dst_addr != hop.source_mac.octets && !ctx.is_for_host()
     } else {
-        is_anothers(ctx, ethernet)
+        is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
         return Verdict::Done(flooded());
@@ -95,7 +95,7 @@ pub(super) fn to<F: Family>(
         return dropped(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
     if hop.way != LINK {
-        return Verdict::Tunnel(Onward { slot, position: mark::entry(F::ttl(ip)) });
+        return Verdict::Tunnel(TunnelTarget { slot, position: mark::entry(F::ttl(ip)) });
     }
     if hop.mac.octets == ethernet.src_addr {
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
@@ -104,7 +104,7 @@ pub(super) fn to<F: Family>(
     towards::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
 }
 
-/// Out to that host, which gets the packet at that position.
+/// Rewrites the MAC addresses for `hop` and sets the TTL mark to `position`.
 #[inline(always)]
 pub(super) fn towards<F: Family>(
     ctx: impl Hook,
@@ -119,7 +119,7 @@ pub(super) fn towards<F: Family>(
     out(ctx, hop)
 }
 
-/// Out where the next hop is.
+/// The verdict that transmits on the next hop's interface.
 #[inline(always)]
 pub(super) fn out(ctx: impl Hook, hop: &Hop) -> Verdict {
     if hop.ifindex == ctx.ifindex() {

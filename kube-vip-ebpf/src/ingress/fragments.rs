@@ -1,5 +1,5 @@
-//! Fragments of one packet go the same way. The first one has ports and is handled like a packet;
-//! what it has become then is remembered, and done to the others.
+//! Keeps a packet's fragments on one path. The first has ports and is balanced normally; its verdict and rewritten
+//! headers are recorded and applied to the rest.
 //!
 //! Later fragments do not appear in the traffic counters.
 
@@ -8,7 +8,7 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::VIRTUAL;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, is_anothers};
+use super::{Action, Verdict, is_for_other_host};
 use crate::count;
 use crate::family::{Family, Payload};
 use crate::frame::{Cursor, Key as _, Word};
@@ -19,19 +19,19 @@ use crate::packet::Packet;
 stage!(remember[remember4, remember6, tc_remember4, tc_remember6] = raw(first));
 stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later));
 
-/// Keeps what will tell the others, before the first fragment is changed.
+/// Saves the fragment key before the first fragment is rewritten.
 #[inline(always)]
 pub(super) fn begin<F: Family>(ip: &F::Header, id: u32) {
     maps::keep_fragment(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
 }
 
-/// Remembers what has become of a first fragment; the number is its packed verdict.
+/// Records a first fragment's packed verdict and rewritten headers.
 #[inline(always)]
 fn first<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     if written::<F>(packet, verdict).is_none()
         && let Some(key) = maps::kept_fragment()
     {
-        // The others are dropped and counted, and go nowhere where an earlier packet's went.
+        // Remove any stale entry, so that later fragments do not follow an earlier packet with the same id.
         let _ = FRAGS.remove(key);
     }
     verdict
@@ -46,13 +46,12 @@ fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Optio
     let ip = cursor.take::<F::Header>()?;
     let is_virtual =
         |key: &FragmentKey| maps::vip(&key.destination).is_some_and(|vip| vip.flags & VIRTUAL != 0);
-    // The others of a refused packet are not answered as well, and those of one that is not ours are
-    // not either.
+    // Record nothing for dropped, unrelated or rejected packets: later fragments must not trigger more errors.
     let nothing = [Action::Drop, Action::Next].map(|action| Verdict::Done(action).pack());
     if nothing.contains(&verdict) || Verdict::is_refusal(verdict) {
         return None;
     }
-    // What a host's own address gets anyway needs no place.
+    // Unmodified fragments to a host address pass anyway and need no entry.
     if verdict == Verdict::Done(Action::Pass).pack()
         && F::bytes(&key.destination) == F::destination(ip)
         && !is_virtual(key)
@@ -69,7 +68,7 @@ fn written<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Optio
     FRAGS.insert(key, fate, 0).ok()
 }
 
-/// Does to a fragment what was done to its first.
+/// Applies the first fragment's rewrite and verdict to a later fragment.
 #[inline(always)]
 fn later<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     followed::<F>(packet).unwrap_or(Verdict::Done(Action::Drop).pack())
@@ -89,12 +88,12 @@ fn followed<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
         return Some(NOT_OURS);
     };
-    if is_anothers(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return Some(PASS);
     }
     let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
     let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
-        // A host's own address has fragments of its own, which its kernel puts together.
+        // Unknown fragments to a host address are left for the kernel to reassemble.
         if vip.flags & VIRTUAL == 0 {
             return Some(NOT_OURS);
         }

@@ -1,5 +1,5 @@
-//! What comes to an address of Services and to no port of theirs. Nobody is to reach this host by it, but
-//! what this host itself has opened from there is answered.
+//! Filters packets to a Service address that match no Service port. New connections to the host are dropped; replies
+//! to its own connections pass.
 
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
@@ -23,7 +23,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     Verdict::Done(action).pack()
 }
 
-/// Whether a packet begins something; nothing where it does not say whose it is.
+/// Whether the packet opens a new flow; `None` if it has no readable transport header.
 #[inline(always)]
 fn begins<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let ctx = packet.context();
@@ -32,12 +32,12 @@ fn begins<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let ip = cursor.take::<F::Header>()?;
     match F::payload(ctx, ip, &mut cursor).protocol()? {
         protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens),
-        // A datagram does not say so, but a connected socket waits for answers.
+        // A datagram is a reply only if a connected socket matches it.
         protocol::UDP => {
             let ports = transport::parse(&mut cursor, protocol::UDP)?.ports;
-            Some(!F::is_awaited(ctx, ip, ports))
+            Some(!F::has_connected_socket(ctx, ip, ports))
         }
-        // What of SCTP is left to the kernel has no frontend. Control messages belong to no port.
+        // SCTP without a frontend is left to the kernel, and ICMP has no ports.
         protocol => Some(protocol != protocol::SCTP && protocol != F::ICMP),
     }
 }

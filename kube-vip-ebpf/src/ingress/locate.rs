@@ -1,5 +1,4 @@
-//! Where a packet's TCP or UDP header is: a function of its own, so that what lies before it makes
-//! no stage longer for the verifier.
+//! Finds the TCP or UDP header. As a global function, the option and extension header parsing is verified only once.
 
 use network_types::eth::EthHdr;
 
@@ -11,47 +10,45 @@ use crate::packet::Packet;
 
 stage!(run[locate4, locate6, tc_locate4, tc_locate6] = raw(stage));
 
-/// Where the header of a TCP, UDP or SCTP packet is.
+/// The location of a TCP, UDP or SCTP header.
 #[derive(Clone, Copy)]
 pub struct TransportOffset {
-    /// Which of them.
+    /// IP protocol number.
     protocol: u8,
     /// Bytes of options or extension headers before it.
     offset: u64,
 }
 
-/// Below this many bytes every header begins that [`Family::payload`] finds.
-const OFFSETS: u64 = 1 << 14;
+/// Exclusive upper bound of the offsets that [`Family::payload`] can reach.
+const OFFSET_LIMIT: u64 = 1 << 14;
 
 const PROTOCOL: u32 = 32;
 
 impl TransportOffset {
-    /// That of the cursor.
+    /// The location of the header at the cursor.
     #[inline(always)]
     pub(super) fn of<F: Family>(protocol: u8, cursor: &Cursor<'_>, ctx: impl Hook) -> Self {
         let fixed = size_of::<EthHdr>() + size_of::<F::Header>();
         Self { protocol, offset: (cursor.offset(ctx) - fixed) as u64 }
     }
 
-    /// As a number, which is not 0.
+    /// Packs the location into a non-zero word.
     #[inline(always)]
     pub const fn to_bits(self) -> u64 {
         (self.protocol as u64) << PROTOCOL | self.offset
     }
 
-    /// Out of the number.
     #[inline(always)]
     pub const fn from_bits(word: u64) -> Self {
-        Self { protocol: (word >> PROTOCOL) as u8, offset: word & (OFFSETS - 1) }
+        Self { protocol: (word >> PROTOCOL) as u8, offset: word & (OFFSET_LIMIT - 1) }
     }
 
-    /// Whether it is SCTP's.
     #[inline(always)]
     pub(super) const fn is_sctp(self) -> bool {
         self.protocol == protocol::SCTP
     }
 
-    /// All headers, unless the packet ends within them.
+    /// Parses all headers; `None` if the packet is truncated.
     #[inline(always)]
     pub(super) fn headers<'a, F: Family>(
         self,
@@ -82,7 +79,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     find::<F>(packet).map_or(0, TransportOffset::to_bits)
 }
 
-/// Of a first fragment too; nothing where there is no such header.
+/// Also accepts first fragments. `None` if there is no TCP or UDP header.
 #[inline(always)]
 fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset> {
     let ctx = packet.context();
@@ -106,7 +103,7 @@ pub(super) fn headers<'a, F: Family>(
     located::<F>(packet, word)
 }
 
-/// The same, given the result of [`run`].
+/// Like [`headers`], given the result of [`run`].
 #[inline(always)]
 pub(super) fn located<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,

@@ -1,6 +1,6 @@
-//! TCP, UDP or SCTP whose header [`unusual`](super::slow_path) has found: behind options or extension
-//! headers, or in a first fragment. It is balanced like any other, by a stage of its own: the verifier
-//! would walk all of balancing once for each way to the header.
+//! Balances packets whose transport header [`slow_path`](super::slow_path) has located: SCTP, first fragments and
+//! packets with extension headers. It is a separate stage so that the verifier does not walk the balancer once for
+//! every parsing path.
 
 use kube_vip_common::stats::Reason;
 
@@ -15,7 +15,7 @@ stage!(run[located4, located6, tc_located4, tc_located6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let offset = TransportOffset::from_bits(word);
-    // What has lost its header is no frontend's.
+    // A packet with a truncated header matches no frontend.
     let word = handle::<F>(packet, offset).unwrap_or(Verdict::Unbalanced).pack();
     if offset.is_sctp() { untranslated(word) } else { word }
 }
@@ -30,8 +30,8 @@ fn handle<F: Family>(
     Some(balance::handle::<F, false>(Arrival::Link, ctx, ethernet, ip, transport))
 }
 
-/// SCTP is not translated: its checksum covers ports, which might have to change (RFC 9260 §6.8). Told
-/// by the numbers: of a verdict that is taken apart LLVM leaves some undefined.
+/// Replaces NAT verdicts for SCTP, whose checksum prevents port rewriting (RFC 9260 §6.8). It works on the packed
+/// verdict, because LLVM leaves parts of the enum uninitialised.
 #[inline(always)]
 fn untranslated(word: u64) -> u64 {
     match word & KIND {
@@ -39,7 +39,7 @@ fn untranslated(word: u64) -> u64 {
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
             Chosen::unpack(word).refuse(refusal).pack()
         }
-        STRAY => Verdict::Lost(Chosen::unpack(word)).pack(),
+        STRAY => Verdict::Unestablished(Chosen::unpack(word)).pack(),
         _ => word,
     }
 }

@@ -1,33 +1,33 @@
-//! What arrives on an uplink, stage by stage.
+//! The ingress program, for XDP and TC. Rare cases run in **stages**: global functions that [`dispatch`] calls in
+//! turn.
 //!
 //! ```text
-//! vlan       tags are taken off, and put on again at the end
-//! handle ─┬─ arp, nd        requests for a VIP, claims to it
-//!         ├─ judge ─┬─ filter: not ours ────────────────> up, untouched
-//!         │         ├─ balance: a frontend's packet ─┬─> deliver: its flow is known here, up
-//!         │         │                                └─> forward: to a peer, out again
-//!         │         └─ unusual: no plain TCP or UDP ─┬─> located: balance, where it has ports
-//!         │                                          ├─> follow: a fragment, after its first
-//!         │                                          └─> nat_error, error: an ICMP error, to whom
-//!         │                                                  it concerns
-//!         └─ finish ┬─ decapsulate: out of a tunnel ──> judge
-//!                   ├─ open: a flow begins here ─> begin ─> recorded: deliver
-//!                   │                              └─ client_port: its port is another flow's
-//!                   ├─ nat: its flow is translated, out again
-//!                   ├─ left: it might have been, and is not: to a peer
-//!                   ├─ nat_open: such a flow begins, here or at the owner
-//!                   ├─ nat_seek: its port is found
-//!                   ├─ nat_begin: and goes, out again
-//!                   ├─ stray: a connection goes on, unknown here ─> its client exists: deliver
-//!                   ├─ uncopied: no, but its record is on the way: deliver
-//!                   ├─ second: no, to a host that may know
-//!                   ├─ tunnel: to a peer behind a router, out again
-//!                   ├─ nat_reply: to its client, out again
-//!                   ├─ egress_reply: up, or into a tunnel
-//!                   ├─ unbalanced: ours, no frontend ─┬─> echo, probe
-//!                   │                                 └─> up where held
-//!                   ├─ guarded: up only what was asked for
-//!                   └─ refuse: reset, unreachable, too big or closed
+//! vlan: pop tags first, push them again at the end
+//! handle ─┬─ arp, nd: answer requests for a VIP, drop conflicting claims
+//!         ├─ classify ─┬─ filter miss: pass unchanged
+//!         │            └─ balance ─┬─> deliver: known flow to a local backend
+//!         │                        └─> forward: to a peer
+//!         └─ dispatch ─┬─ decapsulate: tunnel packet ─> classify
+//!                      ├─ slow_path: not plain TCP or UDP ─┬─> located ─> balance
+//!                      │                                   ├─> fragments: follow the first fragment
+//!                      │                                   └─> nat_error, error: ICMP errors
+//!                      ├─ open: new local flow ─> create_flow ─> recorded ─> deliver
+//!                      │                          └─ client_port: resolve a source port collision
+//!                      ├─ nat: known NAT flow
+//!                      ├─ nat_miss: moved slot without a NAT flow ─> forward
+//!                      ├─ nat_open: new NAT flow, here or on the owner
+//!                      ├─ nat_port: allocate its source port
+//!                      ├─ nat_begin: record it and transmit
+//!                      ├─ stray: complete a half-open flow ─> deliver
+//!                      ├─ uncopied: flow not yet copied by an upgrade ─> deliver
+//!                      ├─ second_chance: unknown connection, try another host
+//!                      ├─ nat_reply: translate back to the client
+//!                      ├─ egress_reply: reply to Pod egress, pass or tunnel
+//!                      ├─ unbalanced: no frontend ─┬─> echo, probe
+//!                      │                           └─> pass if the address is local
+//!                      ├─ guarded: Service address, pass replies only
+//!                      ├─ tunnel: encapsulate for a peer behind a router
+//!                      └─ refuse ─> reset, unreachable, closed
 //! ```
 
 use kube_vip_common::filter::{ADDRESSES, TRANSPORT};
@@ -93,13 +93,13 @@ pub mod vlan;
 use self::agent::Arrival;
 pub use self::chosen::Chosen;
 use self::dispatch::finish;
-pub use self::forward::Onward;
+pub use self::forward::TunnelTarget;
 pub use self::locate::TransportOffset;
 pub use self::refuse::Refusal;
 pub(crate) use self::verdict::FIRST_FRAGMENT;
 pub use self::verdict::{Action, Verdict};
 
-/// Judges one frame.
+/// Entry point: processes one incoming frame.
 #[inline(always)]
 pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let ctx = packet.context();
@@ -113,7 +113,7 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         if tags == 0 {
             return Action::Next;
         }
-        // What was taken off has moved everything else.
+        // Popping the tags invalidated the packet pointers.
         cursor = Cursor::new(packet);
         let Some(again) = cursor.take::<EthHdr>() else {
             return Action::Drop;
@@ -122,16 +122,16 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     }
     let action = match ethernet.ether_type {
         ethertype::IPV4 => {
-            let verdict = judge::<V4>(Arrival::Link, ctx, ethernet, cursor);
+            let verdict = classify::<V4>(Arrival::Link, ctx, ethernet, cursor);
             finish::<V4>(packet, verdict)
         }
         ethertype::IPV6 if !family::has_v6() => Action::Next,
-        // Solicitations go to a multicast address, so they are looked for before the filter.
+        // Solicitations go to a multicast address, which the filter would not match.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(&cursor) => {
             Action::from_number(nd::run(packet))
         }
         ethertype::IPV6 => {
-            let verdict = judge::<V6>(Arrival::Link, ctx, ethernet, cursor);
+            let verdict = classify::<V6>(Arrival::Link, ctx, ethernet, cursor);
             finish::<V6>(packet, verdict)
         }
         ethertype::ARP => Action::from_number(arp::run(packet)),
@@ -143,11 +143,11 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     action
 }
 
-/// No protocol's number.
+/// Sentinel outside the range of IP protocol numbers.
 const NO_PROTOCOL: u32 = 1 << 8;
 
 #[inline(always)]
-fn judge<F: Family>(
+fn classify<F: Family>(
     arrival: Arrival,
     ctx: impl Hook,
     ethernet: &mut EthHdr,
@@ -158,7 +158,7 @@ fn judge<F: Family>(
         return NOT_OURS;
     };
     let bit = F::bit(F::destination(ip));
-    // A number either way: kernels before 6.3 refuse to read what an `Option` leaves out.
+    // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
     let number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
     let protocol = number as u8;
     if number < NO_PROTOCOL
@@ -174,19 +174,19 @@ fn judge<F: Family>(
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;
     }
-    if number == F::ENCAPSULATED.into() { Verdict::Decapsulate } else { Verdict::Unusual }
+    if number == F::ENCAPSULATED.into() { Verdict::Decapsulate } else { Verdict::SlowPath }
 }
 
-/// Whether the frame was for this host alone: errors are never sent about others (RFC 1122 §3.2.2).
+/// Errors may be sent only in response to unicast frames (RFC 1122 §3.2.2).
 #[inline(always)]
 fn is_unicast(ethernet: &EthHdr) -> bool {
     ethernet.dst_addr[0] & 1 == 0
 }
 
-/// Whether the frame was for another host alone. A switch floods what it does not know the place of,
-/// and a bridge's port takes everything up: the host it was for answers it.
+/// Whether the frame is unicast to another host. Such frames arrive through switch flooding or on a bridge port, and
+/// must not be answered.
 #[inline(always)]
-fn is_anothers(ctx: impl Hook, ethernet: &EthHdr) -> bool {
+fn is_for_other_host(ctx: impl Hook, ethernet: &EthHdr) -> bool {
     let own = maps::own_mac(ctx.ifindex());
     is_unicast(ethernet) && own.is_some_and(|own| own != ethernet.dst_addr) && !ctx.is_for_host()
 }
@@ -199,7 +199,7 @@ fn flooded() -> Action {
     Action::Drop
 }
 
-/// Turns the frame's direction on the link.
+/// Swaps the source and destination MAC addresses.
 #[inline(always)]
 fn turn(ethernet: &mut EthHdr) {
     (ethernet.src_addr, ethernet.dst_addr) = (ethernet.dst_addr, ethernet.src_addr);

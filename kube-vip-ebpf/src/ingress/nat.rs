@@ -1,8 +1,7 @@
-//! A packet for a backend without agent, or for one on its client's own host: both addresses and
-//! both ports are rewritten, so that the reply comes back to the owner. The way of a reply is
-//! [`nat_reply`](super::nat_reply).
+//! Full NAT for backends on hosts without an agent, or on the client's own host. Both addresses and ports are
+//! rewritten, so that replies return to the owner ([`nat_reply`](super::nat_reply)).
 //!
-//! Here a flow that is known goes on; one that begins is [`nat_open`](super::nat_open)'s.
+//! This stage handles existing flows; [`nat_open`](super::nat_open) handles new ones.
 
 use kube_vip_common::mark::{self, ORDINARY_TTL};
 use kube_vip_common::nat;
@@ -12,10 +11,10 @@ use network_types::eth::EthHdr;
 
 use super::transport::Transport;
 use super::{
-    Action, Chosen, Refusal, Verdict, agent, deliver, flooded, is_anothers, is_unicast, locate,
+    Action, Chosen, Refusal, Verdict, agent, deliver, flooded, is_for_other_host, is_unicast, locate,
 };
-use crate::family::{Family, Life, Link, Rewriting as _};
-use crate::frame::{addresses, addresses_of, is_for, set_addresses, turned};
+use crate::family::{Family, NatState, Link, NatEntry as _};
+use crate::frame::{addresses, addresses_of, is_for, set_addresses, reversed};
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::{Packet, length};
@@ -29,19 +28,19 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
 }
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
     let ctx = packet.context();
-    // Unpacked where it is needed, its parts take no stack meanwhile.
+    // Unpacked lazily to save stack.
     let chosen = || Chosen::unpack(core::hint::black_box(word));
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let goes_on = transport.is_tcp() && !transport.opens;
+    let is_ongoing = transport.is_tcp() && !transport.opens;
     if let Some(to) = F::translation(&flow) {
         if is_over::<F>(to, &transport) {
             forget::<F>(&flow, to);
-        } else if goes_on && is_seekers_own::<F>(ethernet, ip, chosen(), to) {
+        } else if is_ongoing && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), to) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
         } else if let Some(verdict) =
             known::<F>(ctx, ethernet, ip, transport, &flow, to, Some(chosen()))
@@ -49,31 +48,31 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
             return Some(verdict);
         }
     }
-    let is_lost = Verdict::is_stray(word) || Verdict::is_left(word) || goes_on;
-    Some(if is_lost { Verdict::Lost(chosen()) } else { Verdict::NatOpen(chosen()) })
+    let is_lost = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_ongoing;
+    Some(if is_lost { Verdict::Unestablished(chosen()) } else { Verdict::NatOpen(chosen()) })
 }
 
-/// Whether the VIP's new owner seeks a connection to a server of its own. That knows the client by the
-/// VIP, which is the owner's own address now: its kernel takes no packet that comes from there.
+/// Whether a second-chance packet came from the VIP's new owner, which also hosts the flow's backend. The flow cannot
+/// continue: its SNAT source is the VIP, and that host's kernel drops packets from a local address.
 #[inline(always)]
-fn is_seekers_own<F: Family>(
+fn is_backend_on_new_owner<F: Family>(
     ethernet: &EthHdr,
     ip: &F::Header,
     chosen: Chosen,
     to: &F::Nat,
 ) -> bool {
-    chosen.is_sought()
+    chosen.is_second_chance()
         && !to.is_reply()
         && is_for(to.link().addresses, addresses(ethernet))
         && !agent::owned::<F>(F::destination(ip))
 }
 
-/// Whether a packet cannot belong to the connection that its tuple had.
+/// Whether the NAT entry is stale, so that this packet starts a new flow.
 #[inline(always)]
 fn is_over<F: Family>(to: &F::Nat, transport: &Transport<'_>) -> bool {
-    let Life { state, seen } = to.life();
+    let NatState { state, seen } = to.tracking();
     let tcp = transport.is_tcp();
-    // TCP stays where it is until a SYN; UDP has no end of its own.
+    // Only a SYN replaces a TCP entry. UDP is checked on every packet.
     if tcp && !transport.opens {
         return false;
     }
@@ -82,8 +81,7 @@ fn is_over<F: Family>(to: &F::Nat, transport: &Transport<'_>) -> bool {
         || !deliver::is_backend::<F>(to.backend(), to.destination(), to.ports(0).destination)
 }
 
-/// Translates a packet of a flow that is known; nothing where it is not whole any more. `chosen` is
-/// what balancing says of a packet to the backend.
+/// Translates a packet of an existing flow; `None` if the opposite entry is gone. `chosen` is `None` for replies.
 #[inline(always)]
 pub(super) fn known<F: Family>(
     ctx: impl Hook,
@@ -94,14 +92,14 @@ pub(super) fn known<F: Family>(
     to: &F::Nat,
     chosen: Option<Chosen>,
 ) -> Option<Verdict> {
-    if let Some(verdict) = unfit::<F>(ctx, ethernet, ip, &to.link()) {
+    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &to.link()) {
         return Some(verdict);
     }
-    let state = nat::next(to.life().state, to.is_reply(), transport.signs);
-    if (Life { state, seen: maps::clock() }) != to.life() {
+    let state = nat::next(to.tracking().state, to.is_reply(), transport.signs);
+    if (NatState { state, seen: maps::clock() }) != to.tracking() {
         let word = chosen.map_or(NOT_BALANCED, Chosen::pack);
         if chosen.is_some() {
-            follow::<F>(ctx, ethernet, flow, word);
+            check_client_hop::<F>(ctx, ethernet, flow, word);
         }
         if !renew::<F>(ctx, ethernet, flow, word, state.into()) {
             return None;
@@ -110,11 +108,11 @@ pub(super) fn known<F: Family>(
     Some(send::<F>(ctx, ethernet, ip, transport, to))
 }
 
-/// In place of a packed [`Chosen`]: the packet is a reply.
+/// Sentinel passed instead of a packed [`Chosen`] for replies.
 const NOT_BALANCED: u64 = u64::MAX;
 
-/// Notes that a flow goes on: once a second, and when the connection comes a step further. Where its other
-/// direction is gone it is forgotten, and the answer is no. Few packets need the stack for that.
+/// Refreshes both entries of a flow, once a second and on state changes. If the opposite entry is gone, deletes the
+/// flow and returns false. Not inlined, to save the caller's stack.
 #[inline(never)]
 fn renew<F: Family>(
     ctx: impl Hook,
@@ -124,45 +122,46 @@ fn renew<F: Family>(
     state: u32,
 ) -> bool {
     let Some(to) = F::translation(flow) else { return false };
-    let other = other_way::<F>(to, flow);
-    if !F::nat_answers(&other, flow) {
+    let other = reverse_tuple::<F>(to, flow);
+    if !F::nat_is_reverse(&other, flow) {
         F::nat_remove(flow);
         return false;
     }
-    let life = Life { state: state as u16, seen: maps::clock() };
-    // A second more is nothing to tell of.
-    let steps = life.state != to.life().state;
+    let tracking = NatState { state: state as u16, seen: maps::clock() };
+    // Timestamp-only updates are not replicated.
+    let steps = tracking.state != to.tracking().state;
     let (mut there, mut back) = (Link::UNKNOWN, Link::UNKNOWN);
     if word != NOT_BALANCED {
         let chosen = Chosen::unpack(word);
         (there, back) = (hop::<F>(chosen, to.backend()), client_link(ctx, ethernet, chosen));
-        // Anybody on the link could have the replies by one packet.
+        // Never overwrite a known next hop, or one spoofed packet could hijack the replies.
         if F::translation(&other).is_some_and(|other| other.link().ifindex != 0) {
             back = Link::UNKNOWN;
         }
     }
-    F::nat_update(flow, life, there);
-    F::nat_update(&other, life, back);
+    F::nat_update(flow, tracking, there);
+    F::nat_update(&other, tracking, back);
     if steps {
         record::replicate::<F>(flow);
     }
     true
 }
 
-/// Tells the agent where replies would go elsewhere than the client seems to be now: it finds out which is true.
+/// Notifies the agent if the client's packet came from a different next hop than replies use. The agent verifies
+/// which is correct.
 #[inline(never)]
-fn follow<F: Family>(ctx: impl Hook, ethernet: &EthHdr, flow: &F::Tuple, word: u64) {
+fn check_client_hop<F: Family>(ctx: impl Hook, ethernet: &EthHdr, flow: &F::Tuple, word: u64) {
     let Some(to) = F::translation(flow) else { return };
-    let Some(other) = F::translation(&other_way::<F>(to, flow)) else { return };
+    let Some(other) = F::translation(&reverse_tuple::<F>(to, flow)) else { return };
     let (known, now) = (other.link(), client_link(ctx, ethernet, Chosen::unpack(word)));
     if known.ifindex != 0 && now.ifindex != 0 && known != now {
         event::client_elsewhere(ctx, F::address(F::tuple_parts(flow).0));
     }
 }
 
-/// What keeps a packet from being translated: it is somebody else's, or has gone too far.
+/// Returns a drop verdict if the frame is addressed to another host or its TTL has expired.
 #[inline(always)]
-pub(super) fn unfit<F: Family>(
+pub(super) fn drop_verdict<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     ip: &F::Header,
@@ -171,12 +170,12 @@ pub(super) fn unfit<F: Family>(
     let is_flooded = if link.ifindex == ctx.ifindex() {
         !is_for(addresses(ethernet), link.addresses) && !ctx.is_for_host()
     } else {
-        is_anothers(ctx, ethernet)
+        is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
         return Some(Verdict::Done(flooded()));
     }
-    // As a router does, so that nothing circles (RFC 1812 §5.3.1).
+    // Enforce the TTL like a router, to prevent loops (RFC 1812 §5.3.1).
     if F::ttl(ip) <= 1 {
         count::reason(Reason::NatTtlExceeded);
         return Some(Verdict::Done(Action::Drop));
@@ -202,7 +201,7 @@ pub(super) fn send<F: Family>(
     out::<F>(ctx, ethernet, to, bytes)
 }
 
-/// Sends on what has been rewritten.
+/// Counts a translated packet and sends it to its next hop.
 #[inline(always)]
 pub(super) fn out<F: Family>(
     ctx: impl Hook,
@@ -223,7 +222,7 @@ pub(super) fn out<F: Family>(
     Verdict::Redirect(link.ifindex)
 }
 
-/// One less, and never a mark: what leaves here is no agent's frame.
+/// Decrements the TTL, avoiding the mark range so that the packet is not mistaken for a peer's.
 #[inline(always)]
 pub(super) fn next_ttl(ttl: u8) -> u8 {
     let next = ttl.wrapping_sub(1);
@@ -236,19 +235,19 @@ pub(super) fn next_ttl(ttl: u8) -> u8 {
 
 /// The tuple of the other direction.
 #[inline(always)]
-fn other_way<F: Family>(to: &F::Nat, flow: &F::Tuple) -> F::Tuple {
+fn reverse_tuple<F: Family>(to: &F::Nat, flow: &F::Tuple) -> F::Tuple {
     let (_, _, ports) = F::tuple_parts(flow);
-    F::tuple(to.destination(), to.source(), to.ports(ports.protocol).turned())
+    F::tuple(to.destination(), to.source(), to.ports(ports.protocol).reversed())
 }
 
-/// Forgets both directions.
+/// Deletes both entries of a NAT flow.
 #[inline(always)]
 pub(super) fn forget<F: Family>(flow: &F::Tuple, to: &F::Nat) {
-    F::nat_remove(&other_way::<F>(to, flow));
+    F::nat_remove(&reverse_tuple::<F>(to, flow));
     F::nat_remove(flow);
 }
 
-/// The way to the backend of a slot, if it is that one.
+/// The slot's next hop, or unknown if the slot no longer maps to `backend`.
 #[inline(always)]
 fn hop<F: Family>(chosen: Chosen, backend: u32) -> Link {
     match NODES.get(chosen.slot.node().into()) {
@@ -257,16 +256,15 @@ fn hop<F: Family>(chosen: Chosen, backend: u32) -> Link {
     }
 }
 
-/// The way to a next hop.
 #[inline(always)]
 pub(super) fn link(hop: &Hop) -> Link {
     Link { ifindex: hop.ifindex, addresses: addresses_of(hop) }
 }
 
-/// The way back to a client, unless the frame comes from another agent.
+/// The next hop back to the client; unknown if a peer forwarded the frame.
 #[inline(always)]
 pub(super) fn client_link(ctx: impl Hook, ethernet: &EthHdr, chosen: Chosen) -> Link {
-    let addresses = turned(addresses(ethernet));
+    let addresses = reversed(addresses(ethernet));
     let is_direct = !chosen.from_agent() && is_unicast(ethernet);
     let ifindex = if is_direct { maps::bond_or_self(ctx.ifindex()) } else { 0 };
     Link { ifindex, addresses }

@@ -1,5 +1,4 @@
-//! The first packet of a translated flow, for which a port has been found: its way there is recorded
-//! too, and it goes.
+//! Completes a new NAT flow after port allocation: inserts the forward entry and sends the first packet.
 
 use kube_vip_common::frontend::FROM_NODE;
 use kube_vip_common::nat::{self, PortRange};
@@ -8,7 +7,7 @@ use kube_vip_common::stats::Reason;
 
 use super::nat::{forget, link, send};
 use super::{Action, Chosen, Verdict, locate};
-use crate::family::{Family, Life, Ports, Translation};
+use crate::family::{Family, NatState, Ports, Translation};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, NODES, SETTINGS};
 use crate::packet::Packet;
@@ -22,7 +21,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
 }
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -42,12 +41,12 @@ fn handle<F: Family>(
         return Some(Verdict::Done(Action::Drop));
     }
     record::replicate::<F>(&flow);
-    // Found once more, the headers take no stack until here.
+    // Parsing again avoids keeping the header pointers on the stack.
     let (ethernet, ip, transport) = locate::located::<F>(packet, core::hint::black_box(offset))?;
     Some(send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
 }
 
-/// What is recorded of a flow for which that port was found.
+/// Builds the forward NAT entry with source port `port`.
 #[inline(always)]
 fn value<F: Family>(
     vip: F::Bytes,
@@ -66,11 +65,11 @@ fn value<F: Family>(
         backend: id,
         reply: false,
         link: link(F::hop(NODES.get(chosen.slot.node().into())?)),
-        life: Life { state, seen: maps::clock() },
+        tracking: NatState { state, seen: maps::clock() },
     }))
 }
 
-/// The address a flow of that frontend is to come from, and its ports.
+/// The SNAT address and port range of a frontend.
 #[inline(always)]
 pub(super) fn source<F: Family>(vip: F::Bytes, ports: Ports) -> Option<(F::Bytes, PortRange)> {
     let frontend = maps::frontend(F::frontend_key(vip, ports))?;

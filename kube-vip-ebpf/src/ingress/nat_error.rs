@@ -1,5 +1,4 @@
-//! ICMP errors about packets of translated flows, from either end or from a router between: they
-//! go where the flow's packets of that direction go, and quote what the other end sent.
+//! Translates ICMP errors about NAT flows, from either endpoint or a router, including the quoted packet.
 //!
 //! Errors reach the client with the VIP as their source, since the client need not know the routers behind it.
 //! `traceroute` shows the VIP for each of those hops.
@@ -8,10 +7,10 @@ use kube_vip_common::checksum::Sum;
 use kube_vip_common::settings::TRANSLATES;
 use kube_vip_common::stats::Reason;
 
-use super::error::{self, Quoting};
+use super::error::{self, IcmpError};
 use super::{Action, Verdict, nat};
 use crate::count;
-use crate::family::{Family, Ports, Rewriting as _};
+use crate::family::{Family, Ports, NatEntry as _};
 use crate::hook::Hook;
 use crate::maps::SETTINGS;
 use crate::packet::{Packet, length};
@@ -23,16 +22,16 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::Error).pack()
 }
 
-/// Nothing where it is about no packet of a translated flow.
+/// `None` if the quoted packet belongs to no NAT flow.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     if SETTINGS.get(0)?.flags & TRANSLATES == 0 {
         return None;
     }
-    let Quoting { ethernet, ip, error, quoted, source, destination, check, protocol } =
+    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol } =
         error::quoting::<F>(packet)?;
-    // The way of the error: against that of the packet it quotes.
+    // The error travels in the opposite direction to the quoted packet.
     let ports = Ports {
         source: u16::from_be_bytes(*destination),
         destination: u16::from_be_bytes(*source),
@@ -45,7 +44,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::Done(Action::Drop));
     }
-    if let Some(verdict) = nat::unfit::<F>(ctx, ethernet, ip, &link) {
+    if let Some(verdict) = nat::drop_verdict::<F>(ctx, ethernet, ip, &link) {
         return Some(verdict);
     }
     let back = way.ports(protocol);
@@ -53,7 +52,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let in_header = F::change(to, way.destination()).join(F::change(from, way.source()));
     let in_ports = error::swapped(*source, turned[0]).join(error::swapped(*destination, turned[1]));
     let in_check = error::follow(protocol, check, in_header.join(in_ports));
-    // Both addresses change twice: in the header before the message, and in the one it quotes.
+    // Both addresses change twice: in the outer header and in the quoted header.
     let in_message = F::error_change(to, way.destination())
         .join(F::error_change(from, way.source()))
         .join(F::error_change(to, way.destination()))
@@ -65,7 +64,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     [*source, *destination] = turned;
     F::set_source(ctx, quoted, way.destination());
     F::set_destination(ctx, quoted, way.source());
-    // A router may be no one the other end has a way to, and it may not be let through as what it is.
+    // Replace the source too: a router's address may be unroutable or filtered on the other side.
     let outer = F::change(F::source(ip), way.source()).join(F::change(to, way.destination()));
     F::translate(ctx, ip, way.source(), way.destination(), nat::next_ttl(F::ttl(ip)), outer);
     Some(nat::out::<F>(ctx, ethernet, way, length(ctx, F::length(ip))))

@@ -1,4 +1,5 @@
-//! To a peer, where the connection might have begun while that host had no agent, and is not translated.
+//! Forwards a TCP segment to a peer after the NAT lookup missed. The lookup is needed for moved slots, whose
+//! connections may predate the peer's agent.
 
 use super::transport::{self, Transport};
 use super::{Chosen, Verdict, forward, pick};
@@ -10,20 +11,20 @@ use crate::record;
 
 stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if parsing or the node lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     if !transport.opens && has_just_begun::<F>(ip, &transport) {
-        return Some(Verdict::Lost(chosen));
+        return Some(Verdict::Unestablished(chosen));
     }
     let hop = F::hop(NODES.get(chosen.slot.node().into())?);
     Some(forward::to::<F>(ctx, ethernet, ip, hop, chosen.slot))
 }
 
-/// Whether a handshake may be under way here that began before the table changed. The host that the slot leads
-/// to now would not give it back.
+/// Whether this host has a half-open flow from just before the table changed. The slot's new host would not send the
+/// segment back.
 #[inline(always)]
 fn has_just_begun<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> bool {
     let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);

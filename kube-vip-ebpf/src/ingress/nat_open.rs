@@ -1,13 +1,13 @@
-//! A flow that is to be translated begins: the VIP's owner seeks a port for it; any other host hands
-//! its packet to the owner. A routed VIP is translated wherever the packet comes in.
+//! Admits a new NAT flow. The VIP's owner proceeds to port allocation; other hosts forward the packet to the owner.
+//! Routed VIPs are translated by the receiving host.
 
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::ROUTED;
 use network_types::eth::EthHdr;
 
-use super::nat::{link, unfit};
-use super::{Action, Chosen, Verdict, flooded, forward, is_anothers, locate, source_ranges};
+use super::nat::{link, drop_verdict};
+use super::{Action, Chosen, Verdict, flooded, forward, is_for_other_host, locate, source_ranges};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
@@ -16,12 +16,12 @@ use crate::{count, log};
 
 stage!(run[nat_open4, nat_open6, tc_nat_open4, tc_nat_open6] = chosen(handle));
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
-    if is_anothers(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::Done(flooded()));
     }
     let vip = maps::vip(&F::address(F::destination(ip)))?;
@@ -32,7 +32,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if there.ifindex == 0 {
         return Some(dropped(ctx, Reason::NoNextHop, ethernet));
     }
-    if let Some(verdict) = unfit::<F>(ctx, ethernet, ip, &there) {
+    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &there) {
         return Some(verdict);
     }
     if chosen.restricted
@@ -40,7 +40,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     {
         return Some(refusal);
     }
-    Some(Verdict::NatSeek(chosen, 0))
+    Some(Verdict::NatPort(chosen, 0))
 }
 
 /// Only the owner gets the replies, so only it may translate.

@@ -1,5 +1,4 @@
-//! A source port for a translated flow. It is a stage of its own because the search needs most of
-//! the stack.
+//! Allocates the source port of a NAT flow. It is a separate stage because the search needs most of the stack.
 
 use kube_vip_common::nat::{self, PORT_TRIES, PortRange};
 
@@ -7,7 +6,7 @@ use super::nat::client_link;
 use super::nat_begin::source;
 use super::{Action, Chosen, Verdict, locate};
 use crate::event;
-use crate::family::{Family, Life, Ports, Translation, protocol};
+use crate::family::{Family, NatState, Ports, Translation, protocol};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS};
 use crate::packet::Packet;
@@ -20,18 +19,18 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let Some(port) = handle::<F>(packet, Chosen::unpack(word)) else {
         return Verdict::Done(Action::Drop).pack();
     };
-    // Unpacked once more, its parts take no stack during the search.
+    // Unpacking again keeps the fields off the stack during the search.
     let word = core::hint::black_box(word);
     let (chosen, turn) = (Chosen::unpack(word), Verdict::turn(word));
     let verdict = match port {
-        0 if u32::from(turn) + 1 < TURNS => Verdict::NatSeek(chosen, turn + 1),
+        0 if u32::from(turn) + 1 < MAX_ROUNDS => Verdict::NatPort(chosen, turn + 1),
         0 => exhausted(ctx, chosen),
         port => Verdict::NatBegin(chosen, port),
     };
     verdict.pack()
 }
 
-/// No port was found.
+/// Reports port exhaustion and drops the packet.
 #[inline(always)]
 fn exhausted(ctx: impl Hook, chosen: Chosen) -> Verdict {
     if let Some(backend) = BACKENDS.get(chosen.slot.backend()) {
@@ -40,13 +39,12 @@ fn exhausted(ctx: impl Hook, chosen: Chosen) -> Verdict {
     Verdict::Done(Action::Drop)
 }
 
-/// Ports that are tried in a run of the stage: the verifier walks each round of a loop, and none of a
-/// second run.
-const TRIES: u32 = 4;
-/// Runs until the search is in vain.
-pub(super) const TURNS: u32 = PORT_TRIES / TRIES;
+/// Ports tried per call. The verifier walks every loop iteration, but checks a global function only once.
+const TRIES_PER_ROUND: u32 = 4;
+/// Maximum calls of this stage per packet.
+pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
 
-/// The port, 0 where none was free; nothing where the packet is not what the caller saw.
+/// The allocated port, or 0 if none was free. `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<u16> {
     let ctx = packet.context();
@@ -63,7 +61,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         backend: chosen.slot.backend(),
         reply: true,
         link: client_link(ctx, ethernet, chosen),
-        life: Life { state: nat::next(0, false, transport.signs), seen: maps::clock() },
+        tracking: NatState { state: nat::next(0, false, transport.signs), seen: maps::clock() },
     });
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (source, range) = source::<F>(vip, ports)?;
@@ -72,11 +70,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(take::<F>(F::bytes(&backend.address), source, server, range, &back))
 }
 
-/// Finds a port that is free towards a server and records what comes back to it; 0 where none was
-/// free. `ports` are the server's and the client's.
+/// Reserves a port by inserting the reply entry `back`; returns 0 if none was free. `ports` holds the server's port
+/// and the client's.
 ///
-/// The client's own is tried first: it chose it at random (RFC 6056), and most are free. The tuple
-/// that a reply will have says whether a port is taken, so each server has all of them.
+/// The client's port is tried first, since it is random (RFC 6056) and usually free. Only the reply tuple must be
+/// unique, so each server has the full range.
 #[inline(always)]
 fn take<F: Family>(
     server: F::Bytes,
@@ -86,8 +84,8 @@ fn take<F: Family>(
     back: &F::Nat,
 ) -> u16 {
     let tcp = ports.protocol == protocol::TCP;
-    for _ in 0..TRIES {
-        // A frontend's port is a client's destination, never a source.
+    for _ in 0..TRIES_PER_ROUND {
+        // Skip frontend ports, where replies would be balanced as client traffic.
         if range.contains(ports.destination) && !maps::is_frontend(F::frontend_key(source, ports)) {
             let reply = F::tuple(server, source, ports);
             if is_free::<F>(&reply, tcp) && F::nat_insert(&reply, back) {
@@ -99,10 +97,10 @@ fn take<F: Family>(
     0
 }
 
-/// Whether nobody has the port any more; what is left of a connection that is gone goes.
+/// Whether the reply tuple is available. Deletes an expired flow that holds it.
 #[inline(never)]
 fn is_free<F: Family>(reply: &F::Tuple, tcp: bool) -> bool {
-    let Some(Life { state, seen }) = F::nat_life(reply) else {
+    let Some(NatState { state, seen }) = F::nat_state(reply) else {
         return true;
     };
     if !nat::is_idle(seen, maps::clock(), state, tcp) {

@@ -1,7 +1,7 @@
-//! What a backend sends to the source address of a translated flow: it goes to the client.
+//! Translates a backend's replies to a NAT flow and sends them to the client.
 //!
-//! All hosts that elect look for such replies, because after a failover neighbours may still send them to the
-//! previous owner.
+//! Every election candidate checks for them, because after a failover neighbours may still send them to the previous
+//! owner.
 
 use kube_vip_common::egress;
 use kube_vip_common::nat::FIRST_PORT;
@@ -9,8 +9,8 @@ use kube_vip_common::settings::TRANSLATES;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::EGRESS;
 
-use super::{Action, Verdict, is_anothers, locate, nat};
-use crate::family::{Family, Rewriting as _};
+use super::{Action, Verdict, is_for_other_host, locate, nat};
+use crate::family::{Family, NatEntry as _};
 use crate::hook::Hook;
 use crate::maps::{self, SETTINGS};
 use crate::packet::Packet;
@@ -23,7 +23,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::Unbalanced).pack()
 }
 
-/// Nothing where the packet is no such reply.
+/// `None` if the packet is not a NAT reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -40,11 +40,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         {
             return None;
         }
-        let untold = maps::takes_over() || vip.is_some_and(ownership::may_be_told);
-        if !untold || transport.ports.destination < FIRST_PORT || is_anothers(ctx, ethernet) {
+        let may_be_pending = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
+        if !may_be_pending || transport.ports.destination < FIRST_PORT || is_for_other_host(ctx, ethernet) {
             return None;
         }
-        // Its record is on the way. The kernel would end the connection by an RST.
+        // The entry may still be in replication. Drop, because the kernel would send an RST.
         count::reason(Reason::Unsettled);
         return Some(Verdict::Done(Action::Drop));
     };

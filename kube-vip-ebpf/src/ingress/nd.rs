@@ -35,10 +35,9 @@ const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 /// Prefix of solicited-node multicast addresses, `ff02::1:ff00:0/104` (RFC 4291 §2.7.1).
 const SOLICITED_NODE: [u8; 13] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff];
 
-/// Most options, in units of eight bytes, that are looked at: senders use one or two.
-const OPTIONS: usize = 8;
+/// Maximum length of the options, in 8-byte units. Senders use one or two.
+const MAX_OPTION_UNITS: usize = 8;
 
-/// Whether the packet is one of the two messages that name a target.
 #[inline(always)]
 pub(super) fn is_solicitation_or_advertisement(cursor: &Cursor<'_>) -> bool {
     let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
@@ -58,7 +57,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     };
     let kind = head[0][0];
-    let believed = abandoned::believes_all();
+    let accepts_all = abandoned::accepts_all_claims();
     // The link-layer address that the neighbours' caches would take.
     let claimed = match cursor.peek::<[u8; 8]>() {
         Some([a, b, mac @ ..]) if kind == ADVERTISEMENT && [a, b] == TARGET_LINK_LAYER => mac,
@@ -67,7 +66,7 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     };
     let named = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
     if let Some(vip) = virtual_ip(named) {
-        if believed || is_legitimate(vip, claimed) {
+        if accepts_all || is_legitimate(vip, claimed) {
             return Action::Next;
         }
         event::conflict(ctx, ND_CONFLICT, V6::address(named), claimed);
@@ -79,15 +78,15 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let Some(vip) = virtual_ip(Halves::of(target)) else {
         return Action::Next;
     };
-    if abandoned::leaves_answers(vip) {
+    if abandoned::defers_to_kernel(vip) {
         return Action::Next;
     }
     let own = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
     let owned = ownership::owned(vip);
-    let asker = asker(packet.reborrow());
+    let requester = requester(packet.reborrow());
     let answered = match own {
-        Some(own) if owned && asker != INVALID => {
-            advertise(packet.reborrow(), Packed::new(own), asker)
+        Some(own) if owned && requester != INVALID => {
+            advertise(packet.reborrow(), PackedMac::new(own), requester)
         }
         _ => None,
     };
@@ -105,22 +104,21 @@ fn virtual_ip(address: Halves) -> Option<&'static Vip> {
     maps::vip(&V6::address(address)).filter(|vip| vip.flags & VIRTUAL != 0)
 }
 
-/// Whether that Ethernet address may speak for the VIP: the owner's, or while the owner is not
-/// known any agent's. Where it may be a host that is not known here, anybody may.
+/// Whether `mac` may claim the VIP: the owner's, any peer's while the owner is unknown, or any at all for [`ANYONE`].
 #[inline(always)]
 pub(super) fn is_legitimate(vip: &Vip, mac: [u8; 6]) -> bool {
     vip.owner == ANYONE || maps::peer(mac).is_some_and(|node| vip.owner == 0 || vip.owner == node)
 }
 
-/// The Ethernet address of who asks, if the solicitation is valid (RFC 4861 §7.1.1).
+/// The MAC address to reply to, or [`INVALID`] if the solicitation is invalid (RFC 4861 §7.1.1).
 #[inline(never)]
-fn asker(mut packet: Packet<'_, impl Hook>) -> Packed {
+fn requester(mut packet: Packet<'_, impl Hook>) -> PackedMac {
     let mut cursor = Cursor::new(&mut packet);
-    valid_asker(&mut cursor).unwrap_or(INVALID)
+    valid_requester(&mut cursor).unwrap_or(INVALID)
 }
 
 #[inline(always)]
-fn valid_asker(cursor: &mut Cursor<'_>) -> Option<Packed> {
+fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let sender = cursor.take::<EthHdr>()?.src_addr;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let head = *cursor.take::<[Word; 2]>()?;
@@ -139,7 +137,7 @@ fn valid_asker(cursor: &mut Cursor<'_>) -> Option<Packed> {
         .add(t3);
     let mut link_layer = None;
     let mut inside = 0;
-    for unit in 0..OPTIONS {
+    for unit in 0..MAX_OPTION_UNITS {
         if 24 + unit as u16 * 8 >= length {
             break;
         }
@@ -152,35 +150,35 @@ fn valid_asker(cursor: &mut Cursor<'_>) -> Option<Packed> {
         }
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
-            link_layer = Some(Packed(option.to_be() << 16 >> 16));
+            link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
         }
         inside = units.checked_sub(1)?;
     }
-    let too_long = usize::from(length) > 24 + OPTIONS * 8;
+    let too_long = usize::from(length) > 24 + MAX_OPTION_UNITS * 8;
     if too_long || inside != 0 || sum.checksum() != 0 {
         return None;
     }
     if V6::source(ip) == Halves::of(&UNSPECIFIED) {
-        // Duplicate address detection (RFC 4862 §5.4): to the group, and without an address to
-        // answer to.
+        // Duplicate address detection (RFC 4862 §5.4) must use the solicited-node group and omit the link-layer
+        // option.
         let to_group = ip.dst_addr.first_chunk() == Some(&SOLICITED_NODE);
-        return (to_group && link_layer.is_none()).then_some(Packed::new(ALL_NODES_MAC));
+        return (to_group && link_layer.is_none()).then_some(PackedMac::new(ALL_NODES_MAC));
     }
     Some(match link_layer {
         Some(link_layer) => link_layer,
-        None => Packed::new(sender),
+        None => PackedMac::new(sender),
     })
 }
 
-/// An Ethernet address in the lower 48 bits of a number: kept in a register, where six bytes on the
-/// stack would be stored in ways the verifier calls misaligned.
+/// A MAC address in the low 48 bits of a register. Six bytes on the stack would cause misaligned access, which the
+/// verifier rejects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Packed(u64);
+struct PackedMac(u64);
 
-/// Nobody asks from here.
-const INVALID: Packed = Packed(0);
+/// Sentinel for an invalid solicitation.
+const INVALID: PackedMac = PackedMac(0);
 
-impl Packed {
+impl PackedMac {
     #[inline(always)]
     const fn new([a, b, c, d, e, f]: [u8; 6]) -> Self {
         Self(u64::from_be_bytes([0, 0, a, b, c, d, e, f]))
@@ -193,10 +191,10 @@ impl Packed {
     }
 }
 
-/// Makes the frame the advertisement that answers it (RFC 4861 §7.2.4).
+/// Rewrites the solicitation into its advertisement (RFC 4861 §7.2.4).
 #[inline(never)]
-fn advertise(mut packet: Packet<'_, impl Hook>, own: Packed, asker: Packed) -> Option<()> {
-    /// The message with its one option.
+fn advertise(mut packet: Packet<'_, impl Hook>, own: PackedMac, requester: PackedMac) -> Option<()> {
+    /// Length of an advertisement with one option.
     const LENGTH: usize = 32;
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;
@@ -212,7 +210,7 @@ fn advertise(mut packet: Packet<'_, impl Hook>, own: Packed, asker: Packed) -> O
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let message = cursor.take::<[Word; LENGTH / 4]>()?;
-    (ethernet.dst_addr, ethernet.src_addr) = (asker.bytes(), own.bytes());
+    (ethernet.dst_addr, ethernet.src_addr) = (requester.bytes(), own.bytes());
     V6::write(ip, target, destination, protocol::ICMPV6, LENGTH as u16);
     ip.hop_limit = 255;
     let [t0, t1, t2, t3] = target.numbers();

@@ -1,4 +1,4 @@
-//! The first packets of a flow that is to be delivered here: to which backend.
+//! Admits a new flow and selects its local backend.
 
 use kube_vip_common::frontend::SILENT;
 use kube_vip_common::node::{NAT, THIS_NODE};
@@ -16,14 +16,14 @@ use crate::record;
 
 stage!(run[open4, open6, tc_open4, tc_open6] = chosen(handle));
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     if transport.is_udp()
-        && let Some(endpoint) = again::<F>(&flow)
+        && let Some(endpoint) = existing_udp_flow::<F>(&flow)
     {
         let bytes = length(ctx, F::length(ip));
         return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
@@ -33,7 +33,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         // SCTP is not translated.
         let node = node.filter(|_| !transport.is_sctp());
         if node.is_some_and(|node| F::hop(node).way == NAT || is_client_of::<F>(ip, node)) {
-            // Handed over to the owner.
+            // The peer forwarded this packet to the VIP's owner for NAT.
             return Some(Verdict::Nat(chosen));
         }
         local::<F>(ip, transport.ports)
@@ -46,10 +46,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(refusal);
     }
     if !slot.is_some() {
-        // An agent's table is another one than this host's, which may know better.
+        // The peer's table differs, and this host's may be the newer one.
         let elsewhere = chosen.from_agent() && chosen.slot.is_some();
         return Some(match elsewhere {
-            true => Verdict::Lost(chosen),
+            true => Verdict::Unestablished(chosen),
             false => chosen.refuse(no_backend::<F>(ip, &transport, chosen)),
         });
     }
@@ -59,7 +59,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(Verdict::Begin(Chosen { slot, ..chosen }, 0))
 }
 
-/// A backend on this host, where the table's own is elsewhere and an agent sent the packet here.
+/// Selects a local backend for a packet from a peer whose slot maps to another host.
 #[inline(always)]
 fn local<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
@@ -68,7 +68,7 @@ fn local<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
     pick::local(frontend, balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports))
 }
 
-/// Nobody serves this frontend.
+/// How to reject a packet when the frontend has no backend.
 #[inline(always)]
 fn no_backend<F: Family>(ip: &F::Header, transport: &Transport<'_>, chosen: Chosen) -> Refusal {
     let key = F::frontend_key(F::destination(ip), transport.ports);
@@ -81,21 +81,20 @@ fn no_backend<F: Family>(ip: &F::Header, transport: &Transport<'_>, chosen: Chos
     }
 }
 
-/// The backend of a UDP flow that goes on: one whose client was silent, but not its backend, or one
-/// whose client has yet to prove that it exists.
+/// The backend of an existing UDP flow that is half-open, or kept alive only by replies.
 #[inline(always)]
-fn again<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+fn existing_udp_flow<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     let known = record::flow::<F>(flow);
     let half_open = known.is_none();
     let endpoint = known.or_else(|| record::half::<F>(flow))?;
-    if !deliver::is_there::<F>(&endpoint) {
+    if !deliver::is_in_service::<F>(&endpoint) {
         return None;
     }
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, &endpoint);
     if half_open {
         if record::answer::<F>(&reply) != 0 {
-            // A refusal of the map changes nothing for this packet.
+            // The packet is delivered even if the insert fails.
             record::confirm::<F>(flow, &reply);
         }
         return Some(endpoint);

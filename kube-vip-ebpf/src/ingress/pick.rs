@@ -1,4 +1,4 @@
-//! Slot → backend. The layout is in [`kube_vip_common::table`].
+//! Maglev table lookups. The layout is in [`kube_vip_common::table`].
 
 use kube_vip_common::frontend::Frontend;
 use kube_vip_common::hash::FlowHash;
@@ -13,7 +13,7 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
     nth(frontend, 1, hash.slot(frontend.slots))
 }
 
-/// One of the backends on this host, where the slot's own is elsewhere.
+/// Selects among the local backends only.
 #[inline(always)]
 pub(super) fn local(frontend: Frontend, hash: FlowHash) -> Slot {
     let Some(first) = table_line(frontend, 0) else {
@@ -32,7 +32,7 @@ pub(super) fn is_settling(frontend: Frontend, now: u32) -> bool {
     table_line(frontend, 0).is_some_and(|first| line::header(first).is_settling(now))
 }
 
-/// The hosts that the packet's slot led to before.
+/// The previous hosts of the packet's slot.
 #[inline(always)]
 pub(super) fn past(frontend: Frontend, hash: FlowHash) -> Past {
     let start = table_line(frontend, 0).map_or(0, |first| line::header(first).histories);

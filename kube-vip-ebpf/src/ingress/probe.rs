@@ -1,4 +1,4 @@
-//! Another agent asks whether this data plane works: what it answers here, no agent has to.
+//! Answers peers' liveness probes in the data plane, without involving the agent.
 //!
 //! A path probe has a foreign source address and may come out of a tunnel, so its answer goes to the peer that it
 //! names, by the next hop in `NODES`.
@@ -23,11 +23,11 @@ use crate::{count, helpers};
 stage!(run[probe4, probe6, tc_probe4, tc_probe6] = raw(stage));
 
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
-const SHORTEST_FRAME: usize = 60;
+const MIN_FRAME: usize = 60;
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    // What is no question, or not from a peer, is not for this instance.
+    // Anything but a peer's request is left to the next instance.
     handle::<F>(packet).unwrap_or(Verdict::Done(Action::Next)).pack()
 }
 
@@ -44,20 +44,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return None;
     }
     let udp = *cursor.take::<UdpHdr>()?;
-    let question = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
+    let request = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
     let (own, claimed) = (F::destination(ip), F::length(ip));
     let (settings, clock) = (SETTINGS.get(0)?, CLOCK.get(0)?);
-    let asker = match question.kind {
+    let requester = match request.kind {
         Kind::Question => F::source(ip),
         // Without the digest, any client could have answers sent to a peer.
-        Kind::PathProbe if question.digest == settings.digest => F::bytes(&match F::ICMP {
+        Kind::PathProbe if request.digest == settings.digest => F::bytes(&match F::ICMP {
             protocol::ICMP => Address::from_v4(cursor.peek()?),
             _ => Address::from_v6(cursor.peek()?),
         }),
         _ => return None,
     };
-    let peer = maps::peer_at(&F::address(asker))? & !LINKED;
-    let hop = match question.kind {
+    let peer = maps::peer_at(&F::address(requester))? & !LINKED;
+    let hop = match request.kind {
         Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
         _ => None,
     };
@@ -65,17 +65,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let answer = Message {
         kind: Kind::Answer,
         hash: HASH_VERSION,
-        nonce: question.nonce,
+        nonce: request.nonce,
         digest: settings.digest,
         age: now.wrapping_sub(clock.seconds),
         version: VERSION,
     };
 
-    // The question may be longer, to try whether such packets get here; the answer never is.
+    // Requests may be padded to test the path MTU; replies are not.
     let length = (size_of::<UdpHdr>() + WORDS * 4) as u16;
     let frame = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(length);
-    if packet.resize_for_reply(claimed, frame.max(SHORTEST_FRAME) as u64).is_none() {
-        // Shorter than it says, and shorter still by now.
+    if packet.resize_for_reply(claimed, frame.max(MIN_FRAME) as u64).is_none() {
+        // The packet was shorter than its IP length, and may already have been trimmed.
         count::reason(Reason::Malformed);
         return Some(Verdict::Done(Action::Drop));
     }
@@ -84,12 +84,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ip = cursor.take::<F::Header>()?;
     let head = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
-    F::write(ip, own, asker, protocol::UDP, length);
+    F::write(ip, own, requester, protocol::UDP, length);
     *body = answer.words();
     let ([s0, s1], [d0, d1], [l0, l1]) = (udp.dst, udp.src, length.to_be_bytes());
     *head = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
     let add = |sum: Sum, word: &Word| sum.add(u32::from_ne_bytes(*word));
-    let pseudo = F::pseudo(own, asker, protocol::UDP, length);
+    let pseudo = F::pseudo(own, requester, protocol::UDP, length);
     let sum = body.iter().fold(head.iter().fold(pseudo, add), add);
     let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();
     *head = [[s0, s1, d0, d1], [l0, l1, c0, c1]];

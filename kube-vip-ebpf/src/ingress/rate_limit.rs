@@ -1,7 +1,7 @@
-//! How many new connections a client may open at a frontend that limits them, counted where their
-//! flows are recorded: a datagram does not say elsewhere whether it begins something.
+//! Per-client rate limiting of new connections. It runs on the host that records the flow, since no other can tell
+//! whether a datagram starts one.
 //!
-//! The time is the kernel's: the agent's `CLOCK` stops after a crash, which would lock all clients out.
+//! It uses kernel time, because `CLOCK` stops if the agent crashes, which would lock all clients out.
 
 use kube_vip_common::rate::Client;
 use kube_vip_common::stats::Reason;
@@ -9,7 +9,7 @@ use kube_vip_common::stats::Reason;
 use crate::family::{Family, Ports};
 use crate::{count, maps};
 
-/// Whether the client has used up what the frontend allows it; one more is counted either way.
+/// Takes a token from the client's bucket. Returns true and counts the drop if it is empty.
 #[inline(always)]
 pub(super) fn exceeded<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {

@@ -1,4 +1,4 @@
-//! The packet that began a flow, once that is recorded.
+//! Delivers the first packet of a newly recorded flow.
 
 use super::{Action, Chosen, Verdict, deliver, transport};
 use crate::family::{Family, Record as _};
@@ -14,8 +14,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::Done(Action::Drop)).pack()
 }
 
-/// The record is made again, which costs less than to look it up. Nothing where the packet is not what the
-/// caller saw.
+/// Rebuilds the record, which is cheaper than a lookup. `None` if parsing or the backend lookup fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,

@@ -9,14 +9,14 @@ use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
 use crate::packet::Packet;
 
-/// Flags in their byte (RFC 9293 §3.1).
+/// TCP flag bits (RFC 9293 §3.1).
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
 
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
-const SHORTEST_FRAME: usize = 60;
+const MIN_FRAME: usize = 60;
 
-/// Nothing where it must not be answered.
+/// `None` if the segment must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
@@ -44,7 +44,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     };
 
     let length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
-    packet.resize_for_reply(claimed, length.max(SHORTEST_FRAME) as u64)?;
+    packet.resize_for_reply(claimed, length.max(MIN_FRAME) as u64)?;
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

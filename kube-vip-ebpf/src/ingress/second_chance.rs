@@ -1,8 +1,8 @@
-//! Second chance: a segment whose connection is not known here goes on to the host that has said it is
-//! there ([`kube_vip_common::stray`]), or else to one that may know it; a new flow for which an agent
-//! thought a backend were here to one where this host thinks that there is one, once even back to that
-//! agent. Which, and why that ends, is said in [`kube_vip_common::history`]. Who is left over is refused,
-//! or dropped where hosts may still differ.
+//! Second chance: forwards a segment of an unknown connection to the host that reported it
+//! ([`kube_vip_common::stray`]), or to the next host in the slot's [history](kube_vip_common::history).
+//!
+//! A new flow from a peer that finds no local backend goes to the slot's host, and may return to that peer once. If
+//! no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
 use kube_vip_common::backend::NOBODY;
 use kube_vip_common::history::{self, Past};
@@ -14,7 +14,7 @@ use network_types::eth::EthHdr;
 
 use super::forward::is_client_of;
 use super::{
-    Chosen, Onward, Refusal, Verdict, balance, flooded, forward, is_anothers, pick, transport,
+    Chosen, TunnelTarget, Refusal, Verdict, balance, flooded, forward, is_for_other_host, pick, transport,
 };
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -24,43 +24,42 @@ use crate::{count, ownership};
 
 stage!(run[second4, second6, tc_second4, tc_second6] = chosen(handle));
 
-/// The index into `NODES` that is no host's.
-const NOBODY_TOLD: u8 = 0;
+/// Node index meaning that no host reported the connection.
+const NO_NODE: u8 = 0;
 
-/// No host's place in the order of all.
-const NOBODYS: u32 = u32::MAX;
+/// Rank of a sender that is not a peer.
+const NO_RANK: u32 = u32::MAX;
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     let (ports, begins) = (transport.ports, transport.begins());
-    if let Some(verdict) = on::<F>(ctx, ethernet, ip, ports, chosen, begins) {
+    if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, chosen, begins) {
         return Some(verdict);
     }
     Some(chosen.refuse(match chosen.from_agent() {
-        // Who serves it, or has the connection, may be found a moment later. What begins is here because an
-        // agent's table says something else than this one.
+        // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
+        // differ.
         _ if begins || is_settling::<F>(ip, ports) => Refusal::Dropped(Reason::Unsettled),
         true => Refusal::Closed(Reason::NoFlowReset),
         false => Refusal::Reset(Reason::NoFlowReset),
     }))
 }
 
-/// Whether hosts may have yet to say what they know: of where backends are, or, to a new owner, of
-/// what the last one translated; or whether this one has yet to copy what it knows, or to find them.
+/// Whether flow state may be incomplete: after a table change or failover, or during an upgrade or partition.
 #[inline(always)]
 fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let changes = maps::frontend(F::frontend_key(F::destination(ip), ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
     let vip = maps::vip(&F::address(F::destination(ip)));
-    changes || vip.is_some_and(ownership::may_be_told) || maps::takes_over() || maps::is_cut_off()
+    changes || vip.is_some_and(ownership::awaits_replication) || maps::takes_over() || maps::is_cut_off()
 }
 
-/// Nothing where no host is left.
+/// Forwards to the next candidate host; `None` if there is none.
 #[inline(always)]
-fn on<F: Family>(
+fn forward_to_next<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -68,31 +67,31 @@ fn on<F: Family>(
     chosen: Chosen,
     begins: bool,
 ) -> Option<Verdict> {
-    // A new flow goes to a backend, not to where one was.
-    let told = if begins { NOBODY_TOLD } else { told::<F>(ip, ports) };
-    if told == NOBODY_TOLD && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
+    // New flows ignore stray reports and slot history.
+    let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
+    if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
         return None;
     }
-    // It may be here: nobody else is to refuse it.
-    if told == NOBODY_TOLD && !begins && maps::takes_over() {
+    // During an upgrade the flow may be local but not yet copied, and another host would reset it.
+    if stray_node == NO_NODE && !begins && maps::takes_over() {
         return None;
     }
-    if is_anothers(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::Done(flooded()));
     }
-    // By its place in the order: a peer that is there twice, by two ways, is the same host.
+    // Compare by rank, because one peer may have two `NODES` entries with different paths.
     let sender = match maps::peer(ethernet.src_addr) {
         Some(sender) => NODES.get(sender)?.rank,
-        None => NOBODYS,
+        None => NO_RANK,
     };
     let place = |node: u8| {
         let known = hop::<F>(ip, node).map(|(_, rank)| rank);
         known.filter(|rank| *rank != sender)
     };
-    // A client's packet begins where an agent's would that was just sent by its table.
+    // A packet directly from a client starts at the initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
-    let told = if place(told).is_some() { told } else { NOBODY_TOLD };
-    let (node, position) = match history::straight(position, told) {
+    let stray_node = if place(stray_node).is_some() { stray_node } else { NO_NODE };
+    let (node, position) = match history::straight(position, stray_node) {
         Some(next) => {
             count::reason(Reason::StrayLed);
             next
@@ -102,9 +101,9 @@ fn on<F: Family>(
             let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
             let past = if begins { Past::NONE } else { pick::past(frontend, hash) };
             let here = NODES.get(THIS_NODE.into())?.rank;
-            // A client that stays with its backend may have begun something where its slot leads.
+            // Ignore the affinity override: the client may have opened connections on its hashed slot.
             let own = pick::slot(frontend, hash).node() as u8;
-            // The sender has a newer table, or an older one: then what served until now may be there.
+            // The tables differ, so the sender may still have a backend. Return the packet to it once.
             let back = || {
                 let is_there = begins && position == 0 && hop::<F>(ip, own).is_some();
                 is_there.then_some((own, mark::LAST))
@@ -117,20 +116,19 @@ fn on<F: Family>(
     let (hop, _) = hop::<F>(ip, node)?;
     Some(match hop.way {
         LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),
-        _ => Verdict::Tunnel(Onward { slot: Slot::new(NOBODY, node.into()), position }),
+        _ => Verdict::Tunnel(TunnelTarget { slot: Slot::new(NOBODY, node.into()), position }),
     })
 }
 
-/// The host that is said to have a connection. A number, because of nothing else LLVM leaves what is
-/// not there undefined, which the verifier does not take.
+/// The host that reported the connection as a stray, or [`NO_NODE`]. Not an `Option`, whose uninitialised payload
+/// the verifier would reject.
 #[inline(always)]
-fn told<F: Family>(ip: &F::Header, ports: Ports) -> u8 {
-    let told = F::told(&F::tuple(F::source(ip), F::destination(ip), ports));
-    told.unwrap_or(NOBODY_TOLD.into()) as u8
+fn stray_node<F: Family>(ip: &F::Header, ports: Ports) -> u8 {
+    let stray_node = F::stray_node(&F::tuple(F::source(ip), F::destination(ip), ports));
+    stray_node.unwrap_or(NO_NODE.into()) as u8
 }
 
-/// The way to a host and its place in the order of all, where there is a way and the host is not the
-/// client's own, which would have been translated.
+/// A node's next hop and rank. `None` if it is unreachable or needs NAT, as the client's own host does.
 #[inline(always)]
 fn hop<F: Family>(ip: &F::Header, node: u8) -> Option<(&'static Hop, u32)> {
     let node = NODES.get(node.into())?;

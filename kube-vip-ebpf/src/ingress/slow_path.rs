@@ -1,9 +1,9 @@
-//! For an address of ours and no plain TCP or UDP, which [`judge`](super::judge) has at hand: with
-//! extension headers, in fragments, of another protocol.
+//! Classifies packets that the fast path in [`classify`](super::classify) does not handle: extension headers, fragments,
+//! and protocols other than TCP and UDP.
 
 use network_types::eth::EthHdr;
 
-use super::{Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_anothers};
+use super::{Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_for_other_host};
 use crate::family::{Family, Payload, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -31,8 +31,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, first: &mut u64) -> Ver
         Payload::Protocol(protocol) if protocol == F::ICMP && error::is_one::<F>(&cursor) => {
             return Verdict::Error;
         }
-        // Of a packet that is only flooded here nothing is remembered.
-        Payload::FirstFragment(_) if !is_anothers(ctx, ethernet) => {
+        // Fragments addressed to another host are not tracked.
+        Payload::FirstFragment(_) if !is_for_other_host(ctx, ethernet) => {
             fragments::begin::<F>(ip, cursor.fragment);
             *first = FIRST_FRAGMENT;
         }

@@ -1,7 +1,6 @@
-//! Who may use a frontend that is not for everybody: asked where a flow begins, since one that goes on was
-//! let in.
+//! Enforces a frontend's source ranges on the first packet of each flow.
 //!
-//! The backend's host checks, or the owner where it translates. An owner that only forwards has no flow state and
+//! The check runs on the backend's host, or on the owner for NAT. An owner that only forwards has no flow state and
 //! would have to check every packet.
 
 use kube_vip_common::frontend::RESTRICTED;
@@ -9,13 +8,13 @@ use kube_vip_common::source;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, flooded, is_anothers};
+use super::{Action, Verdict, flooded, is_for_other_host};
 use crate::family::{Family, Ports};
 use crate::frame::numbers;
 use crate::hook::Hook;
 use crate::{count, maps};
 
-/// What becomes of a packet whose client is in none of the ranges; nothing where it is in one.
+/// A drop verdict if the client is outside all ranges, otherwise `None`.
 #[inline(always)]
 pub(super) fn refusal<F: Family>(
     ctx: impl Hook,
@@ -25,13 +24,13 @@ pub(super) fn refusal<F: Family>(
 ) -> Option<Verdict> {
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
     let client = numbers(&F::address(F::source(ip)).octets);
-    // The flag once more: ranges go after it.
+    // Recheck the flag: the agent clears it before deleting the ranges.
     if frontend.flags & RESTRICTED == 0
         || maps::may_use(frontend.id, client, source::bits(false, 128))
     {
         return None;
     }
-    if is_anothers(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::Done(flooded()));
     }
     count::reason(Reason::SourceExcluded);

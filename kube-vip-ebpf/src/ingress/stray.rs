@@ -1,6 +1,5 @@
-//! What has no place here: the middle of a connection that has no record (the handshake's last
-//! segment, or one whose connection is elsewhere), and the first packet of a flow that an agent sends
-//! to where no backend is. What is no handshake's is [`second`](super::second_chance)'s.
+//! Handles packets without an established flow. Segments of half-open connections are delivered, and the final ACK
+//! promotes the flow. All others continue to [`second_chance`](super::second_chance).
 
 use kube_vip_common::stats::Reason;
 
@@ -13,7 +12,7 @@ use crate::{count, maps, record};
 
 stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 
-/// Nothing where the packet is not what the caller saw.
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -25,14 +24,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
             return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
         }
     }
-    Some(Verdict::Astray(chosen))
+    Some(Verdict::Unknown(chosen))
 }
 
-/// The backend of a connection whose client has not yet proved that it exists. It has by
-/// acknowledging the number the backend chose, which only somebody at that address can know; what
-/// acknowledges another one is the backend's to judge, and proves nothing. So is a reset that acknowledges
-/// nothing: with it a client answers a backend that took its SYN for an old connection's (RFC 9293 §3.10.7.3),
-/// and begins again.
+/// Looks up a half-open flow, and promotes it if the packet acknowledges the backend's sequence number, which a
+/// spoofing client cannot know.
+///
+/// Other segments go to the backend without promotion, unless the connection may be on another host. An RST without
+/// ACK always does: the client sends it before retrying when the backend mistook its SYN for an old connection's (RFC
+/// 9293 §3.10.7.3).
 #[inline(always)]
 fn half_open<F: Family>(
     flow: &F::Tuple,
@@ -43,7 +43,7 @@ fn half_open<F: Family>(
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, &endpoint);
     let answer = record::answer::<F>(&reply);
-    // The number may have its record in other maps still.
+    // During an upgrade, the expected number may still be only in the old maps.
     let uncopied = answer == 0 && maps::takes_over();
     let declines = transport.signs.rst && !transport.signs.ack;
     let proved = transport.acknowledges != 0 && (transport.acknowledges == answer || uncopied);

@@ -1,4 +1,4 @@
-//! What balancing needs of TCP, UDP and SCTP headers.
+//! Parses and rewrites TCP, UDP and SCTP headers.
 
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::nat::Signs;
@@ -23,12 +23,11 @@ pub(crate) struct Transport<'a> {
     source: &'a mut [u8; 2],
     destination: &'a mut [u8; 2],
     check: &'a mut [u8; 2],
-    /// It has no flow to belong to: a SYN without ACK, an INIT. UDP has no such thing.
+    /// A SYN without ACK, or an SCTP INIT. Always false for UDP.
     pub(super) opens: bool,
-    /// TCP's flags; none are set where it is UDP.
+    /// TCP flags; all false for other protocols.
     pub(super) signs: Signs,
-    /// What only a client knows that the backend has answered, see [`sequence`]: the sequence number
-    /// that a TCP segment acknowledges, SCTP's verification tag.
+    /// The TCP acknowledgement number or SCTP verification tag, encoded by [`sequence`]; 0 if absent.
     pub(super) acknowledges: u64,
 }
 
@@ -41,8 +40,7 @@ pub(crate) fn signs(tcp: &TcpHdr) -> Signs {
     Signs { syn: tcp.syn() != 0, ack: tcp.ack() != 0, fin: tcp.fin() != 0, rst: tcp.rst() != 0 }
 }
 
-/// What a stage of its own needs of a packet, first fragments among them; nothing where it is not
-/// what the stage's caller saw.
+/// Parses the Ethernet, IP and transport headers of a packet or first fragment.
 #[inline(always)]
 pub(super) fn headers<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
@@ -107,19 +105,17 @@ fn ports(source: [u8; 2], destination: [u8; 2], protocol: u8) -> Ports {
 }
 
 impl Transport<'_> {
-    /// Whether a flow of this kind begins and ends with segments of its own.
+    /// Whether the protocol is connection-oriented.
     #[inline(always)]
     pub(super) fn has_connections(&self) -> bool {
         self.is_tcp() || self.is_sctp()
     }
 
-    /// Whether its ports have to stay: SCTP's checksum covers them (RFC 9260 §6.8).
     #[inline(always)]
     pub(super) fn is_sctp(&self) -> bool {
         self.ports.protocol == protocol::SCTP
     }
 
-    /// Whether it is a datagram.
     #[inline(always)]
     pub(super) fn is_udp(&self) -> bool {
         self.ports.protocol == protocol::UDP
@@ -131,17 +127,16 @@ impl Transport<'_> {
         self.opens || self.is_udp()
     }
 
-    /// Whether it can be answered with RST.
     #[inline(always)]
     pub(super) fn is_tcp(&self) -> bool {
         self.ports.protocol == protocol::TCP
     }
 
-    /// Sets the destination port; `change` is that of the addresses.
+    /// Sets the destination port. `change` is the checksum delta of the addresses.
     #[inline(always)]
     pub(super) fn set_destination(&mut self, ctx: impl Hook, port: u16, change: Sum) {
         if self.is_sctp() {
-            // Its port stays, and its checksum covers no addresses (RFC 9260 §6.8).
+            // SCTP ports are never rewritten, and its checksum does not cover addresses (RFC 9260 §6.8).
             return;
         }
         let new = port.to_be_bytes();
@@ -149,7 +144,7 @@ impl Transport<'_> {
         self.update(ctx, change, Sum::default().remove(word(old)).add(word(new)));
     }
 
-    /// Sets both ports; `change` is that of the addresses.
+    /// Sets both ports. `change` is the checksum delta of the addresses.
     #[inline(always)]
     pub(super) fn translate(&mut self, ctx: impl Hook, source: u16, destination: u16, change: Sum) {
         let (source, destination) = (source.to_be_bytes(), destination.to_be_bytes());
@@ -166,7 +161,6 @@ impl Transport<'_> {
         *self.destination = destination;
     }
 
-    /// Sets the source port.
     #[inline(always)]
     pub(super) fn set_source(&mut self, ctx: impl Hook, port: u16) {
         let new = port.to_be_bytes();
@@ -174,11 +168,11 @@ impl Transport<'_> {
         self.update(ctx, Sum::default(), Sum::default().remove(word(old)).add(word(new)));
     }
 
-    /// Makes the checksum follow a change of what it covers.
+    /// Applies the address and port deltas to the checksum.
     #[inline(always)]
     fn update(&mut self, ctx: impl Hook, addresses: Sum, ports: Sum) {
         let is_udp = !self.is_tcp();
-        // A UDP sender over IPv4 may leave the checksum out (RFC 768); then it stays out.
+        // A zero UDP checksum means "none" (RFC 768) and must stay zero.
         if is_udp && u16::from_ne_bytes(*self.check) == 0 {
             ctx.update_packet_sum(ports);
         } else {
@@ -187,7 +181,7 @@ impl Transport<'_> {
     }
 }
 
-/// Two bytes as checksums add them.
+/// Converts two bytes to a checksum operand.
 #[inline(always)]
 fn word(bytes: [u8; 2]) -> u32 {
     u16::from_ne_bytes(bytes).into()

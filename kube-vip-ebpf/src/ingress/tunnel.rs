@@ -1,11 +1,9 @@
-//! To a peer behind a router: the packet as it is, mark included, inside another one between the
-//! two hosts (RFC 2003 for IPv4, RFC 2473 for IPv6). No state.
+//! Stateless encapsulation for peers behind a router (RFC 2003 for IPv4, RFC 2473 for IPv6). The inner packet carries
+//! the TTL mark.
 //!
-//! Nothing goes back to the peer it came from: what comes out of a tunnel is believed to be an agent's,
-//! and of those only second chance sends any on, which leaves out who sent it.
+//! This stage needs no loop check: decapsulated packets count as a peer's, and only second chance forwards those.
 //!
-//! The outer header says nothing about congestion: what RFC 6040 §4.3 calls compatibility mode, in
-//! which the other end has nothing to carry over.
+//! The outer header has no ECN bits (compatibility mode, RFC 6040 §4.3), so the receiver has none to propagate.
 
 use kube_vip_common::mark;
 use kube_vip_common::node::{LINK, THIS_NODE};
@@ -14,7 +12,7 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
 
-use super::forward::{self, Onward};
+use super::forward::{self, TunnelTarget};
 use super::{Refusal, Verdict};
 use crate::count;
 use crate::family::{Family, protocol};
@@ -28,15 +26,15 @@ stage!(run[tunnel4, tunnel6, tc_tunnel4, tc_tunnel6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
-    let verdict = handle::<F>(packet, Onward::unpack(word));
+    let verdict = handle::<F>(packet, TunnelTarget::unpack(word));
     verdict.unwrap_or_else(|| forward::dropped(ctx, Reason::TunnelFailed, [0; 6])).pack()
 }
 
-/// Nothing where the packet is not what the caller saw, or there is no room for the outer header.
+/// `None` if parsing fails or there is no headroom for the outer header.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
-    Onward { slot, position }: Onward,
+    TunnelTarget { slot, position }: TunnelTarget,
 ) -> Option<Verdict> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
@@ -44,14 +42,13 @@ fn handle<F: Family>(
     let ip = cursor.take::<F::Header>()?;
     let (here, peer) = (NODES.get(THIS_NODE.into())?, NODES.get(slot.node().into())?);
     let hop = F::hop(peer);
-    // A fragment goes where its first went, and the way there may have changed.
+    // Later fragments reuse the first one's verdict, but the path may have changed since.
     if hop.way == LINK || hop.ifindex == 0 {
         return Some(forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr));
     }
     let (inner, room) = (F::length(ip), size_of::<F::Header>() as u32);
     if wire_length::<F>(ctx, ip, cursor)? + room > hop.mtu {
-        // Not fragmented, whatever the sender allows: it does that better, being told (RFC 2003
-        // §5.1, RFC 2473 §7.1).
+        // Never fragment, even without DF; report the MTU to the sender instead (RFC 2003 §5.1, RFC 2473 §7.1).
         return Some(Verdict::Refuse(Refusal::TooBig(hop.mtu.saturating_sub(room) as u16)));
     }
     let ether_type = ethernet.ether_type;
@@ -62,8 +59,7 @@ fn handle<F: Family>(
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
-    // Field by field: a whole one would be put together on the stack, where the verifier wants words
-    // to be aligned.
+    // Assign field by field: building the header on the stack would cause misaligned access.
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
     ethernet.ether_type = ether_type;

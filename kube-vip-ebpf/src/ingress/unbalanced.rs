@@ -1,4 +1,4 @@
-//! For an address of ours, but no frontend's.
+//! Handles packets to an address in `VIPS` that match no frontend.
 
 use kube_vip_common::node;
 use kube_vip_common::stats::Reason;
@@ -6,8 +6,8 @@ use kube_vip_common::vip::{GUARDED, HELD, OWN, SERVED, VIRTUAL};
 use network_types::eth::EthHdr;
 
 use super::transport;
-use super::{Action, Refusal, Verdict, agent, direct, echo, is_anothers, is_unicast};
-use crate::family::{Family, Kept, Payload, protocol};
+use super::{Action, Refusal, Verdict, agent, direct, echo, is_for_other_host, is_unicast};
+use crate::family::{Family, PackedPayload, Payload, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
 use crate::maps::{self, SETTINGS};
@@ -29,13 +29,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::Done(Action::Next);
     };
     let Some(vip) = maps::vip(&F::address(F::destination(ip))) else {
-        // The filter said maybe, the map says no.
+        // A false positive of the filter.
         return Verdict::Done(Action::Next);
     };
-    if is_anothers(ctx, ethernet) {
+    if is_for_other_host(ctx, ethernet) {
         return Verdict::Done(Action::Pass);
     }
-    let payload = Kept::from(F::payload(ctx, ip, &mut cursor));
+    let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
@@ -50,8 +50,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
     let is_kernels = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
     if from_agent && (!is_kernels || node::is_tunnelled(&ethernet.src_addr)) {
-        // Not known here yet: the kernel would route it in circles, an RST would end a connection
-        // that a moment later goes on. And nobody gets to this host's own ports through a tunnel.
+        // The frontend is not known here yet. The kernel would route the packet in a loop, and an RST would kill a
+        // valid connection. Dropping also keeps tunnels from reaching the host's own ports.
         count::reason(Reason::UnknownFromAgent);
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
         return Verdict::Done(Action::Drop);
@@ -70,7 +70,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     if vip.flags & GUARDED != 0 {
         return Verdict::Guarded;
     }
-    // The kernel has the address: what is no frontend's is its own business.
+    // The address is local, so the kernel handles its other ports.
     count::reason(Reason::PassedUp);
     Verdict::Done(Action::Pass)
 }
@@ -80,7 +80,7 @@ fn is_probe(port: u16) -> bool {
     port != 0 && SETTINGS.get(0).is_some_and(|settings| settings.probe_port == port)
 }
 
-/// The kernel has no such address and would route the packet out again.
+/// Rejects a packet for a VIP that is not a local address, which the kernel would route out again.
 #[inline(always)]
 fn not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
     let reason = match payload {

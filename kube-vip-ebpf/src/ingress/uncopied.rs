@@ -1,6 +1,5 @@
-//! The middle of a connection without a record, while records are being copied from the maps of another
-//! data plane: it began a moment ago, and its record is on the way. No table has changed since, so its
-//! backend is the slot's.
+//! Delivers segments of unknown connections while an upgrade copies flow records from the old maps. Such a connection
+//! began moments ago and no table has changed since, so its slot gives the backend.
 
 use kube_vip_common::node::THIS_NODE;
 
@@ -15,10 +14,10 @@ stage!(run[uncopied4, uncopied6, tc_uncopied4, tc_uncopied6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let chosen = Chosen::unpack(word);
-    handle::<F>(packet, chosen).unwrap_or(Verdict::Astray(chosen)).pack()
+    handle::<F>(packet, chosen).unwrap_or(Verdict::Unknown(chosen)).pack()
 }
 
-/// Nothing where that is not so, or where the connection may be elsewhere.
+/// `None` if no copy is in progress, the flow is new, or the connection may be on another host.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -31,7 +30,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return None;
     }
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let endpoint = record::presume::<F>(&flow, chosen.slot.backend())?;
+    let endpoint = record::insert_established::<F>(&flow, chosen.slot.backend())?;
     let bytes = length(ctx, F::length(ip));
     Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
 }

@@ -1,6 +1,5 @@
-//! Answers a packet with "destination unreachable" (RFC 792, RFC 4443 §3.1), quoting its header with
-//! options or extension headers and the eight bytes behind it: what every receiver needs to find
-//! the socket.
+//! Sends ICMP destination unreachable and MTU errors (RFC 792, RFC 4443 §3.1). They quote the IP headers and eight
+//! more bytes, enough for the receiver to find the socket.
 
 use network_types::eth::EthHdr;
 
@@ -10,25 +9,25 @@ use crate::frame::{Cursor, Word};
 use crate::hook::{Headroom, Hook};
 use crate::packet::Packet;
 
-/// Type and code: nobody at that port.
+/// Type and code: port unreachable.
 const PORT_V4: [u8; 2] = [3, 3];
 const PORT_V6: [u8; 2] = [1, 4];
-/// Type and code: the address is not here.
+/// Type and code: host unreachable.
 const HOST_V4: [u8; 2] = [3, 1];
 const HOST_V6: [u8; 2] = [1, 3];
 
-/// Type and code: too big for the way (RFC 1191 §4, RFC 4443 §3.2).
+/// Type and code: fragmentation needed, packet too big (RFC 1191 §4, RFC 4443 §3.2).
 const TOO_BIG_V4: [u8; 2] = [3, 4];
 const TOO_BIG_V6: [u8; 2] = [2, 0];
 
 /// Words of the ICMP header.
 const HEADER: usize = 2;
 
-/// Most words that are quoted: the longest IPv4 header, or an IPv6 header with 88 bytes of extension
-/// headers, and the eight bytes. A packet with more of them is not answered.
-const QUOTED: usize = 34;
+/// Maximum quoted words: an IPv6 header, 88 bytes of extension headers and eight transport bytes. Any IPv4 header
+/// fits. Packets with longer headers are not answered.
+const MAX_QUOTED_WORDS: usize = 34;
 
-/// With `mtu` the answer is the size that a packet may have. Nothing where it must not be answered.
+/// A non-zero `mtu` selects "packet too big". `None` if the packet must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> Option<Action> {
     let ctx = packet.context();
@@ -38,9 +37,9 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
     let quoted = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
     let (client, vip, claimed) = (F::source(ip), F::destination(ip), F::length(ip));
-    // Where the client of an agent's frame is on the link is not known here.
+    // A forwarded frame does not reveal the next hop to the client.
     let from_agent = agent::position::<F>(&ethernet, ip).is_some();
-    if !is_unicast(&ethernet) || !F::is_answerable(client) || from_agent || quoted > QUOTED {
+    if !is_unicast(&ethernet) || !F::is_answerable(client) || from_agent || quoted > MAX_QUOTED_WORDS {
         return None;
     }
     let kind = match (F::ICMP, protocol) {
@@ -76,14 +75,14 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     };
     let [m0, m1] = mtu.to_be_bytes();
     sum = sum.add(u16::from_ne_bytes(kind).into()).add(u16::from_ne_bytes([m0, m1]).into());
-    for n in 0..QUOTED {
+    for n in 0..MAX_QUOTED_WORDS {
         if n == quoted {
             break;
         }
         sum = sum.add(u32::from_ne_bytes(*cursor.take::<Word>()?));
     }
     let [c0, c1] = sum.checksum().to_ne_bytes();
-    // The size is half a word for IPv4, which is the lower half of IPv6's.
+    // The 16-bit MTU field of ICMP coincides with the low half of the 32-bit field of ICMPv6.
     *icmp = [[kind[0], kind[1], c0, c1], [0, 0, m0, m1]];
     Some(Action::Transmit)
 }

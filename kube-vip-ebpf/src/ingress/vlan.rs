@@ -1,7 +1,7 @@
-//! VLAN tags (IEEE 802.1Q), one or two: taken off before anything else, so that every other stage
-//! sees plain Ethernet, and put on again in front of what is passed up or sent.
+//! Pops up to two VLAN tags (IEEE 802.1Q) so that other stages see plain Ethernet, and pushes them again before the
+//! frame is passed or transmitted.
 //!
-//! Frames that cannot be ours are not changed at all.
+//! Frames that miss the filter are not modified.
 //!
 //! At TC the outer tag is metadata, which stays with the packet. A frame with a second tag is left to its VLAN device.
 
@@ -23,11 +23,10 @@ use crate::{count, ethertype};
 /// Both Ethernet addresses.
 type Addresses = [Word; 3];
 
-/// The tags of a frame, the outer one in the lower half: type and control information as they lie
-/// in memory. No tag is 0.
+/// Two raw VLAN tags (TPID and TCI), with the outer one in the low half. An absent tag is 0.
 type Tags = u64;
 
-/// Takes the tags off; 0 where the frame stays as it is, because it cannot be ours.
+/// Removes and returns the tags; 0 if the frame is unrelated and was left unchanged.
 #[inline(always)]
 pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
     #[unsafe(no_mangle)]
@@ -69,7 +68,7 @@ const fn length(inner: u32) -> i32 {
     (if inner == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
 }
 
-/// Whether what lies behind the tags can be for an address of ours, or about one.
+/// Whether the payload's relevant addresses match the filter.
 #[inline(always)]
 fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     match ether_type {
@@ -79,7 +78,7 @@ fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
         ethertype::IPV4 => {
             cursor.peek::<Ipv4Hdr>().is_some_and(|ip| V4::bit(V4::destination(&ip)).is_set(filter))
         }
-        // The target of a solicitation or advertisement stands where others have data.
+        // Neighbour discovery is matched by source and target, not by destination.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(cursor) => cursor
             .peek::<Both<Ipv6Hdr, Both<[Word; 2], [u8; 16]>>>()
             .is_some_and(|Both(ip, Both(_, target))| {
@@ -93,7 +92,7 @@ fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     }
 }
 
-/// Puts the tags on again; what to do with the frame.
+/// Restores the tags. Returns `action`, or a drop on failure.
 #[inline(always)]
 pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 {
     #[unsafe(no_mangle)]

@@ -1,5 +1,5 @@
-//! One file that is an image for everybody: an OCI archive (`index.json`) which also has the list that
-//! Docker and older tools look for (`manifest.json`). Both name the same blobs.
+//! Writes an image archive that is valid as both an OCI archive (`index.json`) and a Docker archive
+//! (`manifest.json`), sharing the same blobs.
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -16,10 +16,10 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// An image for one architecture: what is in it, and what leads there.
+/// The blobs and index entry of a single-architecture image.
 struct Image {
     blobs: [Blob; 3],
-    /// In an index, with the architecture.
+    /// The manifest's descriptor, including the platform.
     entry: Value,
 }
 
@@ -60,17 +60,17 @@ impl Image {
     }
 }
 
-/// The name of an entry in the archive's own index.
+/// Annotates an index entry with the image name.
 fn named(mut entry: Value, name: &Name) -> Value {
     entry["annotations"] = json!({
-        // The one is for containerd, the other one for podman.
+        // containerd reads the first annotation, podman the second.
         "io.containerd.image.name": name.to_string(),
         "org.opencontainers.image.ref.name": name.to_string(),
     });
     entry
 }
 
-/// The file.
+/// Builds a single-architecture archive.
 pub(super) fn pack(
     name: &Name,
     architecture: &str,
@@ -88,10 +88,10 @@ pub(super) fn pack(
     write(&named(entry, name), &blobs, Some(&docker), origin)
 }
 
-/// An architecture as images name it, and its variant where there are several.
+/// An OCI architecture and optional variant.
 pub(crate) type Platform<'a> = (&'a str, Option<&'a str>);
 
-/// The same for several architectures; who takes it up takes his own. Docker before 25 takes none.
+/// Builds a multi-architecture archive. Docker before 25 cannot load it.
 pub(super) fn pack_all(
     name: &Name,
     all: &[(Platform<'_>, Layer)],
@@ -108,7 +108,7 @@ pub(super) fn pack_all(
     write(&entry, &blobs, None, origin)
 }
 
-/// The archive, whose index leads to one entry.
+/// Builds an archive whose index has one entry.
 fn write(entry: &Value, blobs: &[Blob], docker: Option<&str>, origin: &Origin) -> Result<Vec<u8>> {
     let index = json!({ "manifests": [entry], "mediaType": INDEX, "schemaVersion": 2 }).to_string();
     let paths: Vec<String> = blobs.iter().map(Blob::path).collect();
@@ -137,7 +137,7 @@ fn labels(origin: &Origin, created: &str) -> Value {
     labels
 }
 
-/// Something that is named by what is in it.
+/// A content-addressed blob.
 struct Blob {
     digest: String,
     content: Vec<u8>,
@@ -184,7 +184,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// An archive in which everything belongs to root and is of `time`.
+/// Builds a tar archive with all entries owned by root and dated `time`.
 pub(crate) fn tar(entries: &[Entry<'_>], time: i64) -> Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
     for entry in entries {

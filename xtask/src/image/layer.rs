@@ -1,4 +1,4 @@
-//! The files in the image.
+//! Builds the image's file system layer.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -11,16 +11,15 @@ use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
 use super::archive::{Entry, tar};
 
-/// A layer as it is stored and as it is counted.
+/// A layer in compressed and uncompressed form; the image needs both digests.
 pub(super) struct Layer {
-    /// What is stored: compressed.
+    /// The gzip-compressed tar.
     pub(super) stored: Vec<u8>,
-    /// The archive inside.
+    /// The uncompressed tar.
     pub(super) plain: Vec<u8>,
 }
 
-/// The agent at `/kube-vip`, where the Go program's image has it, and the certificates of public
-/// authorities where programs look for them.
+/// Packs the agent at `/kube-vip`, as in the Go kube-vip image, and a CA bundle at the standard path.
 pub(super) fn pack(agent: &[u8], time: i64) -> Result<Layer> {
     let certificates = certificates();
     let plain = tar(
@@ -33,14 +32,13 @@ pub(super) fn pack(agent: &[u8], time: i64) -> Result<Layer> {
         ],
         time,
     )?;
-    // Neither a name nor a time in the header: they would differ.
+    // Omit the name and timestamp from the header, for reproducibility.
     let mut gzip = GzBuilder::new().write(Vec::new(), Compression::best());
     gzip.write_all(&plain)?;
     Ok(Layer { stored: gzip.finish()?, plain })
 }
 
-/// Mozilla's list, as the lock file names it, and not this machine's: the same source gives the same
-/// image.
+/// Mozilla's CA bundle in PEM form, pinned by the lock file for reproducibility.
 fn certificates() -> String {
     TLS_SERVER_ROOT_CERTS.iter().fold(String::new(), |mut text, certificate| {
         text.push_str("-----BEGIN CERTIFICATE-----\n");

@@ -1,21 +1,21 @@
-//! Names of images, as container runtimes complete them.
+//! Parses and normalises image references as container runtimes do.
 
 use std::fmt;
 
 use anyhow::{Result, ensure};
 
-/// What a name without a registry belongs to.
+/// The default registry.
 const REGISTRY: &str = "docker.io";
 
-/// A registry, a path there and a tag, all of them said.
+/// A fully qualified image reference: registry, path and tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Name(String);
 
 impl Name {
-    /// `kube-vip` is `docker.io/library/kube-vip:0.1.0`: the kubelet looks for it by that name, and so
-    /// would not find an image that is called by the short one.
+    /// Expands `kube-vip` to `docker.io/library/kube-vip:VERSION`, because the kubelet looks images up by their full
+    /// name.
     pub(super) fn parse(text: &str) -> Result<Self> {
-        // A registry is told from a part of the path by a dot or a port.
+        // The first component is a registry if it has a dot or a port.
         let is_registry = |word: &str| word.contains(['.', ':']) || word == "localhost";
         let (registry, rest) = match text.split_once('/') {
             Some((first, rest)) if is_registry(first) => (first, rest),
@@ -25,8 +25,8 @@ impl Name {
         let (path, tag) = rest.split_once(':').unwrap_or((rest, env!("CARGO_PKG_VERSION")));
         ensure!(
             is_host(registry) && path.split('/').all(is_path_part) && is_tag(tag),
-            "--name: {text:?} is no name for an image; write one like registry.local/kube-vip:v1, \
-             with small letters before the tag"
+            "--name: invalid image name {text:?}: expected lower case before the tag, e.g. \
+             registry.local/kube-vip:v1"
         );
         let library = if registry == REGISTRY && !path.contains('/') { "library/" } else { "" };
         Ok(Self(format!("{registry}/{library}{path}:{tag}")))
@@ -45,7 +45,7 @@ fn is_host(text: &str) -> bool {
     !host.is_empty() && host.chars().all(fits) && port.parse::<u16>().is_ok()
 }
 
-/// Small letters and digits, with separators only between them.
+/// Lower-case letters and digits, with separators only between them.
 fn is_path_part(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     text.starts_with(plain) && text.ends_with(plain) && {

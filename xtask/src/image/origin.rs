@@ -1,4 +1,4 @@
-//! Which source an image is made of, and when that was.
+//! Determines the Git revision and timestamp for image and package metadata.
 
 use std::env;
 use std::process::Command;
@@ -8,24 +8,22 @@ use anyhow::{Context, Result};
 use crate::progress::note;
 use crate::{child, paths};
 
-/// What an image says about its source.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
-    /// The commit, with `-dirty` where something was changed since.
+    /// The commit hash, with `-dirty` if there are uncommitted changes.
     pub(crate) revision: Option<String>,
-    /// The commit's time in seconds since 1970, not that of the build: the same source gives the same
-    /// image.
+    /// Commit time in Unix seconds. The build time would not be reproducible.
     pub(crate) created: i64,
 }
 
-/// Asks the repository. The time in `SOURCE_DATE_EPOCH`, which packagers set, counts more.
+/// Reads the origin from Git. `SOURCE_DATE_EPOCH` overrides the timestamp.
 pub(crate) fn find() -> Result<Origin> {
     let revision = git(&["describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]);
     let revision = revision.inspect_err(|error| note(&format!("the commit is unknown: {error:#}")));
-    let said = env::var("SOURCE_DATE_EPOCH").ok().filter(|text| !text.is_empty());
-    let created = match (said, &revision) {
+    let epoch = env::var("SOURCE_DATE_EPOCH").ok().filter(|text| !text.is_empty());
+    let created = match (epoch, &revision) {
         (Some(text), _) => text.parse().with_context(|| {
-            format!("SOURCE_DATE_EPOCH={text:?} is no number of seconds since 1970")
+            format!("invalid SOURCE_DATE_EPOCH {text:?}: expected Unix seconds")
         })?,
         (None, Ok(_)) => git(&["log", "-1", "--format=%ct"])?.parse()?,
         (None, Err(_)) => 0,

@@ -26,7 +26,7 @@ pub(super) fn kernel(directory: &Path, release: &str, package: &str) -> Result<S
     let mut configure = make(&source);
     child::hidden(configure.args(["KCONFIG_ALLCONFIG=1", "allnoconfig"]), "configuring", "kernel")?;
     let refused = refused(OPTIONS, &fs::read_to_string(source.join(".config"))?);
-    ensure!(refused.is_empty(), "{package} lacks what these options depend on: {refused:?}");
+    ensure!(refused.is_empty(), "{package}: options dropped for unmet dependencies: {refused:?}");
     let jobs = format!("-j{}", thread::available_parallelism()?);
     child::hidden(make(&source).args([&jobs, "Image"]), "compiling Linux", "kernel")?;
 

@@ -1,4 +1,4 @@
-//! Packages of Debian's releases for any architecture: unpacked for virtual machines, installed nowhere.
+//! Downloads and unpacks Debian packages of any release and architecture, without installing them.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::child;
 
-/// What packages are unpacked to.
+/// The subdirectory that packages are unpacked into.
 pub(super) const ROOT: &str = "root";
 
-/// A release of Debian for an architecture, in a directory with lists of its own: the machine's stay as they are.
+/// A private apt state directory for one release and architecture. The system's package lists are not touched.
 #[derive(Debug)]
 pub(super) struct Debian<'a> {
     directory: &'a Path,
@@ -19,7 +19,7 @@ pub(super) struct Debian<'a> {
 }
 
 impl<'a> Debian<'a> {
-    /// Fetches the lists into a new directory.
+    /// Creates the directory and downloads the package lists.
     pub(super) fn fetch(
         directory: &'a Path,
         release: &str,
@@ -31,7 +31,7 @@ impl<'a> Debian<'a> {
         let archive = archive()?;
         let sources = format!("deb [arch={architecture} {archive} {release} main\n");
         fs::write(directory.join("sources.list"), sources)?;
-        // Nothing is installed.
+        // An empty dpkg status makes apt download all dependencies.
         fs::write(directory.join("status"), "")?;
         let debian = Self { directory, architecture };
         let mut update = debian.apt("apt-get");
@@ -39,14 +39,14 @@ impl<'a> Debian<'a> {
         Ok(debian)
     }
 
-    /// Unpacks the kernel that `package` depends on, or else has itself; what it is called.
+    /// Unpacks a kernel package, resolving a metapackage first, and returns its name.
     pub(super) fn unpack_kernel(&self, package: &str) -> Result<String> {
         let found = child::output(self.apt("apt-cache").args(["depends", package]))?;
         let name = found.lines().find_map(|line| line.trim().strip_prefix("Depends: linux-image"));
         let name = name.map_or_else(|| package.to_owned(), |name| format!("linux-image{name}"));
         self.unpack_alone(&name)?;
         let root = self.directory.join(ROOT);
-        // Newer releases have one directory for both.
+        // Releases with merged /usr ship modules in usr/lib.
         let [old, new] = ["lib/modules", "usr/lib/modules"].map(|modules| root.join(modules));
         if !old.is_dir() {
             fs::create_dir_all(root.join("lib"))?;
@@ -64,7 +64,7 @@ impl<'a> Debian<'a> {
         self.unpack()
     }
 
-    /// Unpacks these packages with all that they need.
+    /// Unpacks packages and their dependencies.
     pub(super) fn unpack_with_needs(&self, packages: &[&str]) -> Result<()> {
         let mut download = self.apt("apt-get");
         download.args(["install", "--download-only", "--no-install-recommends", "-y"]);
@@ -77,7 +77,7 @@ impl<'a> Debian<'a> {
         let files = files.filter_map(|entry| Some(entry.ok()?.path()));
         let files: Vec<_> =
             files.filter(|path| path.extension().is_some_and(|end| end == "deb")).collect();
-        ensure!(!files.is_empty(), "apt-get left no package");
+        ensure!(!files.is_empty(), "apt-get downloaded no packages");
         for file in files {
             let mut unpack = Command::new("dpkg-deb");
             unpack.arg("--extract").arg(&file).arg(self.directory.join(ROOT));
@@ -102,7 +102,7 @@ impl<'a> Debian<'a> {
             ("Acquire::Languages", "none".to_owned()),
             ("Acquire::IndexTargets::deb::DEP-11::DefaultEnabled", "false".to_owned()),
             ("Acquire::Retries", "3".to_owned()),
-            // The user that apt downloads as may not read this directory.
+            // apt's sandbox user cannot access this directory.
             ("APT::Sandbox::User", "root".to_owned()),
         ] {
             command.arg("-o").arg(format!("{name}={value}"));
@@ -112,7 +112,7 @@ impl<'a> Debian<'a> {
     }
 }
 
-/// Where this machine gets Debian's packages from, after what says whose signature counts.
+/// The middle of a `sources.list` line: the `signed-by` option and this machine's Debian mirror.
 fn archive() -> Result<String> {
     const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     let format = "$(REPO_URI) $(LABEL) $(COMPONENT)";
@@ -120,7 +120,7 @@ fn archive() -> Result<String> {
     targets.args(["indextargets", "--format", format, "Created-By: Packages"]);
     let targets = child::output(&mut targets)?;
     let found = targets.lines().find_map(|line| line.strip_suffix(" Debian main"));
-    let found = found.context("apt has no archive of Debian among its sources")?;
+    let found = found.context("no Debian mirror found in the apt sources")?;
     ensure!(Path::new(KEYS).is_file(), "{KEYS} is missing (package debian-archive-keyring)");
     Ok(format!("signed-by={KEYS}] {found}"))
 }

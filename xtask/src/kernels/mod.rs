@@ -1,5 +1,4 @@
-//! The kernels that tests run in virtual machines: Debian's own, fetched once for all checkouts on this
-//! machine.
+//! Downloads the Debian kernels and tools that tests use, into a cache shared by all checkouts.
 
 mod compile;
 mod debian;
@@ -19,18 +18,17 @@ use crate::progress::Step;
 use crate::setup::{self, Need};
 use crate::toolchain::ToolchainArgs;
 
-/// Names a directory that has them already: in `6.1/boot` and `6.1/lib/modules` what a package has there.
+/// Environment variable for a directory of unpacked kernels, laid out as `6.1/boot` and `6.1/lib/modules`.
 pub(crate) const VARIABLE: &str = "KUBE_VIP_KERNELS";
 
-/// A kernel of Debian's.
 #[derive(Clone, Copy, Debug)]
 struct Kernel {
-    /// What tests call it.
+    /// The name used by tests.
     name: &'static str,
-    /// The release of Debian that has it.
+    /// Debian release codename.
     release: &'static str,
     architecture: &'static str,
-    /// Its package, the one that depends on the newest of the release, or the one with its source.
+    /// An image package, a metapackage or a source package.
     package: &'static str,
 }
 
@@ -48,7 +46,7 @@ impl Kernel {
         self.package.starts_with("linux-source")
     }
 
-    /// One for this machine, without drivers of real hardware.
+    /// The amd64 cloud kernel of a release.
     const fn here(name: &'static str, release: &'static str) -> Self {
         Self::of(name, release, "amd64", "linux-image-cloud-amd64")
     }
@@ -61,7 +59,7 @@ const KERNELS: [Kernel; 4] = [
     Kernel::of("6.18", "trixie-backports", "amd64", "linux-image-6.18.15+deb13-cloud-amd64"),
 ];
 
-/// What the tests that need them are called.
+/// Name prefixes of the tests that need kernels.
 const TESTS: [&str; 7] = [
     "kernels::cards::",
     "kernels::confined::",
@@ -72,12 +70,11 @@ const TESTS: [&str; 7] = [
     "kernels::vlan::",
 ];
 
-/// Their test program, and its package.
+/// The test binary and package that contain those tests.
 const PROGRAM: &str = "kernels";
 const TESTS_PACKAGE: &str = "kube-vip-tests";
 
-/// The directory that has them; nothing where none of the tests that these arguments of `cargo test` choose
-/// needs one.
+/// Like [`ensure`], or `None` if these `cargo test` arguments select no test that needs a kernel.
 pub(crate) fn ensure_for(
     arguments: &[String],
     toolchain: ToolchainArgs,
@@ -87,11 +84,11 @@ pub(crate) fn ensure_for(
     }
     let kernels = ensure(toolchain);
     let instead =
-        "leave the tests of other kernels out with\n  cargo xtask test -- --skip kernels::";
+        "to skip the kernel tests, run\n  cargo xtask test -- --skip kernels::";
     kernels.map(Some).map_err(|error| error.context(instead))
 }
 
-/// The directory that has them, with what runs them.
+/// Installs the VM tools, downloads the kernels and returns their directory.
 pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<PathBuf> {
     setup(&[Need::Machines], toolchain)?;
     Store::with(&KERNELS, &[BUSYBOX])
@@ -99,7 +96,7 @@ pub(crate) fn ensure(toolchain: ToolchainArgs) -> Result<PathBuf> {
 
 fn setup(needs: &[Need], toolchain: ToolchainArgs) -> Result<()> {
     if ARCH != "x86_64" {
-        bail!("virtual machines are for tests on x86_64 only, and this machine is {ARCH}");
+        bail!("VM tests require x86_64, but this machine is {ARCH}");
     }
     setup::ensure(needs, toolchain).map(drop)
 }
@@ -121,7 +118,7 @@ const BUSYBOX: Tools = Tools {
     packages: &["busybox-static"],
 };
 
-/// Installed, these would start as services of the machine.
+/// Only unpacked, because installing them would start system services.
 const ROUTERS: Tools = Tools {
     name: "routers",
     release: "bookworm",
@@ -172,14 +169,14 @@ pub(crate) fn wireguard(arguments: &[String]) -> Result<Option<(&'static str, Pa
     Ok(Some(("KUBE_VIP_WIREGUARD", Store::with(&[], &[WIREGUARD])?.join(WIREGUARD.name))))
 }
 
-/// What has been fetched, for one process at a time.
+/// The download cache, locked exclusively.
 struct Store {
     directory: PathBuf,
     _lock: File,
 }
 
 impl Store {
-    /// The directory that has all these.
+    /// Downloads any missing kernels and tools, and returns the cache directory.
     fn with(kernels: &[Kernel], tools: &[Tools]) -> Result<PathBuf> {
         if let Some(named) = env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
             return Ok(named.into());
@@ -190,9 +187,9 @@ impl Store {
         fetched.with_context(|| {
             let names = kernels.iter().map(|it| it.name).chain(tools.iter().map(|it| it.name));
             let names = names.collect::<Vec<_>>().join(", ");
-            format!("{names} cannot be fetched; name a directory that has them in {VARIABLE}")
+            format!("failed to fetch {names}; set {VARIABLE} to a directory that contains them")
         })?;
-        // What is not used for long is removed from there.
+        // Touch the directory, because unused cache entries expire.
         File::open(&store.directory)?.set_modified(SystemTime::now())?;
         Ok(store.directory)
     }
@@ -200,9 +197,9 @@ impl Store {
     fn open() -> Result<Self> {
         let directory = kubernetes::cache()?.join("kernels");
         fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
+            .with_context(|| format!("failed to create {}", directory.display()))?;
         let lock = File::create(directory.join("lock"))?;
-        lock.lock().with_context(|| format!("cannot lock {}", directory.display()))?;
+        lock.lock().with_context(|| format!("failed to lock {}", directory.display()))?;
         Ok(Self { directory, _lock: lock })
     }
 
@@ -223,7 +220,7 @@ impl Store {
         })
     }
 
-    /// Has what is missing fetched into a new directory, which it is moved out of when it is whole.
+    /// Fetches a missing entry into a temporary directory and renames it into place.
     fn ensure(
         &self,
         name: &str,

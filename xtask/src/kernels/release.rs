@@ -10,7 +10,7 @@ use crate::setup::Need;
 use crate::toolchain::ToolchainArgs;
 use crate::{clusters, paths};
 
-/// Names the directory with the release files.
+/// Environment variable for the directory of release files.
 const VARIABLE: &str = "KUBE_VIP_PACKAGE";
 
 const RELEASE: &str = "trixie";
@@ -104,7 +104,7 @@ pub(crate) fn ensure_for(
 fn selected(arguments: &[String]) -> impl Iterator<Item = &'static Group> {
     let ignored = arguments.iter().any(|word| word == "--ignored" || word == "--include-ignored");
     GROUPS.iter().filter(move |group| {
-        let runs = group.program != "cluster" || clusters::are_asked_for(arguments);
+        let runs = group.program != "cluster" || clusters::are_requested(arguments);
         ignored && runs && are_needed(arguments, group.program, &[group.prefix])
     })
 }

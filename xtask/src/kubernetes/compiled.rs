@@ -10,7 +10,7 @@ use crate::fingerprint::Fingerprint;
 use crate::progress::Step;
 use crate::{child, go, paths};
 
-/// A program that is compiled.
+/// A Go binary to build.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Build {
     pub(super) name: &'static str,
@@ -19,19 +19,18 @@ pub(super) struct Build {
     package: &'static str,
 }
 
-/// A whole release as one program, which goes by the name that it is called by.
+/// All Kubernetes components in one multi-call binary.
 pub(super) const KUBERNETES: Build =
     Build { name: "kubernetes", module: "", package: "./kubernetes" };
 
-/// etcd by itself.
+/// Standalone etcd.
 pub(super) const ETCD: Build =
     Build { name: "etcd", module: "", package: "go.etcd.io/etcd/server/v3" };
 
-/// A participant in elections that is client-go's own.
+/// A leader election candidate that uses client-go.
 pub(super) const CANDIDATE: Build = Build { name: "candidate", module: "", package: "./candidate" };
 
-/// Its libraries are of the versions that Kubernetes has, as far as it takes them, so that most of them are
-/// compiled already.
+/// Helm, pinned to Kubernetes' library versions where possible to reuse the build cache.
 pub(super) const HELM: Build =
     Build { name: "helm", module: "helm", package: "helm.sh/helm/v3/cmd/helm" };
 
@@ -40,12 +39,12 @@ pub(super) const EARLIER: Build =
     Build { name: "kubeadm-earlier", module: "earlier", package: "k8s.io/kubernetes/cmd/kubeadm" };
 
 impl Build {
-    /// Where the program is.
+    /// Builds the binary if necessary and returns its path.
     pub(super) fn program(self) -> Result<PathBuf> {
         Ok(self.directory()?.join(self.name))
     }
 
-    /// The directory that has it.
+    /// Builds the binary if necessary and returns its directory.
     pub(super) fn directory(self) -> Result<PathBuf> {
         let source = paths::root().join("tests/apiserver").join(self.module);
         let mut inputs = Fingerprint::default();
@@ -66,7 +65,7 @@ impl Build {
         let step = Step::start(&format!("compiling {name}"), why);
         let mut compile = go::command(&go);
         compile
-            // The compiler would spend much of its time on garbage, and on debug information that the linker drops.
+            // Saves compile time on garbage collection and on debug information that the linker would drop.
             .envs([("GOGC", "800"), ("GOMEMLIMIT", "3GiB")])
             .args(["build", "-trimpath", "-gcflags=all=-dwarf=false"])
             .args(["-ldflags", &format!("-s -w {}", version(source)?), "-o"])
@@ -74,28 +73,27 @@ impl Build {
             .arg(package)
             .current_dir(source);
         child::hidden(&mut compile, &format!("compiling {name}"), name)?;
-        // Not symbolic links: whoever resolves one would lose the name, which says what program it is.
+        // Hard links, because resolving a symlink would lose the name that selects the component.
         for other in RELEASE.iter().filter(|_| is_release) {
             fs::hard_link(made.join(name), made.join(other))
-                .with_context(|| format!("cannot call {name} {other} too"))?;
+                .with_context(|| format!("failed to link {other} to {name}"))?;
         }
         step.done("compiled");
         Ok(())
     }
 }
 
-/// Kubernetes' programs know their version from the linker alone; kubeadm and kubelet compare them. Other
-/// programs are told none.
+/// Linker flags that set the Kubernetes version, which kubeadm and kubelet compare. Empty for other modules.
 fn version(source: &Path) -> Result<String> {
     let modules = fs::read_to_string(source.join("go.mod"))?;
     let version = modules.lines().find_map(|line| {
         line.trim().trim_start_matches("require ").strip_prefix("k8s.io/kubernetes ")
     });
-    // A remark may follow.
+    // Strip a trailing comment.
     let version = version.and_then(|rest| rest.split_whitespace().next());
     let Some(version) = version else { return Ok(String::new()) };
     let mut numbers = version.trim_start_matches('v').split('.');
-    let (major, minor) = numbers.next().zip(numbers.next()).context("a release of two numbers")?;
+    let (major, minor) = numbers.next().zip(numbers.next()).context("invalid Kubernetes version in go.mod")?;
     let packages = ["k8s.io/component-base/version", "k8s.io/client-go/pkg/version"];
     let values = [("gitVersion", version), ("gitMajor", major), ("gitMinor", minor)];
     let flags = packages.iter().flat_map(|package| {

@@ -1,4 +1,4 @@
-//! Kubernetes' own programs for the tests, as links in `target/kubernetes`.
+//! Provides Kubernetes binaries for the tests, as symlinks in `target/kubernetes`.
 
 mod compiled;
 mod packaged;
@@ -16,14 +16,14 @@ pub(crate) use self::store::cache;
 use crate::paths;
 use crate::progress::note;
 
-/// A directory that holds etcd and kube-apiserver, as other tools for tests of controllers use it.
+/// Environment variable for a directory with etcd and kube-apiserver, as used by envtest.
 const ASSETS: &str = "KUBEBUILDER_ASSETS";
 
-/// What a control plane without nodes is made of, and what administers it; another release does as well.
+/// Binaries for tests without nodes. Any release will do.
 const CONTROL_PLANE: [&str; 5] =
     ["etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kubectl"];
 
-/// What a cluster is made of. Its tests find the others beside kubeadm.
+/// Binaries for a full cluster. Tests look for them in kubeadm's directory.
 const RELEASE: [&str; 8] = [
     "etcd",
     "kube-apiserver",
@@ -35,26 +35,26 @@ const RELEASE: [&str; 8] = [
     "kubelet",
 ];
 
-/// Which release it is to be.
+/// The Kubernetes release to test against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Release {
-    /// The one that `tests/apiserver` names, compiled.
+    /// The version pinned in `tests/apiserver`, built from source.
     Newest,
-    /// A packaged one where that can be had, or else the newest.
+    /// Prebuilt packages if available, otherwise `Newest`.
     Quickest,
 }
 
-/// The programs of a release, made ready as they are asked for.
+/// The binaries of one release, fetched or built on demand.
 pub(crate) struct Programs {
     links: PathBuf,
     packaged: Option<PathBuf>,
 }
 
 impl Programs {
-    /// Has what tests of single programs need. What is in `KUBEBUILDER_ASSETS` or in `PATH` is taken from there.
+    /// Provides the control plane binaries, preferring those in `KUBEBUILDER_ASSETS` or `PATH`.
     pub(crate) fn ensure(release: Release) -> Result<Self> {
         let links = paths::target().join("kubernetes");
-        fs::create_dir_all(&links).with_context(|| format!("cannot make {}", links.display()))?;
+        fs::create_dir_all(&links).with_context(|| format!("failed to create {}", links.display()))?;
         let packaged = if release == Release::Quickest { packaged::directory()? } else { None };
         let programs = Self { links, packaged };
         for name in CONTROL_PLANE {
@@ -66,19 +66,18 @@ impl Programs {
         Ok(programs)
     }
 
-    /// The directory that has them.
+    /// The directory of symlinks.
     pub(crate) fn directory(&self) -> &Path {
         &self.links
     }
 
-    /// Adds what installs charts.
     pub(crate) fn add_helm(&self) -> Result<()> {
         let packaged = || Some(self.packaged.as_ref()?.join(HELM.name));
         let program = provided(HELM.name).or_else(packaged).map_or_else(|| HELM.program(), Ok)?;
         self.link(&program, HELM.name)
     }
 
-    /// Adds what makes clusters, whatever is provided: all of a cluster is of one release.
+    /// Adds kubeadm, ignoring any in `PATH`: all cluster components must be of one release.
     pub(crate) fn add_kubeadm(&self) -> Result<()> {
         self.link(&self.own("kubeadm")?, "kubeadm")
     }
@@ -98,7 +97,7 @@ impl Programs {
             return Ok(());
         }
         let _ = fs::remove_file(&at);
-        symlink(&program, &at).with_context(|| format!("cannot link {}", at.display()))
+        symlink(&program, &at).with_context(|| format!("failed to link {}", at.display()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Programs from conda-forge's packages, where micromamba is installed.
+//! Fetches Kubernetes binaries from conda-forge if micromamba is installed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::fingerprint::Fingerprint;
 use crate::progress::{Step, note};
 use crate::{child, paths};
 
-/// conda-forge's etcd is too old for them.
+/// Excludes etcd, whose conda-forge version is too old.
 const PACKAGES: [&str; 4] = [
     "kubernetes-client=1.34.3",
     "kubernetes-node=1.34.3",
@@ -20,7 +20,7 @@ const PACKAGES: [&str; 4] = [
     "kubernetes-helm=3.19.0",
 ];
 
-/// The directory with a release and Helm; nothing where they cannot be had this way.
+/// The directory with Kubernetes and Helm binaries; `None` if they cannot be fetched.
 pub(super) fn directory() -> Result<Option<PathBuf>> {
     let Some(micromamba) = paths::find_program("micromamba") else { return Ok(None) };
     let etcd = ETCD.program()?;
@@ -29,12 +29,12 @@ pub(super) fn directory() -> Result<Option<PathBuf>> {
     inputs.value("etcd", &etcd.display().to_string());
     let kept = store::once("packages", &inputs, |made| {
         fetch(&micromamba, made)?;
-        fs::hard_link(&etcd, made.join(ETCD.name)).context("cannot put etcd beside them")
+        fs::hard_link(&etcd, made.join(ETCD.name)).context("failed to link etcd")
     });
-    Ok(kept.inspect_err(|error| note(&format!("compiled instead: {error:#}"))).ok())
+    Ok(kept.inspect_err(|error| note(&format!("building from source instead: {error:#}"))).ok())
 }
 
-/// Keeps the programs alone: they need nothing of an environment.
+/// Copies the binaries out of a temporary conda environment, which they do not depend on.
 fn fetch(micromamba: &Path, made: &Path) -> Result<()> {
     let step = Step::start("fetching from conda-forge", &PACKAGES.join(" "));
     let root = made.join("micromamba");
@@ -47,7 +47,7 @@ fn fetch(micromamba: &Path, made: &Path) -> Result<()> {
         fs::copy(prefix.join("bin").join(name), made.join(name))
             .with_context(|| format!("the packages have no {name}"))?;
     }
-    fs::remove_dir_all(&root).with_context(|| format!("cannot remove {}", root.display()))?;
+    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
     step.done("fetched");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What takes long to make and does not depend on the checkout: made once for all on this machine.
+//! A cache of slow builds, shared by all checkouts on the machine.
 
 use std::collections::hash_map::DefaultHasher;
 use std::env;
@@ -12,10 +12,10 @@ use anyhow::{Context, Result};
 use crate::fingerprint::Fingerprint;
 use crate::paths;
 
-/// How long a build that no checkout asks for is kept.
-const KEPT: Duration = Duration::from_hours(30 * 24);
+/// Age at which unused entries are removed.
+const MAX_AGE: Duration = Duration::from_hours(30 * 24);
 
-/// The directory with what is made of these inputs; `make` fills an empty one where there is none.
+/// Returns the cached directory for `inputs`, calling `make` to fill it on a miss.
 pub(super) fn once(
     name: &str,
     inputs: &Fingerprint,
@@ -25,9 +25,9 @@ pub(super) fn once(
     inputs.to_text().hash(&mut hasher);
     let cache = cache()?;
     let kept = cache.join(format!("{name}-{:016x}", hasher.finish()));
-    // Two checkouts may want it at once; the second finds it when the first is done.
+    // Serialise concurrent checkouts; the second reuses the first one's result.
     let lock = File::create(cache.join("lock"))?;
-    lock.lock().with_context(|| format!("cannot lock {}", cache.display()))?;
+    lock.lock().with_context(|| format!("failed to lock {}", cache.display()))?;
     if kept.is_dir() {
         File::open(&kept)?.set_modified(SystemTime::now())?;
         return Ok(kept);
@@ -37,26 +37,26 @@ pub(super) fn once(
     let _ = fs::remove_dir_all(&made);
     fs::create_dir_all(&made)?;
     make(&made)?;
-    fs::rename(&made, &kept).with_context(|| format!("cannot make {}", kept.display()))?;
+    fs::rename(&made, &kept).with_context(|| format!("failed to create {}", kept.display()))?;
     Ok(kept)
 }
 
-/// Where all of it is.
+/// Creates and returns the cache directory.
 pub(crate) fn cache() -> Result<PathBuf> {
     let named = env::var_os("XDG_CACHE_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let home = || env::home_dir().map(|home| home.join(".cache"));
     let directory = named.or_else(home).unwrap_or_else(paths::target).join("kube-vip");
     fs::create_dir_all(&directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+        .with_context(|| format!("failed to create {}", directory.display()))?;
     Ok(directory)
 }
 
-/// Removes builds of checkouts that are long gone.
+/// Removes expired entries.
 fn clear(cache: &Path) -> Result<()> {
     for entry in cache.read_dir()? {
         let entry = entry?;
         let ours = entry.file_type()?.is_dir();
-        let old = entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEPT);
+        let old = entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > MAX_AGE);
         if ours && old {
             fs::remove_dir_all(entry.path())?;
         }

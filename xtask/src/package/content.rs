@@ -1,4 +1,4 @@
-//! The files of a package, the same in every distribution but for their places.
+//! The files shared by the deb and rpm packages.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -9,22 +9,20 @@ use flate2::{Compression, GzBuilder};
 
 use crate::{child, paths};
 
-/// The systemd unit, as it is for programs that somebody installs by hand.
+/// The systemd unit, as written for manual installation.
 pub(super) const UNIT: &str = "manifests/kube-vip.service";
 
-/// Commands that have a manual page of their own; the first page is the program's.
-const PAGES: [&str; 8] =
+/// Subcommands with a man page. The empty name is the main page.
+const MAN_PAGES: [&str; 8] =
     ["", "start", "manager", "status", "explain", "manifest", "cleanup", "check"];
 
-/// A file of a package.
 pub(super) struct File {
-    /// From the root, without a slash.
+    /// Relative to `/`.
     pub(super) path: String,
     pub(super) content: Vec<u8>,
     pub(super) is_program: bool,
 }
 
-/// What a package consists of.
 pub(super) struct Content {
     pub(super) files: Vec<File>,
 }
@@ -41,19 +39,19 @@ impl Content {
         Self { files: std::iter::once(program).chain(texts.iter().map(text)).collect() }
     }
 
-    /// Bytes on the disk.
+    /// Installed size in bytes.
     pub(super) fn size(&self) -> usize {
         self.files.iter().map(|file| file.content.len()).sum()
     }
 }
 
-/// All that the program says of itself, and what has systemd run it.
+/// Generates the systemd unit, sample configuration, licence, completions and man pages.
 pub(super) fn texts(program: &Path) -> Result<Vec<(String, Vec<u8>)>> {
-    let said = |words: &[&str]| -> Result<Vec<u8>> {
+    let output = |words: &[&str]| -> Result<Vec<u8>> {
         Ok(child::output(Command::new(program).args(words))?.into_bytes())
     };
     let unit = std::fs::read_to_string(paths::root().join(UNIT)).context(UNIT)?;
-    // By hand it is another place, and the first lines say how.
+    // Use the packaged binary's path, and drop the manual installation instructions.
     let unit = unit.replace("/usr/local/bin/", "/usr/bin/");
     let unit: Vec<&str> = unit.lines().skip_while(|line| line.starts_with('#')).collect();
     let mut texts = vec![
@@ -61,31 +59,31 @@ pub(super) fn texts(program: &Path) -> Result<Vec<(String, Vec<u8>)>> {
             "usr/lib/systemd/system/kube-vip.service".to_owned(),
             format!("{}\n", unit.join("\n")).into(),
         ),
-        ("usr/share/doc/kube-vip/config.yaml".to_owned(), said(&["sample", "config"])?),
+        ("usr/share/doc/kube-vip/config.yaml".to_owned(), output(&["sample", "config"])?),
         (
             "usr/share/doc/kube-vip/copyright".to_owned(),
             std::fs::read(paths::root().join("LICENSE"))?,
         ),
         (
             "usr/share/bash-completion/completions/kube-vip".to_owned(),
-            said(&["completion", "bash"])?,
+            output(&["completion", "bash"])?,
         ),
-        ("usr/share/zsh/site-functions/_kube-vip".to_owned(), said(&["completion", "zsh"])?),
+        ("usr/share/zsh/site-functions/_kube-vip".to_owned(), output(&["completion", "zsh"])?),
         (
             "usr/share/fish/vendor_completions.d/kube-vip.fish".to_owned(),
-            said(&["completion", "fish"])?,
+            output(&["completion", "fish"])?,
         ),
     ];
-    for page in PAGES {
+    for page in MAN_PAGES {
         let words: Vec<&str> = ["man", page].into_iter().filter(|word| !word.is_empty()).collect();
         let name = if page.is_empty() { "kube-vip".to_owned() } else { format!("kube-vip-{page}") };
-        texts.push((format!("usr/share/man/man8/{name}.8.gz"), zipped(&said(&words)?)?));
+        texts.push((format!("usr/share/man/man8/{name}.8.gz"), zipped(&output(&words)?)?));
     }
     texts.sort();
     Ok(texts)
 }
 
-/// Neither a name nor a time in the header: they would differ.
+/// Compresses with gzip, omitting the name and timestamp for reproducibility.
 pub(super) fn zipped(content: &[u8]) -> Result<Vec<u8>> {
     let mut gzip = GzBuilder::new().write(Vec::new(), Compression::best());
     gzip.write_all(content)?;

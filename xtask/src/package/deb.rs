@@ -1,4 +1,4 @@
-//! A package for Debian's family: an archive of `ar` with two of `tar` (deb(5)).
+//! Builds the Debian package: an `ar` archive containing two tarballs (deb(5)).
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use super::content::{Content, zipped};
 use super::target::Target;
 use crate::image::archive::{Entry, tar};
 
-/// Nothing is started before there is a configuration. What runs already goes on while its program is exchanged.
-const INSTALLED: &str = "#!/bin/sh
+/// Restarts the service only if it is running, since a new installation has no configuration.
+const POSTINST: &str = "#!/bin/sh
 set -e
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
@@ -19,8 +19,8 @@ if [ -d /run/systemd/system ]; then
 fi
 ";
 
-/// An upgrade leaves all as it is.
-const LEAVES: &str = "#!/bin/sh
+/// Stops the service and cleans up on removal, but not on upgrade.
+const PRERM: &str = "#!/bin/sh
 set -e
 if [ \"$1\" = remove ]; then
     if [ -d /run/systemd/system ]; then
@@ -36,12 +36,12 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
     let control = format!(
         "Package: kube-vip\nVersion: {VERSION}\nArchitecture: {}\nMaintainer: kube-vip\nInstalled-Size: {}\n\
          Section: net\nPriority: optional\nDescription: virtual IP and load balancer for Kubernetes and plain hosts\n \
-         One of several hosts owns a virtual IP and answers for it; all of them balance what\n arrives there, in the \
+         One of several hosts owns a virtual IP and answers for it; all of them balance its\n traffic with eBPF in the \
          kernel.\n",
         target.debian(),
         content.size().div_ceil(1024),
     );
-    let scripts = [("./postinst", INSTALLED), ("./prerm", LEAVES), ("./postrm", POSTRM)];
+    let scripts = [("./postinst", POSTINST), ("./prerm", PRERM), ("./postrm", POSTRM)];
     let mut entries = vec![Entry::directory("./"), Entry::file("./control", control.as_bytes())];
     entries.extend(scripts.map(|(name, text)| Entry::program(name, text.as_bytes())));
     let control = zipped(&tar(&entries, time)?)?;
@@ -50,7 +50,7 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
     let place =
         |path: &str| format!("./{}", path.replace("zsh/site-functions", "zsh/vendor-completions"));
     let names: Vec<String> = content.files.iter().map(|file| place(&file.path)).collect();
-    // Each directory comes before what is in it.
+    // Directories must precede their contents.
     let mut directories = BTreeSet::new();
     for name in &names {
         directories.extend(name.match_indices('/').map(|(at, _)| &name[..=at]));

@@ -14,7 +14,7 @@ use crate::paths;
 /// Named one by one, because users keep their own overlays beside them.
 const KUSTOMIZE: [&str; 3] = ["kustomize/control-plane", "kustomize/example", "kustomize/services"];
 
-/// The files by their names.
+/// Returns each file's name and content.
 pub(super) fn pack(time: i64) -> Result<[(String, Vec<u8>); 3]> {
     let root = paths::root();
     let chart = archive(&root.join("manifests/helm"), &["kube-vip"], time)?;
@@ -30,7 +30,7 @@ pub(super) fn pack(time: i64) -> Result<[(String, Vec<u8>); 3]> {
 fn archive(root: &Path, directories: &[&str], time: i64) -> Result<Vec<u8>> {
     let mut files = BTreeMap::new();
     for directory in directories {
-        collect(root, directory, &mut files).with_context(|| format!("cannot read {directory}"))?;
+        collect(root, directory, &mut files).with_context(|| format!("failed to read {directory}"))?;
     }
     let entries: Vec<_> = files.iter().map(|(name, content)| Entry::file(name, content)).collect();
     zipped(&tar(&entries, time)?)

@@ -1,4 +1,4 @@
-//! `cargo xtask package`: everything that somebody installs, made of one source.
+//! `cargo xtask package`: builds all release artefacts.
 
 mod content;
 mod deb;
@@ -23,15 +23,13 @@ use crate::progress::{Step, size};
 use crate::toolchain::ToolchainArgs;
 use crate::{build_ebpf, paths};
 
-/// What people do not want to read of each file's name.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Makes the programs, packages and images of a release
+/// Build the release binaries, packages and images
 ///
-/// Builds the agent for x86-64, arm64 and armv7 as programs that run on any distribution, and leaves in
-/// target/package: these programs, packages for Debian's and Red Hat's families, one image for all three,
-/// the systemd unit, the Helm chart, the kustomize bases, an SBOM (`CycloneDX`) and the checksums of all.
-/// Nothing is published. The same commit gives the same files. A program of 15 MiB or more is an error.
+/// Writes to target/package: static binaries for x86-64, arm64 and armv7, deb and rpm packages, a multi-architecture
+/// image, the systemd unit, the Helm chart, the kustomize bases, an SBOM (`CycloneDX`) and checksums. Nothing is
+/// published. The build is reproducible, and fails if a binary reaches 15 MiB.
 ///
 /// Compilers for the other architectures are installed if they are missing, which needs root; the
 /// standard library for them comes from rustup.
@@ -43,7 +41,7 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) struct Args {
     #[command(flatten)]
     toolchain: ToolchainArgs,
-    /// For this architecture alone
+    /// Build only this architecture
     #[arg(long, value_enum)]
     only: Option<Target>,
 }
@@ -60,18 +58,18 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Replaces the content of `directory` with the release files for `targets`.
 pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArgs) -> Result<()> {
     target::prepare(targets)?;
-    build_ebpf::ensure_agents(toolchain)?;
+    build_ebpf::ensure_agent_object(toolchain)?;
     let origin = origin::find()?;
-    // What an earlier version has left is no part of this one.
+    // Remove the artefacts of earlier builds.
     let _ = fs::remove_dir_all(directory);
     fs::create_dir_all(directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+        .with_context(|| format!("failed to create {}", directory.display()))?;
 
     let texts = content::texts(&native_agent(targets)?)?;
     let mut agents = Vec::new();
     for &target in targets {
         let path = target.build()?;
-        let agent = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let agent = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
         program::check(&agent, target).with_context(|| format!("the program for {target}"))?;
         let step = Step::start(&format!("packing for {target}"), "program, deb and rpm");
         let content = Content::new(&agent, &texts);
@@ -86,18 +84,18 @@ pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArg
                 rpm::pack(&content, target, origin.created)?,
             ),
         ];
-        let mut said = Vec::new();
+        let mut summary = Vec::new();
         for (name, bytes) in files {
             write(&directory.join(&name), &bytes, name.contains("-linux-"))?;
-            said.push(format!("{name} {}", size(bytes.len() as u64)));
+            summary.push(format!("{name} {}", size(bytes.len() as u64)));
         }
-        step.done(&said.join(", "));
+        step.done(&summary.join(", "));
         agents.push((target.image(), agent));
     }
-    let step = Step::start("packing the image and the list of contents", "of all architectures");
-    let image = image::of_all(&agents, &origin)?;
+    let step = Step::start("packing the image and the SBOM", "all architectures");
+    let image = image::multi_arch(&agents, &origin)?;
     write(&directory.join(format!("kube-vip-{VERSION}-image.tar")), &image, false)?;
-    let bill = sbom::of_materials(origin.created)?;
+    let bill = sbom::generate(origin.created)?;
     write(&directory.join(format!("kube-vip-{VERSION}.cdx.json")), bill.as_bytes(), false)?;
     for (name, bytes) in manifests::pack(origin.created)? {
         write(&directory.join(name), &bytes, false)?;
@@ -119,13 +117,13 @@ fn native_agent(targets: &[Target]) -> Result<PathBuf> {
 
 fn write(path: &Path, content: &[u8], is_program: bool) -> Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
-    let error = || format!("cannot write {}", path.display());
+    let error = || format!("failed to write {}", path.display());
     fs::write(path, content).with_context(error)?;
     let mode = if is_program { 0o755 } else { 0o644 };
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(error)
 }
 
-/// As `sha256sum` writes and reads them.
+/// Checksums of the directory's files in `sha256sum` format.
 fn sums(directory: &Path) -> Result<String> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {

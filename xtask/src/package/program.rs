@@ -1,4 +1,4 @@
-//! The requirements on a release program.
+//! Checks the size and segment alignment of a release binary.
 
 use anyhow::{Result, ensure};
 use object::{Object as _, ObjectSegment as _};

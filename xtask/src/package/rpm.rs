@@ -1,4 +1,4 @@
-//! A package for Red Hat's family.
+//! Builds the RPM package.
 
 use anyhow::Result;
 use rpm::{BuildConfig, CompressionWithLevel, FileOptions, PackageBuilder};
@@ -20,15 +20,15 @@ const DIRECTORIES: [&str; 7] = [
     "/usr/share/zsh/site-functions",
 ];
 
-/// As Debian's: what runs goes on while its program is exchanged.
-const INSTALLED: &str = "if [ -d /run/systemd/system ]; then
+/// Restarts the service only if it is running.
+const POST_INSTALL: &str = "if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-restart kube-vip.service
 fi
 ";
 
-/// The number says how many versions are there afterwards.
-const LEAVES: &str = "if [ \"$1\" = 0 ]; then
+/// `$1` is the number of versions left installed, so 0 means removal rather than upgrade.
+const PRE_UNINSTALL: &str = "if [ \"$1\" = 0 ]; then
     if [ -d /run/systemd/system ]; then
         systemctl disable --now kube-vip.service || true
     fi
@@ -36,7 +36,7 @@ const LEAVES: &str = "if [ \"$1\" = 0 ]; then
 fi
 ";
 
-const GONE: &str = "if [ -d /run/systemd/system ]; then
+const POST_UNINSTALL: &str = "if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
 fi
 ";
@@ -56,7 +56,7 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         let options = FileOptions::new(format!("/{}", file.path)).permissions(mode);
         package.with_file_contents(file.content.clone(), options)?;
     }
-    package.post_install_script(INSTALLED).pre_uninstall_script(LEAVES).post_uninstall_script(GONE);
+    package.post_install_script(POST_INSTALL).pre_uninstall_script(PRE_UNINSTALL).post_uninstall_script(POST_UNINSTALL);
     let mut bytes = Vec::new();
     package.build()?.write(&mut bytes)?;
     Ok(bytes)

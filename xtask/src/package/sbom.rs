@@ -1,4 +1,4 @@
-//! What is inside of the programs: a bill of materials (`CycloneDX` 1.5) of the agent's crates.
+//! Generates an SBOM (`CycloneDX` 1.5) of the agent's crates.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use super::VERSION;
 use crate::child;
 
-pub(super) fn of_materials(time: i64) -> Result<String> {
+pub(super) fn generate(time: i64) -> Result<String> {
     let mut cargo = child::cargo();
     cargo.args(["metadata", "--format-version", "1", "--locked"]);
     let metadata: Value = serde_json::from_str(&child::output(&mut cargo)?)?;
     let used = used(&metadata)?;
-    let packages = metadata["packages"].as_array().context("cargo names no packages")?;
+    let packages = metadata["packages"].as_array().context("no packages in cargo metadata")?;
     let packages =
         packages.iter().filter(|it| it["id"].as_str().is_some_and(|id| used.contains(id)));
     let component = |it: &Value| {
@@ -41,12 +41,12 @@ pub(super) fn of_materials(time: i64) -> Result<String> {
     Ok(serde_json::to_string_pretty(&bill)?)
 }
 
-/// The ids of what the agent is linked with, and not only built or tested with.
+/// Package ids of the agent's transitive dependencies, excluding build and dev dependencies.
 fn used(metadata: &Value) -> Result<BTreeSet<&str>> {
-    let nodes = metadata["resolve"]["nodes"].as_array().context("cargo has resolved nothing")?;
-    let packages = metadata["packages"].as_array().context("cargo names no packages")?;
+    let nodes = metadata["resolve"]["nodes"].as_array().context("no dependency graph in cargo metadata")?;
+    let packages = metadata["packages"].as_array().context("no packages in cargo metadata")?;
     let agent = packages.iter().find(|it| it["name"] == "kube-vip");
-    let agent = agent.and_then(|it| it["id"].as_str()).context("the agent is no package")?;
+    let agent = agent.and_then(|it| it["id"].as_str()).context("kube-vip not found in cargo metadata")?;
     let (mut used, mut left) = (BTreeSet::new(), vec![agent]);
     while let Some(id) = left.pop() {
         if !used.insert(id) {
@@ -54,7 +54,7 @@ fn used(metadata: &Value) -> Result<BTreeSet<&str>> {
         }
         let node = nodes.iter().find(|node| node["id"] == id);
         let all = node.and_then(|node| node["deps"].as_array()).into_iter().flatten();
-        // A kind is null where it is neither for building nor for tests.
+        // Normal dependencies have a null kind.
         let linked = all.filter(|it| {
             it["dep_kinds"]
                 .as_array()

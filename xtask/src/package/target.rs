@@ -1,4 +1,4 @@
-//! The architectures, by the names that each family of distributions has for them.
+//! Release architectures, with their Rust, Debian, RPM and OCI names.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,6 @@ use crate::packages;
 use crate::progress::Step;
 use crate::{child, paths, toolchain};
 
-/// An architecture that there are packages for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Target {
     /// x86-64
@@ -26,7 +25,6 @@ pub(crate) enum Target {
 impl Target {
     pub(super) const ALL: [Self; 3] = [Self::Amd64, Self::Arm64, Self::Armv7];
 
-    /// Rust's name.
     fn triple(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64-unknown-linux-gnu",
@@ -35,7 +33,7 @@ impl Target {
         }
     }
 
-    /// Debian's name.
+    /// The Debian architecture name.
     pub(super) fn debian(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
@@ -44,7 +42,7 @@ impl Target {
         }
     }
 
-    /// The name in Red Hat's family.
+    /// The RPM architecture name.
     pub(super) fn red_hat(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64",
@@ -53,7 +51,7 @@ impl Target {
         }
     }
 
-    /// Architecture and variant of images.
+    /// The OCI architecture and variant.
     pub(super) fn image(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::Amd64 => ("amd64", None),
@@ -62,7 +60,7 @@ impl Target {
         }
     }
 
-    /// The C compiler, which links too, and the packages that bring it with a C library.
+    /// The cross compiler, also used for linking, and the packages for it and its C library.
     fn compiler(self) -> (&'static str, [&'static str; 2]) {
         match self {
             Self::Amd64 => {
@@ -81,7 +79,7 @@ impl Target {
         Ok(toolchain::host()? == self.triple())
     }
 
-    /// What links for it, where the usual linker does not.
+    /// The cross linker; `None` for the native target.
     fn linker(self) -> Result<Option<&'static str>> {
         Ok((!self.is_here()?).then(|| self.compiler().0))
     }
@@ -102,7 +100,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// Installs what building for these needs.
+/// Installs the cross compilers and Rust targets.
 pub(crate) fn prepare(targets: &[Target]) -> Result<()> {
     let mut missing = Vec::new();
     for target in targets {
