@@ -1,4 +1,4 @@
-//! A map for thousands of entries of which one changes at a time.
+//! A copy-on-write ordered map for thousands of entries that change one at a time.
 //!
 //! Existing crates do not fit: `imbl` because of its licence, `rpds` because it allocates for each entry.
 
@@ -7,19 +7,19 @@ use std::fmt;
 use std::ops::Index;
 use std::sync::Arc;
 
-/// A page that has grown to twice as many entries becomes two.
-const PAGE: usize = 64;
+/// Entries per page. A page splits at twice this size.
+const PAGE_SIZE: usize = 64;
 
-/// A full page gets room for so many more: doubling would leave a map half empty.
+/// Capacity added to a full page. Doubling would leave the map half empty.
 const GROWTH: usize = 8;
 
 type Page<K, V> = Arc<Vec<(K, V)>>;
 
-/// A map in order that is copied on write, page by page: a copy costs next to nothing, and so does finding the
-/// [changes](Self::changes) between two that have most pages in common.
+/// An ordered map whose pages are copied on write. Cloning is cheap, and so is finding the [changes](Self::changes)
+/// between two maps that share most pages.
 #[derive(Clone)]
 pub struct CowMap<K, V> {
-    /// In order, and none of them is empty.
+    /// Sorted by key; no page is empty.
     pages: Arc<Vec<Page<K, V>>>,
     len: usize,
 }
@@ -27,71 +27,63 @@ pub struct CowMap<K, V> {
 /// A key whose value differs between two maps.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Change<'a, K, V> {
-    /// The key.
     pub key: &'a K,
-    /// Its value in the earlier map.
+    /// `None` if the key was added.
     pub old: Option<&'a V>,
-    /// Its value in the later one.
+    /// `None` if the key was removed.
     pub new: Option<&'a V>,
 }
 
 impl<'a, K, V> Change<'a, K, V> {
-    /// The old and the new value, as far as there are any.
+    /// The old and the new value, if present.
     pub fn values(&self) -> impl Iterator<Item = &'a V> + use<'a, K, V> {
         self.old.into_iter().chain(self.new)
     }
 }
 
 impl<K, V> CowMap<K, V> {
-    /// An empty map.
     pub fn new() -> Self {
         Self { pages: Arc::default(), len: 0 }
     }
 
-    /// How many entries there are.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// All entries in order.
+    /// Iterates in key order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + Clone {
         entries(&self.pages)
     }
 
-    /// Whether one is a copy of the other, and neither has been written to since.
+    /// Whether the maps are unmodified clones of each other.
     pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.pages, &other.pages)
     }
 
-    /// All keys in order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + Clone {
         self.iter().map(|(key, _)| key)
     }
 
-    /// All values in the order of their keys.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
         self.iter().map(|(_, value)| value)
     }
 }
 
 impl<K: Ord, V> CowMap<K, V> {
-    /// The value of a key.
     pub fn get(&self, key: &K) -> Option<&V> {
         let (page, place) = self.place(key);
         place.ok().map(|place| &self.pages[page][place].1)
     }
 
-    /// Whether there is such a key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    /// All entries from a key on, in order.
+    /// The entries with keys at or after `key`, in order.
     pub fn starting_at(&self, key: &K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
         let (page, Ok(place) | Err(place)) = self.place(key);
         entries(self.pages.get(page..).unwrap_or_default()).skip(place)
@@ -127,7 +119,7 @@ impl<K: Ord, V> CowMap<K, V> {
         })
     }
 
-    /// The page that a key is on, or would be, and its place there.
+    /// The index of the page for `key`, and the result of a binary search in that page.
     fn place(&self, key: &K) -> (usize, Result<usize, usize>) {
         let after = self.pages.partition_point(|page| page.first().is_some_and(|it| it.0 <= *key));
         let page = after.saturating_sub(1);
@@ -137,18 +129,15 @@ impl<K: Ord, V> CowMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
-    /// The value of a key, to be changed.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (page, Ok(place)) = self.place(key) else { return None };
         Some(&mut Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page])[place].1)
     }
 
-    /// All values, to be changed.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         Arc::make_mut(&mut self.pages).iter_mut().flat_map(Arc::make_mut).map(|(_, value)| value)
     }
 
-    /// Has the map say this of a key.
     pub fn insert(&mut self, key: K, value: V) {
         let (number, place) = self.place(&key);
         let pages = Arc::make_mut(&mut self.pages);
@@ -166,14 +155,13 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
                 page.insert(place, (key, value));
             }
         }
-        if page.len() == 2 * PAGE {
-            let second = page.split_off(PAGE);
+        if page.len() == 2 * PAGE_SIZE {
+            let second = page.split_off(PAGE_SIZE);
             page.shrink_to_fit();
             pages.insert(number + 1, Arc::new(second));
         }
     }
 
-    /// Has the map say nothing of a key.
     pub fn remove(&mut self, key: &K) {
         let (number, Ok(place)) = self.place(key) else { return };
         let pages = Arc::make_mut(&mut self.pages);
@@ -185,7 +173,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         self.len -= 1;
     }
 
-    /// Inserts or removes, unless the map says so already: then its pages stay shared. Says whether anything has changed.
+    /// Inserts `Some` or removes on `None`, and returns whether the map changed. A no-op keeps the pages shared.
     pub fn set(&mut self, key: &K, value: Option<V>) -> bool
     where
         V: PartialEq,
@@ -205,7 +193,7 @@ fn entries<K, V>(pages: &[Page<K, V>]) -> impl DoubleEndedIterator<Item = (&K, &
     pages.iter().flat_map(|page| page.iter()).map(|(key, value)| (key, value))
 }
 
-/// The rest of a map.
+/// An iteration position that can skip whole pages.
 struct Cursor<'a, K, V> {
     /// The rest of the current page.
     entries: &'a [(K, V)],
@@ -234,7 +222,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
     }
 }
 
-/// Of entries with the same key the last one counts.
+/// For duplicate keys, the last entry wins.
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
@@ -247,7 +235,7 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
             is_same
         });
         let (len, mut entries) = (entries.len(), entries.into_iter());
-        let page = || Some(Vec::from_iter(entries.by_ref().take(PAGE))).filter(|it| !it.is_empty());
+        let page = || Some(Vec::from_iter(entries.by_ref().take(PAGE_SIZE))).filter(|it| !it.is_empty());
         Self { pages: Arc::new(std::iter::from_fn(page).map(Arc::new).collect()), len }
     }
 }
@@ -258,12 +246,12 @@ impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for CowMap<K, V> {
     }
 }
 
-/// The value of a key that is known to be there.
+/// Panics if the key is missing.
 impl<K: Ord, V> Index<&K> for CowMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {
-        self.get(key).expect("there is such a key")
+        self.get(key).expect("key not found")
     }
 }
 
@@ -329,7 +317,7 @@ mod tests {
             let all = (0..900).map(|key| (key, before.get(&key), known.get(&key)));
             let found = copy.changes(&map).map(|it| (*it.key, it.old, it.new));
             prop_assert!(found.eq(all.filter(|(_, old, new)| old != new)));
-            prop_assert!(map.pages.iter().all(|page| (1..2 * PAGE).contains(&page.len())));
+            prop_assert!(map.pages.iter().all(|page| (1..2 * PAGE_SIZE).contains(&page.len())));
         }
     }
 
@@ -350,6 +338,6 @@ mod tests {
         new.insert(9_999, Counted);
         new.insert(30_000, Counted);
         assert!(old.changes(&new).map(|it| *it.key).eq([0, 9_999, 30_000]));
-        assert!(COMPARED.get() <= 3 * PAGE, "{}", COMPARED.get());
+        assert!(COMPARED.get() <= 3 * PAGE_SIZE, "{}", COMPARED.get());
     }
 }

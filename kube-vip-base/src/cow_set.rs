@@ -1,42 +1,38 @@
-//! The set that goes with [`CowMap`].
+//! A copy-on-write ordered set, built on [`CowMap`].
 
 use std::fmt;
 
 use crate::CowMap;
 
-/// A set in order that is copied on write, page by page.
+/// An ordered set whose pages are copied on write.
 #[derive(Clone)]
 pub struct CowSet<T>(CowMap<T, ()>);
 
 impl<T> CowSet<T> {
-    /// An empty set.
     pub fn new() -> Self {
         Self(CowMap::new())
     }
 
-    /// How many members there are.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All members in order.
+    /// Iterates in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &T> + Clone {
         self.0.keys()
     }
 }
 
 impl<T: Ord> CowSet<T> {
-    /// Whether this is a member.
     pub fn contains(&self, member: &T) -> bool {
         self.0.contains_key(member)
     }
 
-    /// All members from this one on, in order.
+    /// The members at or after `first`, in order.
     pub fn starting_at(&self, first: &T) -> impl Iterator<Item = &T> + use<'_, T> {
         self.0.starting_at(first).map(|(member, ())| member)
     }
@@ -48,14 +44,12 @@ impl<T: Ord> CowSet<T> {
 }
 
 impl<T: Ord + Clone> CowSet<T> {
-    /// Adds a member.
     pub fn insert(&mut self, member: T) {
         if !self.contains(&member) {
             self.0.insert(member, ());
         }
     }
 
-    /// Takes a member out.
     pub fn remove(&mut self, member: &T) {
         self.0.remove(member);
     }

@@ -1,8 +1,8 @@
-//! One copy of what several parts of the agent keep.
+//! Shares one allocation between equal values.
 
 use std::sync::Arc;
 
-/// What there was before, if it is equal: others keep that, and compare by address first.
+/// Returns `old` if it equals `new`, which saves memory and lets other holders compare by pointer.
 pub fn reuse<T: PartialEq>(old: Option<&Arc<T>>, new: T) -> Arc<T> {
     old.filter(|old| ***old == new).map_or_else(|| Arc::new(new), Arc::clone)
 }

@@ -1,4 +1,4 @@
-//! Texts that thousands of objects repeat: names of nodes and interfaces, protocols.
+//! Interns strings that thousands of objects repeat: node names, interface names and protocols.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -7,35 +7,34 @@ use std::num::NonZeroU32;
 use std::ops::Deref;
 use std::sync::{LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// So many texts are kept that one namespace says and nobody else: the names of all Nodes, if their list comes last.
-const HEARD: usize = 8192;
+/// Limit on new strings per namespace. It fits all Node names, in case the Nodes are listed last.
+const MAX_PER_NAMESPACE: usize = 8192;
 
-/// One of them, as small as a number. Its text is kept once, for as long as the process lives, so this is for texts of
-/// which there are few. Those that anybody may write are [heard](Self::heard).
+/// An interned string. It is never freed, so untrusted input must go through [`Self::heard`], which has a quota.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Symbol(NonZeroU32);
 
 #[derive(Default)]
-struct Texts {
+struct Interner {
     known: HashMap<&'static str, Symbol>,
-    /// By number, from 1 on.
+    /// Indexed by symbol number minus one.
     all: Vec<&'static str>,
-    /// Names that Nodes have, or had.
+    /// Names of current and former Nodes, which count against no quota.
     nodes: HashSet<Symbol>,
-    heard: HashMap<Box<str>, Heard>,
+    quotas: HashMap<Box<str>, NamespaceQuota>,
 }
 
-/// What was new when a namespace said it.
+/// The strings charged to one namespace.
 #[derive(Default)]
-struct Heard {
-    said: Vec<Symbol>,
-    /// How many Nodes were known when theirs were last taken out.
+struct NamespaceQuota {
+    symbols: Vec<Symbol>,
+    /// The number of known Nodes when Node names were last removed from this quota.
     nodes: usize,
 }
 
-impl Texts {
+impl Interner {
     fn add(&mut self, text: &str) -> Symbol {
-        // Another thread may have been here in between.
+        // Another thread may have added the string before this one got the write lock.
         if let Some(known) = self.known.get(text) {
             return *known;
         }
@@ -47,55 +46,54 @@ impl Texts {
     }
 }
 
-static TEXTS: LazyLock<RwLock<Texts>> = LazyLock::new(RwLock::default);
+static INTERNER: LazyLock<RwLock<Interner>> = LazyLock::new(RwLock::default);
 
-fn texts() -> RwLockReadGuard<'static, Texts> {
-    TEXTS.read().unwrap_or_else(PoisonError::into_inner)
+fn interner() -> RwLockReadGuard<'static, Interner> {
+    INTERNER.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn texts_to_change() -> RwLockWriteGuard<'static, Texts> {
-    TEXTS.write().unwrap_or_else(PoisonError::into_inner)
+fn interner_mut() -> RwLockWriteGuard<'static, Interner> {
+    INTERNER.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Symbol {
-    /// Its text.
     pub fn as_str(self) -> &'static str {
-        texts().all[self.0.get() as usize - 1]
+        interner().all[self.0.get() as usize - 1]
     }
 
-    /// The name of a Node that there is.
+    /// Interns the name of an existing Node, exempt from quotas.
     pub fn of_node(name: &str) -> Self {
         let symbol = Self::from(name);
-        if !texts().nodes.contains(&symbol) {
-            texts_to_change().nodes.insert(symbol);
+        if !interner().nodes.contains(&symbol) {
+            interner_mut().nodes.insert(symbol);
         }
         symbol
     }
 
-    /// What an object in this namespace says. Nothing where that is new, and too much was already.
+    /// Interns untrusted text from `namespace`. `None` if the text is new and the namespace's quota is used up.
     pub fn heard(text: &str, namespace: &str) -> Option<Self> {
-        if let Some(known) = texts().known.get(text) {
+        if let Some(known) = interner().known.get(text) {
             return Some(*known);
         }
-        let mut texts = texts_to_change();
-        let mut heard = texts.heard.remove(namespace).unwrap_or_default();
-        if heard.said.len() >= HEARD && heard.nodes < texts.nodes.len() {
-            heard.said.retain(|it| !texts.nodes.contains(it));
-            heard.nodes = texts.nodes.len();
+        let mut interner = interner_mut();
+        let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
+        if quota.symbols.len() >= MAX_PER_NAMESPACE && quota.nodes < interner.nodes.len() {
+            quota.symbols.retain(|it| !interner.nodes.contains(it));
+            quota.nodes = interner.nodes.len();
         }
-        let symbol = (heard.said.len() < HEARD).then(|| texts.add(text));
-        heard.said.extend(symbol);
-        texts.heard.insert(namespace.into(), heard);
+        let symbol = (quota.symbols.len() < MAX_PER_NAMESPACE).then(|| interner.add(text));
+        quota.symbols.extend(symbol);
+        interner.quotas.insert(namespace.into(), quota);
         symbol
     }
 }
 
 impl From<&str> for Symbol {
     fn from(text: &str) -> Self {
-        if let Some(known) = texts().known.get(text) {
+        if let Some(known) = interner().known.get(text) {
             return *known;
         }
-        texts_to_change().add(text)
+        interner_mut().add(text)
     }
 }
 
@@ -131,7 +129,7 @@ impl PartialEq<&str> for Symbol {
     }
 }
 
-/// By their texts: what is sorted comes to the same in all processes.
+/// Compares the strings, so that all processes sort identically.
 impl Ord for Symbol {
     fn cmp(&self, other: &Self) -> Ordering {
         if self == other { Ordering::Equal } else { self.as_str().cmp(other.as_str()) }
@@ -178,15 +176,15 @@ mod tests {
         let heard = |who, numbers: std::ops::Range<usize>| {
             numbers.filter(|number| says(who, *number).is_some()).count()
         };
-        assert_eq!(heard("one", 0..2 * HEARD), HEARD);
-        assert_eq!(heard("one", 0..HEARD), HEARD, "what is known is known");
-        assert_eq!(heard("two", 0..9), 9, "another one says little");
+        assert_eq!(heard("one", 0..2 * MAX_PER_NAMESPACE), MAX_PER_NAMESPACE);
+        assert_eq!(heard("one", 0..MAX_PER_NAMESPACE), MAX_PER_NAMESPACE, "known strings need no quota");
+        assert_eq!(heard("two", 0..9), 9, "quotas are per namespace");
         assert!(
             (0..10).all(
                 |number| Some(Symbol::of_node(&format!("one {number}"))) == says("one", number)
             )
         );
-        assert_eq!(heard("one", 2 * HEARD..3 * HEARD), 10);
+        assert_eq!(heard("one", 2 * MAX_PER_NAMESPACE..3 * MAX_PER_NAMESPACE), 10);
     }
 
     #[test]

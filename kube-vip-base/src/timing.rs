@@ -1,15 +1,13 @@
-//! The refusal of an election's times.
+//! The error for invalid election timings.
 
 use std::time::Duration;
 
-/// A setting that does not go with the others, and the way out.
+/// A timing setting that conflicts with the others.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{setting}: {value:?} {problem}")]
 pub struct TimingError {
-    /// Which setting.
     pub setting: &'static str,
-    /// What it was set to.
     pub value: Duration,
-    /// Why that does not work, and what would.
+    /// Why the value is invalid, and how to fix it.
     pub problem: String,
 }

@@ -1,12 +1,12 @@
-//! The path attributes that users choose.
+//! User-configurable BGP path attributes.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// What a route carries besides origin, AS path and next hop.
+/// The attributes of a route other than origin, AS path and next hop.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Attributes {
-    /// In ascending order, each once.
+    /// Sorted and deduplicated.
     pub communities: Vec<Community>,
     /// `LOCAL_PREF`; only routers of the same AS get it (RFC 4271 §5.1.5).
     pub local_pref: Option<u32>,
@@ -15,7 +15,7 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// The communities of both; single values from `self` where it has them.
+    /// Merges the communities of both. For other attributes, `self` takes precedence.
     #[must_use]
     pub fn over(&self, other: &Self) -> Self {
         Self {
@@ -50,19 +50,16 @@ impl Community {
     /// Asks routers to prefer any other path (RFC 8326).
     pub const GRACEFUL_SHUTDOWN: Self = Self::Standard(0xffff, 0);
 
-    /// The most in one list. Two such lists leave room for routes in a message of 4096 bytes.
+    /// Maximum communities per list. Two full lists leave space for routes in a 4096-byte message.
     pub const MOST: usize = 64;
 
-    /// Reads a list with commas or blanks between its members.
-    ///
-    /// # Errors
-    /// What is wrong with the first bad member, or with their number.
+    /// Parses a comma- or whitespace-separated list.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|it| !it.is_empty());
         let all = sorted(words.map(str::parse).collect::<Result<_, _>>()?);
         match all.len() {
             ..=Self::MOST => Ok(all),
-            count => Err(format!("{count} communities; {} are the most", Self::MOST)),
+            count => Err(format!("too many communities: {count} (maximum {})", Self::MOST)),
         }
     }
 }
@@ -81,7 +78,7 @@ impl FromStr for Community {
         if let Some((_, known)) = WELL_KNOWN.iter().find(|(known, _)| *known == name) {
             return Ok(*known);
         }
-        // MetalLB writes large ones with this prefix.
+        // MetalLB writes large communities with this prefix.
         let parts = name.strip_prefix("large:").unwrap_or(&name).split(':');
         let numbers: Option<Vec<u32>> = parts.map(|part| part.parse().ok()).collect();
         let standard =
@@ -94,8 +91,8 @@ impl FromStr for Community {
         community.ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
             format!(
-                "{shown:?} is not a community; write one like 65000:100 (up to 65535 each), \
-                 65000:1:100 or no-export"
+                "invalid BGP community {shown:?}: expected e.g. 65000:100 (each part up to \
+                 65535), 65000:1:100 or no-export"
             )
         })
     }
@@ -126,12 +123,12 @@ mod tests {
     fn a_bad_community_is_named() {
         for bad in ["65536:1", "1", "1:2:3:4", "1:x", "no-exprot", "-1:2"] {
             let error = Community::list(&format!("1:1 {bad}")).unwrap_err();
-            assert!(error.starts_with(&format!("{bad:?} is not a community")), "{error}");
+            assert!(error.starts_with(&format!("invalid BGP community {bad:?}")), "{error}");
         }
         let many: Vec<String> = (0..65).map(|it| format!("1:{it}")).collect();
         assert_eq!(
             Community::list(&many.join(",")).unwrap_err(),
-            "65 communities; 64 are the most"
+            "too many communities: 65 (maximum 64)"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What routers send, as functions of bytes. None may panic.
+//! Fuzzing entry points for input from routers. None may panic.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::NonZeroU32;
@@ -22,7 +22,7 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
-/// A router's side of a BGP connection. Whatever is sent in answer has to be whole messages.
+/// Feeds `bytes` to a BGP session, and checks that it replies with complete messages.
 pub fn bgp(bytes: &[u8]) {
     let mut now = Instant::now();
     let next_hops = NextHops { v6: Some(Ipv6Addr::LOCALHOST), ..NextHops::default() };

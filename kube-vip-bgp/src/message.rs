@@ -6,7 +6,7 @@ use crate::{Notification, Restart};
 
 const MARKER: [u8; 16] = [0xff; 16];
 pub(crate) const HEADER: usize = 19;
-pub(crate) const LONGEST: usize = 4096;
+pub(crate) const MAX_LENGTH: usize = 4096;
 
 const OPEN: u8 = 1;
 pub(crate) const UPDATE: u8 = 2;
@@ -18,7 +18,7 @@ const ROUTE_REFRESH: u8 = 5;
 const VERSION: u8 = 4;
 pub(crate) const UNICAST: u8 = 1;
 
-/// Stands for an AS number that has no two-byte form (RFC 6793 §9).
+/// Placeholder for an AS number that does not fit in two bytes (RFC 6793 §9).
 const AS_TRANS: u16 = 23456;
 
 /// The optional parameter that holds capabilities (RFC 5492), and their codes in IANA's registry.
@@ -29,7 +29,7 @@ const EXTENDED_NEXT_HOP: u8 = 5;
 const GRACEFUL_RESTART: u8 = 64;
 const FOUR_OCTET_AS: u8 = 65;
 
-/// The first parameter type where lengths have two bytes (RFC 9072 §2).
+/// As the first parameter type, signals two-byte parameter lengths (RFC 9072 §2).
 const EXTENDED_LENGTHS: u8 = 255;
 
 /// An address family, as IANA numbers them.
@@ -46,13 +46,13 @@ impl Family {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// Out of AFI, a reserved byte and SAFI; nothing for all but unicast.
+    /// Parses AFI, a reserved byte and SAFI. `None` unless it is IPv4 or IPv6 unicast.
     fn read(bytes: &[u8]) -> Option<Self> {
         Self::BOTH.into_iter().find(|it| matches!(bytes, [0, afi, _, UNICAST] if *afi == *it as u8))
     }
 }
 
-/// What a speaker says of itself.
+/// An OPEN message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Open {
     pub(crate) asn: u32,
@@ -61,25 +61,25 @@ pub(crate) struct Open {
     pub(crate) router_id: Ipv4Addr,
     pub(crate) families: Vec<Family>,
     pub(crate) four_octet_as: bool,
-    /// It takes IPv4 routes with an IPv6 next hop (RFC 8950).
+    /// The sender accepts IPv4 routes with an IPv6 next hop (RFC 8950).
     pub(crate) extended_next_hop: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Message {
     Open(Open),
-    /// Its content is of no use to a speaker that learns nothing.
+    /// Not parsed, because this speaker learns no routes.
     Update,
     Notification(Notification),
     Keepalive,
-    /// Nothing for a family that is not spoken here.
+    /// `None` for an unsupported address family.
     RouteRefresh(Option<Family>),
 }
 
-/// A message that ends the session: the answer, and its data field.
+/// The NOTIFICATION and its data field, sent in reply to a malformed message.
 pub(crate) type Malformed = (Notification, Vec<u8>);
 
-/// The first message in `bytes` and its length; nothing while it is incomplete.
+/// Decodes the first message in `bytes`, and returns it with its length. `None` if it is incomplete.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed> {
     let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER>() else {
         return Ok(None);
@@ -89,9 +89,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
     }
     let length = usize::from(u16::from_be_bytes([high, low]));
     let allowed = match kind {
-        OPEN => HEADER + 10..=LONGEST,
-        UPDATE | ROUTE_REFRESH => HEADER + 4..=LONGEST,
-        NOTIFICATION => HEADER + 2..=LONGEST,
+        OPEN => HEADER + 10..=MAX_LENGTH,
+        UPDATE | ROUTE_REFRESH => HEADER + 4..=MAX_LENGTH,
+        NOTIFICATION => HEADER + 2..=MAX_LENGTH,
         KEEPALIVE => HEADER..=HEADER,
         _ => return Err((Notification::BAD_TYPE, vec![kind])),
     };
@@ -112,7 +112,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
 /// Appends a message that consists of these parts.
 pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     let length = HEADER + parts.iter().map(|part| part.len()).sum::<usize>();
-    debug_assert!(length <= LONGEST);
+    debug_assert!(length <= MAX_LENGTH);
     out.extend(MARKER);
     out.extend((length as u16).to_be_bytes());
     out.push(kind);
@@ -221,7 +221,7 @@ impl Open {
 /// AFI and SAFI of the routes, AFI of their next hops (RFC 8950 §4).
 const IPV4_BY_IPV6: [u8; 6] = [0, Family::V4 as u8, 0, UNICAST, 0, Family::V6 as u8];
 
-/// Type and value of each item, whose length has `width` bytes; nothing where the last one is cut short.
+/// Splits TLVs whose length field has `width` bytes into types and values. `None` if the last is truncated.
 fn items(mut bytes: &[u8], width: usize) -> Option<Vec<(u8, &[u8])>> {
     let mut all = Vec::new();
     while let Some((kind, rest)) = bytes.split_first() {

@@ -1,4 +1,4 @@
-//! The reasons for which a speaker ends a session (RFC 4271 §4.5).
+//! BGP NOTIFICATION error codes (RFC 4271 §4.5).
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ impl Notification {
     pub(crate) const HOLD_TIMER_EXPIRED: Self = Self(4, 0);
     /// RFC 9687.
     pub(crate) const SEND_HOLD_TIMER_EXPIRED: Self = Self(8, 0);
-    /// Cease: the agent ends (RFC 4486).
+    /// Cease: the agent is shutting down (RFC 4486).
     pub const SHUTDOWN: Self = Self(6, 2);
     /// Cease: the router is not in the configuration any more (RFC 4486).
     pub const DECONFIGURED: Self = Self(6, 3);

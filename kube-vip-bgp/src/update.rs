@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::message::{Family, HEADER, LONGEST, UNICAST, UPDATE, frame, two_octet_as};
+use crate::message::{Family, HEADER, MAX_LENGTH, UNICAST, UPDATE, frame, two_octet_as};
 use crate::{Attributes, Community};
 
 /// Attribute flags.
@@ -26,8 +26,8 @@ const LARGE_COMMUNITY: Kind = (OPTIONAL | TRANSITIVE, 32);
 const IGP: u8 = 0;
 const AS_SEQUENCE: u8 = 2;
 
-/// Routers' own default, which the Go program sends too.
-const USUAL_LOCAL_PREF: u32 = 100;
+/// The usual default of routers, which Go kube-vip sends too.
+const DEFAULT_LOCAL_PREF: u32 = 100;
 
 /// Bytes of an UPDATE besides routes and [`Path::attributes`]: two lengths, and `MP_REACH_NLRI` with two addresses.
 const OVERHEAD: usize = HEADER + 4 + 4 + 5 + 32;
@@ -35,7 +35,7 @@ const OVERHEAD: usize = HEADER + 4 + 4 + 5 + 32;
 /// This host's addresses that a router can send packets to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NextHops {
-    /// For IPv4 routes; without it they take the IPv6 one, where the router accepts that (RFC 8950).
+    /// If `None`, IPv4 routes use the IPv6 next hop, provided that the router supports it (RFC 8950).
     pub v4: Option<Ipv4Addr>,
     /// A global or unique local address.
     pub v6: Option<Ipv6Addr>,
@@ -47,13 +47,13 @@ pub struct NextHops {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NextHop {
     V4(Ipv4Addr),
-    /// With the link-local one (RFC 2545 §3).
+    /// The global and the optional link-local address (RFC 2545 §3).
     V6(Ipv6Addr, Option<Ipv6Addr>),
 }
 
 impl NextHops {
     pub(crate) fn of(&self, family: Family, extended: bool) -> Option<NextHop> {
-        // Without a global address the link-local one stands twice, as FRR sends it.
+        // Without a global address, send the link-local address twice, as FRR does.
         let v6 = self.v6.or(self.link_local).map(|first| NextHop::V6(first, self.link_local));
         match family {
             Family::V4 => self.v4.map(NextHop::V4).or(v6.filter(|_| extended)),
@@ -73,17 +73,17 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// Appends as few messages as hold these addresses, which are all of the path's family.
+    /// Appends as few UPDATEs as possible for `addresses`, which must be of the path's family.
     pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, addresses: &[IpAddr]) {
         let attributes = self.attributes(chosen);
-        for routes in prefixes(addresses, LONGEST - OVERHEAD - attributes.len()) {
+        for routes in prefixes(addresses, MAX_LENGTH - OVERHEAD - attributes.len()) {
             let NextHop::V6(first, second) = self.next_hop else {
                 update(out, &[], &attributes, &routes);
                 continue;
             };
             let hops: Vec<u8> = [first].iter().chain(&second).flat_map(Ipv6Addr::octets).collect();
             let head = [0, self.family as u8, UNICAST, hops.len() as u8];
-            // It comes first (RFC 7606 §5.1).
+            // `MP_REACH_NLRI` must be the first attribute (RFC 7606 §5.1).
             let mut all = Vec::new();
             attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &[0], &routes].concat());
             all.extend_from_slice(&attributes);
@@ -91,7 +91,7 @@ impl Path {
         }
     }
 
-    /// Origin IGP and no MED unless chosen, as the Go program has it: routers use paths together only if they are equal.
+    /// Defaults to origin IGP and no MED like Go kube-vip, because ECMP requires equal attributes.
     fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
         let sequence = |asn: &[u8]| [&[AS_SEQUENCE, 1], asn].concat();
@@ -110,7 +110,7 @@ impl Path {
             attribute(&mut out, MULTI_EXIT_DISC, &med.to_be_bytes());
         }
         if self.internal {
-            let preference = chosen.local_pref.unwrap_or(USUAL_LOCAL_PREF);
+            let preference = chosen.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
             attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
         }
         let (mut standard, mut large) = (Vec::new(), Vec::new());
@@ -133,12 +133,12 @@ impl Path {
     }
 }
 
-/// Appends the messages that take back these addresses of one family.
+/// Appends the UPDATEs that withdraw `addresses`.
 pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, addresses: &[IpAddr]) {
-    prefixes(addresses, LONGEST - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
+    prefixes(addresses, MAX_LENGTH - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
 }
 
-/// Appends the mark that all routes of a family have been sent: an empty withdrawal (RFC 4724 §2).
+/// Appends the End-of-RIB marker, an empty withdrawal (RFC 4724 §2).
 pub(crate) fn end_of_rib(out: &mut Vec<u8>, family: Family) {
     unreachable(out, family, &[]);
 }

@@ -12,7 +12,6 @@ const MAX_LIFETIME: Duration = Duration::from_hours(30 * 24);
 /// Times are on the caller's monotonic clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The leased address.
     pub address: IpAddr,
     /// `None` for an address that a server has yet to confirm.
     pub server: Option<Server>,
@@ -20,7 +19,7 @@ pub struct Lease {
     pub renew_at: Duration,
     /// T2.
     pub rebind_at: Duration,
-    /// From then on the address must not be used.
+    /// The address must not be used after this time.
     pub expires_at: Duration,
 }
 

@@ -54,7 +54,7 @@ pub struct Datagram {
     pub next_hop: [u8; 6],
     /// Unspecified while a DHCPv4 client has no address.
     pub source: SocketAddr,
-    /// One server, or all.
+    /// A server's address, or the broadcast or multicast address.
     pub destination: SocketAddr,
     /// The DHCP message.
     pub payload: Vec<u8>,

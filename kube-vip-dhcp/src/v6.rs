@@ -15,7 +15,7 @@ use crate::{Datagram, Error, Identity, Offer, Reply, Request, Server};
 const SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
 const SERVERS_MAC: [u8; 6] = [0x33, 0x33, 0, 1, 0, 2];
 
-/// §11.1.
+/// Maximum DUID length, including the type code (§11.1).
 const MAX_DUID: usize = 130;
 
 /// The link-local address that a client with this MAC address sends from (RFC 4291, appendix A).

@@ -1,4 +1,4 @@
-//! The annotation on this host's Node by which the agents on other nodes know how to speak to this one.
+//! Maintains the Node annotation that tells other agents how to reach this one.
 
 use std::time::Duration;
 
@@ -10,30 +10,28 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::nodes::Nodes;
 use crate::objects::Node;
 
-/// The key of agents that hold a virtual IP for the control plane.
+/// The annotation key for control-plane agents.
 pub const PEER: &str = "kube-vip.io/peer";
 
-/// The key of agents that serve Services: both may be on one node, in two processes.
+/// The annotation key for Service agents, which may share a node with a control-plane agent.
 pub const SERVICES_PEER: &str = "kube-vip.io/services-peer";
 
-/// All keys.
 pub(crate) const KEYS: [&str; 2] = [PEER, SERVICES_PEER];
 
-/// After the first try that has failed; it doubles with each, since a missing right stays missing.
-const RETRY: Duration = Duration::from_secs(5);
+/// First retry delay. It doubles each time, since missing RBAC permissions tend to stay missing.
+const MIN_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The longest time between two tries.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
-/// The watch shows within this time what was written.
-const SHOWN: Duration = Duration::from_secs(10);
+/// How long to wait for a write to appear in the Node watch.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The annotation on this host's Node. It is written once, and again when the API shows another.
+/// The annotation on this host's Node. It is rewritten whenever the Node shows a different value.
 #[derive(Debug)]
 pub struct Annotation {
     text: watch::Sender<String>,
@@ -42,24 +40,23 @@ pub struct Annotation {
 }
 
 impl Annotation {
-    /// Keeps `text` under `key` on the Node of this name, once `nodes` has it, and says in `trouble` why
-    /// it cannot.
+    /// Keeps the annotation `key` set to `text` once `nodes` contains `node`. Reports failures in `last_error`.
     pub fn start(
         server: Access,
         node: &str,
         (key, text): (&'static str, &str),
         nodes: watch::Receiver<Option<Nodes>>,
-        trouble: watch::Sender<Option<String>>,
+        last_error: watch::Sender<Option<String>>,
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let text = watch::Sender::new(text.to_owned());
         let writer = Writer {
-            server: Occasional::new(server),
+            server: LazyClient::new(server),
             node: node.to_owned(),
             key,
             text: text.subscribe(),
             nodes,
-            trouble,
+            last_error,
         };
         Self { text, end, task: tokio::spawn(writer.run(ended)) }
     }
@@ -69,23 +66,23 @@ impl Annotation {
         self.text.send_replace(text);
     }
 
-    /// Takes it away, and ends when that is done or after `patience`.
-    pub async fn stop(self, patience: Duration) {
+    /// Removes the annotation, waiting at most `time_limit`.
+    pub async fn stop(self, time_limit: Duration) {
         let Self { end, mut task, .. } = self;
         let _ = end.send(());
-        if timeout(patience, &mut task).await.is_err() {
+        if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
         }
     }
 }
 
 struct Writer {
-    server: Occasional,
+    server: LazyClient,
     node: String,
     key: &'static str,
     text: watch::Receiver<String>,
     nodes: watch::Receiver<Option<Nodes>>,
-    trouble: watch::Sender<Option<String>>,
+    last_error: watch::Sender<Option<String>>,
 }
 
 impl Writer {
@@ -99,9 +96,9 @@ impl Writer {
         }
     }
 
-    /// Writes it whenever it is missing.
+    /// Rewrites the annotation whenever it is missing or different.
     async fn keep(&mut self) {
-        let mut pause = RETRY;
+        let mut pause = MIN_BACKOFF;
         loop {
             if self.is_shown() != Some(false) {
                 tokio::select! {
@@ -117,21 +114,21 @@ impl Writer {
             if failed {
                 self.server.renew();
                 sleep(pause).await;
-                pause = (pause * 2).min(LONGEST);
+                pause = (pause * 2).min(MAX_BACKOFF);
                 continue;
             }
-            pause = RETRY;
+            pause = MIN_BACKOFF;
             let shown = async {
                 while self.is_shown() == Some(false)
                     && *self.text.borrow() == text
                     && self.nodes.changed().await.is_ok()
                 {}
             };
-            let _ = timeout(SHOWN, shown).await;
+            let _ = timeout(CONFIRM_TIMEOUT, shown).await;
         }
     }
 
-    /// Whether the Node has it; nothing where the API does not know the Node.
+    /// Whether the Node has the current annotation; `None` if the Node is unknown.
     fn is_shown(&mut self) -> Option<bool> {
         let nodes = self.nodes.borrow_and_update();
         let own = nodes.as_ref()?.get(&self.node)?;
@@ -144,13 +141,13 @@ impl Writer {
         api.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
     }
 
-    fn log(&self, trouble: Option<String>) {
-        let before = self.trouble.send_replace(trouble.clone());
-        match trouble {
-            Some(trouble) if before.as_ref() != Some(&trouble) => {
-                warn!("agents on other nodes do not know this one: {trouble}");
+    fn log(&self, error: Option<String>) {
+        let before = self.last_error.send_replace(error.clone());
+        match error {
+            Some(error) if before.as_ref() != Some(&error) => {
+                warn!(%error, "failed to annotate this Node; peers cannot discover this agent");
             }
-            None if before.is_some() => info!("agents on other nodes can know this one now"),
+            None if before.is_some() => info!("annotated this Node for peer discovery"),
             _ => {}
         }
     }

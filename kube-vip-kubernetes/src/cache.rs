@@ -1,4 +1,4 @@
-//! What is kept of the API's objects of one kind: as much of each as is needed, followed by a watch.
+//! Watches API objects of one kind, and caches only the fields that are needed.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,30 +14,30 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::client::{Access, TooLong};
+use crate::client::{Access, ResponseTooLarge};
 use crate::relist;
 
-/// So many objects of a list are in memory as the API server has them, with all that is not kept.
-const PAGE: u32 = 250;
+/// Objects per list page, which bounds the number of full objects in memory.
+const PAGE_SIZE: u32 = 250;
 
-/// The same where they are so large that an answer is too long.
-pub(crate) const SMALL_PAGE: u32 = 16;
+/// The page size used after a response has exceeded the size limit.
+pub(crate) const SMALL_PAGE_SIZE: u32 = 16;
 
-/// What is kept of an object.
-pub(crate) trait Kept: PartialEq + Sized + Send + Sync + 'static {
-    /// As the API has it.
+/// The cached form of an API object.
+pub(crate) trait Cached: PartialEq + Sized + Send + Sync + 'static {
+    /// The full API object.
     type Object: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static;
-    /// What tells it from others of its kind.
+    /// The cache key.
     type Name: Ord + Send + Sync + 'static;
 
     fn name(object: &Self::Object) -> Self::Name;
 
-    /// Nothing where it does not matter.
+    /// `None` if the object is irrelevant and should not be cached.
     fn read(object: &Self::Object) -> Option<Self>;
 }
 
-/// The same, where others keep some of it.
-impl<K: Kept> Kept for Arc<K> {
+/// Lets readers share cached objects.
+impl<K: Cached> Cached for Arc<K> {
     type Object = K::Object;
     type Name = K::Name;
 
@@ -50,31 +50,31 @@ impl<K: Kept> Kept for Arc<K> {
     }
 }
 
-/// Where what is kept is put.
-pub(crate) trait Shelf<K: Kept>: Default + Send + Sync + 'static {
-    /// Puts one of a list there, whose names are all different.
-    fn add(&mut self, name: K::Name, kept: K);
+/// A collection of cached objects.
+pub(crate) trait Cache<K: Cached>: Default + Send + Sync + 'static {
+    /// Adds an object from a list response, in which names are unique.
+    fn add(&mut self, name: K::Name, cached: K);
 
-    /// Takes up an object as it is now, or that it does not matter any more. Says whether anything has changed.
-    fn set(&mut self, name: K::Name, kept: Option<K>) -> bool;
+    /// Inserts `Some` or removes on `None`, and returns whether the cache changed.
+    fn set(&mut self, name: K::Name, cached: Option<K>) -> bool;
 
-    /// All of a list is there. A map that has grown in order is half empty.
+    /// Compacts the cache after a list, because sorted insertion leaves a B-tree half empty.
     fn pack(&mut self);
 
-    /// Takes the place of another one. Says whether there is anything else here than there.
-    fn succeed(&mut self, before: Self) -> bool;
+    /// Prepares this cache to replace `before` after a relist, and returns whether they differ.
+    fn supersede(&mut self, before: Self) -> bool;
 }
 
-impl<K: Kept> Shelf<K> for BTreeMap<K::Name, K> {
-    fn add(&mut self, name: K::Name, kept: K) {
-        self.insert(name, kept);
+impl<K: Cached> Cache<K> for BTreeMap<K::Name, K> {
+    fn add(&mut self, name: K::Name, cached: K) {
+        self.insert(name, cached);
     }
 
-    fn set(&mut self, name: K::Name, kept: Option<K>) -> bool {
-        match kept {
-            Some(kept) if self.get(&name) == Some(&kept) => false,
-            Some(kept) => {
-                self.insert(name, kept);
+    fn set(&mut self, name: K::Name, cached: Option<K>) -> bool {
+        match cached {
+            Some(cached) if self.get(&name) == Some(&cached) => false,
+            Some(cached) => {
+                self.insert(name, cached);
                 true
             }
             None => self.remove(&name).is_some(),
@@ -85,25 +85,25 @@ impl<K: Kept> Shelf<K> for BTreeMap<K::Name, K> {
         *self = std::mem::take(self).into_iter().collect();
     }
 
-    fn succeed(&mut self, before: Self) -> bool {
+    fn supersede(&mut self, before: Self) -> bool {
         *self != before
     }
 }
 
-/// The shelf for objects whose readers ask what has changed.
-impl<K: Kept<Name: Clone> + Clone + Eq> Shelf<K> for CowMap<K::Name, K> {
-    fn add(&mut self, name: K::Name, kept: K) {
-        self.insert(name, kept);
+/// For readers that process changes incrementally.
+impl<K: Cached<Name: Clone> + Clone + Eq> Cache<K> for CowMap<K::Name, K> {
+    fn add(&mut self, name: K::Name, cached: K) {
+        self.insert(name, cached);
     }
 
-    fn set(&mut self, name: K::Name, kept: Option<K>) -> bool {
-        Self::set(self, &name, kept)
+    fn set(&mut self, name: K::Name, cached: Option<K>) -> bool {
+        Self::set(self, &name, cached)
     }
 
     fn pack(&mut self) {}
 
-    /// What has not changed stays the object that readers have already.
-    fn succeed(&mut self, before: Self) -> bool {
+    /// Reuses unchanged objects, so that they stay shared with readers.
+    fn supersede(&mut self, before: Self) -> bool {
         let listed = std::mem::replace(self, before.clone());
         for Change { key, new, .. } in before.changes(&listed) {
             Self::set(self, key, new.cloned());
@@ -112,19 +112,19 @@ impl<K: Kept<Name: Clone> + Clone + Eq> Shelf<K> for CowMap<K::Name, K> {
     }
 }
 
-/// The shelf for a watch of one object.
-impl<K: Kept<Name = ()>> Shelf<K> for Option<K> {
-    fn add(&mut self, (): (), kept: K) {
-        *self = Some(kept);
+/// For a watch of a single object.
+impl<K: Cached<Name = ()>> Cache<K> for Option<K> {
+    fn add(&mut self, (): (), cached: K) {
+        *self = Some(cached);
     }
 
-    fn set(&mut self, (): (), kept: Option<K>) -> bool {
-        std::mem::replace(self, kept) != *self
+    fn set(&mut self, (): (), cached: Option<K>) -> bool {
+        std::mem::replace(self, cached) != *self
     }
 
     fn pack(&mut self) {}
 
-    fn succeed(&mut self, before: Self) -> bool {
+    fn supersede(&mut self, before: Self) -> bool {
         *self != before
     }
 }
@@ -134,9 +134,9 @@ pub(crate) fn named(name: &str) -> watcher::Config {
     watcher::Config::default().fields(&format!("metadata.name={name}"))
 }
 
-/// Follows objects until nobody listens any more. There is nothing until the API server has listed them once; while
-/// it is away the last that was heard stands. `what` names them in the log.
-pub(crate) fn follow<K: Kept, S: Shelf<K>>(
+/// Watches objects until all receivers are dropped. The value is `None` before the first list, and is retained during
+/// API outages. `what` names the resource in the log.
+pub(crate) fn follow<K: Cached, S: Cache<K>>(
     server: Access,
     what: &'static str,
     api: impl Fn(Client) -> Api<K::Object> + Send + Sync + 'static,
@@ -146,18 +146,18 @@ pub(crate) fn follow<K: Kept, S: Shelf<K>>(
 }
 
 /// Like [`follow`], for a caller that filters the [`events`].
-pub(crate) fn keep<K: Kept, S: Shelf<K>>(
+pub(crate) fn keep<K: Cached, S: Cache<K>>(
     what: &'static str,
     events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
 ) -> watch::Receiver<Option<S>> {
-    let (mut keeper, receiver) = Keeper::<S>::new(what);
+    let (mut reflector, receiver) = Reflector::<S>::new(what);
     tokio::spawn(async move {
         let mut events = pin!(events);
         loop {
             tokio::select! {
-                () = keeper.known.closed() => return,
+                () = reflector.known.closed() => return,
                 event = events.next() => match event {
-                    Some(event) => keeper.hear::<K>(event),
+                    Some(event) => reflector.handle::<K>(event),
                     None => return,
                 }
             }
@@ -166,7 +166,7 @@ pub(crate) fn keep<K: Kept, S: Shelf<K>>(
     receiver
 }
 
-/// What happens to objects, for ever.
+/// An endless stream of watch events.
 pub(crate) fn events<O>(
     server: Access,
     api: impl Fn(Client) -> Api<O> + Send + Sync + 'static,
@@ -175,68 +175,67 @@ pub(crate) fn events<O>(
 where
     O: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
-    let page = Arc::new(AtomicU32::new(PAGE));
+    let page = Arc::new(AtomicU32::new(PAGE_SIZE));
     let next = Arc::clone(&page);
     let events = relist::watch(server, move |client| {
         watcher(api(client), config.clone().page_size(next.load(Ordering::Relaxed)))
     });
-    let too_long = TooLong.to_string();
+    let too_long = ResponseTooLarge.to_string();
     events.inspect(move |event| {
         if event.as_ref().is_err_and(|error| *error == too_long) {
-            page.store(SMALL_PAGE, Ordering::Relaxed);
+            page.store(SMALL_PAGE_SIZE, Ordering::Relaxed);
         }
     })
 }
 
-/// Keeps what is heard of objects.
-pub(crate) struct Keeper<S> {
+/// Applies watch events to a cache.
+pub(crate) struct Reflector<S> {
     pub(crate) known: watch::Sender<Option<S>>,
     what: &'static str,
-    /// A list that is not whole yet.
+    /// The list in progress.
     listed: Option<S>,
-    /// What is wrong, as the log has it already.
-    trouble: Option<String>,
+    /// The last logged error.
+    last_error: Option<String>,
 }
 
-impl<S> Keeper<S> {
+impl<S> Reflector<S> {
     pub(crate) fn new(what: &'static str) -> (Self, watch::Receiver<Option<S>>) {
         let (known, receiver) = watch::channel(None);
-        (Self { known, what, listed: None, trouble: None }, receiver)
+        (Self { known, what, listed: None, last_error: None }, receiver)
     }
 
-    /// Whether a list has begun that is to replace everything.
+    /// Whether a list that will replace the cache is in progress.
     pub(crate) fn is_listing(&self) -> bool {
         self.listed.is_some()
     }
 
-    pub(crate) fn hear<K: Kept>(&mut self, event: Result<Event<K::Object>, String>)
+    pub(crate) fn handle<K: Cached>(&mut self, event: Result<Event<K::Object>, String>)
     where
-        S: Shelf<K>,
+        S: Cache<K>,
     {
         let what = self.what;
         match event {
             Err(error) => {
-                if self.trouble.as_ref() != Some(&error) {
-                    warn!("the list of {what} may be old, the API server: {error}");
-                    self.trouble = Some(error);
+                if self.last_error.as_ref() != Some(&error) {
+                    warn!(%error, "failed to watch {what}; the cache may be stale");
+                    self.last_error = Some(error);
                 }
             }
             Ok(event) => {
-                // Each list begins with this, before it is asked for.
+                // `Init` precedes the list request, so it does not indicate recovery.
                 let begins = matches!(event, Event::Init);
-                if !begins && self.trouble.take().is_some() {
-                    info!("the list of {what} is followed again");
+                if !begins && self.last_error.take().is_some() {
+                    info!("resumed watching {what}");
                 }
                 let listed = &mut self.listed;
-                self.known.send_if_modified(|known| take_in::<K, S>(known, listed, event));
+                self.known.send_if_modified(|known| apply::<K, S>(known, listed, event));
             }
         }
     }
 }
 
-/// Applies an event, and says whether anything has changed. A list that has begun replaces everything
-/// when it is whole.
-fn take_in<K: Kept, S: Shelf<K>>(
+/// Applies an event, and returns whether the cache changed. A list replaces the cache only once complete.
+fn apply<K: Cached, S: Cache<K>>(
     known: &mut Option<S>,
     listed: &mut Option<S>,
     event: Event<K::Object>,
@@ -247,15 +246,15 @@ fn take_in<K: Kept, S: Shelf<K>>(
             false
         }
         Event::InitApply(object) => {
-            if let Some(kept) = K::read(&object) {
-                listed.get_or_insert_default().add(K::name(&object), kept);
+            if let Some(cached) = K::read(&object) {
+                listed.get_or_insert_default().add(K::name(&object), cached);
             }
             false
         }
         Event::InitDone => {
             let mut whole = listed.take().unwrap_or_default();
             whole.pack();
-            let changed = known.take().is_none_or(|before| whole.succeed(before));
+            let changed = known.take().is_none_or(|before| whole.supersede(before));
             *known = Some(whole);
             changed
         }
@@ -278,7 +277,7 @@ mod tests {
 
     type Texts = BTreeMap<String, Text>;
 
-    impl Kept for Text {
+    impl Cached for Text {
         type Object = ConfigMap;
         type Name = String;
 
@@ -302,7 +301,7 @@ mod tests {
     fn a_list_replaces_what_is_known_only_once_it_is_whole() {
         let (mut known, mut listed): (Option<Texts>, _) = (None, None);
         let mut take = |event| {
-            let changed = take_in::<Text, _>(&mut known, &mut listed, event);
+            let changed = apply::<Text, _>(&mut known, &mut listed, event);
             let shown = known.iter().flatten().map(|(name, text)| format!("{name}{}", text.0));
             (shown.collect::<Vec<_>>().join(" "), changed)
         };
@@ -316,7 +315,7 @@ mod tests {
         assert_eq!(take(Event::Apply(of("c", "1"))), changed("a1 b1 c1"));
         assert_eq!(take(Event::Apply(of("c", "1"))), unchanged("a1 b1 c1"));
         assert_eq!(take(Event::Delete(of("a", "1"))), changed("b1 c1"));
-        assert_eq!(take(Event::Apply(object("b", None))), changed("c1"), "it matters no more");
+        assert_eq!(take(Event::Apply(object("b", None))), changed("c1"), "no longer relevant");
         assert_eq!(take(Event::Delete(of("b", "1"))), unchanged("c1"));
         take(Event::Init);
         assert_eq!(take(Event::InitApply(of("d", "1"))), unchanged("c1"));
@@ -329,8 +328,8 @@ mod tests {
     #[test]
     fn an_empty_list_is_something_to_know() {
         let (mut known, mut listed): (Option<Texts>, _) = (None, None);
-        take_in::<Text, _>(&mut known, &mut listed, Event::Init);
-        assert!(take_in::<Text, _>(&mut known, &mut listed, Event::InitDone));
+        apply::<Text, _>(&mut known, &mut listed, Event::Init);
+        assert!(apply::<Text, _>(&mut known, &mut listed, Event::InitDone));
         assert_eq!(known, Some(BTreeMap::new()));
     }
 }

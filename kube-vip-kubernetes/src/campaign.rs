@@ -1,5 +1,4 @@
-//! The task of a candidate, by Lease or in etcd: it passes events to the pure state machine and carries
-//! out the actions.
+//! The election task for Leases and etcd: feeds events to the pure state machine and executes its actions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,24 +8,23 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::error;
 
-use crate::elector::{Fence, Office, Wish};
+use crate::elector::{Fence, ElectionState, Control};
 use crate::lease::{Standing, Term};
 
-/// Between two attempts to silence this host.
-const WITHDRAW_AGAIN: Duration = Duration::from_millis(100);
+const WITHDRAW_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to be done, in this order.
+/// An output of the state machine. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<Request> {
-    /// The kernel may answer that long.
+    /// Lets the kernel answer for the VIP until the term ends.
     Offer(Term),
-    /// The kernel must not answer any more. Nothing that follows may be done before it knows.
+    /// Stops the kernel from answering for the VIP. Must complete before any later action.
     Withdraw,
-    /// Asks the server; the answer comes back as an event.
+    /// Sends a request; the response returns as an event.
     Ask(Request),
 }
 
-/// A request under way.
+/// A request in flight.
 pub(crate) type Pending<Response> = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// A candidate's state machine with its server. Times count from the host's boot.
@@ -35,7 +33,7 @@ pub(crate) trait Protocol: Send {
     type Request;
     type Response;
 
-    /// Time has passed.
+    /// The timer event.
     const WAKE: Self::Event;
 
     fn step(&mut self, now: Duration, event: Self::Event) -> Vec<Action<Self::Request>>;
@@ -43,21 +41,21 @@ pub(crate) trait Protocol: Send {
     /// When the next step is due without an event.
     fn wake(&self) -> Duration;
 
-    /// Whether the candidate has given everything back.
+    /// Whether the candidate has finished releasing its lease.
     fn is_out(&self) -> bool;
 
     fn standing(&self, now: Duration) -> Standing;
 
-    /// Starts a request; nothing where there is no server.
-    fn ask(&self, request: Self::Request) -> Option<Pending<Self::Response>>;
+    /// Starts a request; `None` if no server is configured.
+    fn send(&self, request: Self::Request) -> Option<Pending<Self::Response>>;
 
-    fn answered(
+    fn on_response(
         &mut self,
         now: Duration,
         response: Self::Response,
     ) -> impl Future<Output = Self::Event> + Send;
 
-    fn wished(&mut self, wish: Wish) -> Vec<Self::Event>;
+    fn on_control(&mut self, control: Control) -> Vec<Self::Event>;
 
     /// The next event of a watch, where there is one. Must be cancel safe.
     fn watched(&mut self) -> impl Future<Output = Self::Event> + Send {
@@ -65,25 +63,25 @@ pub(crate) trait Protocol: Send {
     }
 }
 
-/// A candidate at work.
+/// A running election candidate.
 pub(crate) struct Campaign<P: Protocol> {
     protocol: P,
     /// The election's name in the log.
     lease: String,
     fence: Arc<dyn Fence>,
-    office: Office,
+    state: ElectionState,
     pending: Option<Pending<P::Response>>,
     /// The end of the last term.
     until: Duration,
 }
 
 impl<P: Protocol> Campaign<P> {
-    pub(crate) fn new(protocol: P, lease: String, fence: Arc<dyn Fence>, office: Office) -> Self {
-        Self { protocol, lease, fence, office, pending: None, until: Duration::ZERO }
+    pub(crate) fn new(protocol: P, lease: String, fence: Arc<dyn Fence>, state: ElectionState) -> Self {
+        Self { protocol, lease, fence, state, pending: None, until: Duration::ZERO }
     }
 
-    /// Runs until the elector is dropped or stopped; after a stop for `grace` at most.
-    pub(crate) async fn run(&mut self, mut wishes: watch::Receiver<Wish>, grace: Duration) {
+    /// Runs until the elector is dropped, or for at most `grace` after it is stopped.
+    pub(crate) async fn run(&mut self, mut controls: watch::Receiver<Control>, grace: Duration) {
         let mut leave_by = None;
         self.step(P::WAKE).await;
         loop {
@@ -95,19 +93,19 @@ impl<P: Protocol> Campaign<P> {
             let events = tokio::select! {
                 response = response(&mut self.pending) => {
                     self.pending = None;
-                    let event = self.protocol.answered(self.fence.now(), response).await;
+                    let event = self.protocol.on_response(self.fence.now(), response).await;
                     vec![event]
                 }
                 event = self.protocol.watched() => vec![event],
-                changed = wishes.changed() => {
+                changed = controls.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    let wish = *wishes.borrow_and_update();
-                    if wish.ends && leave_by.is_none() {
+                    let control = *controls.borrow_and_update();
+                    if control.ends && leave_by.is_none() {
                         leave_by = Some(self.fence.now() + grace);
                     }
-                    self.protocol.wished(wish)
+                    self.protocol.on_control(control)
                 }
                 () = sleep(wake.saturating_sub(now)) => vec![P::WAKE],
             };
@@ -123,18 +121,18 @@ impl<P: Protocol> Campaign<P> {
                 Action::Offer(term) => {
                     self.until = term.until;
                     if let Err(error) = self.fence.offer(term) {
-                        error!(lease = %self.lease, "not extended: {error}");
+                        error!(lease = %self.lease, %error, "failed to extend the fence deadline");
                     }
                 }
                 Action::Withdraw => withdraw(&*self.fence, self.until).await,
-                Action::Ask(request) => self.pending = self.protocol.ask(request),
+                Action::Ask(request) => self.pending = self.protocol.send(request),
             }
         }
-        self.office.tell(self.protocol.standing(self.fence.now()), &self.lease);
+        self.state.publish(self.protocol.standing(self.fence.now()), &self.lease);
     }
 }
 
-/// Waits for the request under way, where there is one.
+/// Waits for the request in flight, or forever if there is none.
 async fn response<Response>(pending: &mut Option<Pending<Response>>) -> Response {
     match pending {
         Some(pending) => pending.await,
@@ -142,14 +140,13 @@ async fn response<Response>(pending: &mut Option<Pending<Response>>) -> Response
     }
 }
 
-/// Has the kernel silence this host. Returns only when that is so: by the kernel's word, or because the
-/// last term has ended.
+/// Stops the kernel from answering for the VIP. Retries until that succeeds or the last term expires.
 async fn withdraw(fence: &dyn Fence, until: Duration) {
     while let Err(error) = fence.withdraw() {
-        error!("not ended, trying again: {error}");
+        error!(%error, "failed to clear the fence deadline; retrying");
         if until <= fence.now() {
             return;
         }
-        sleep(WITHDRAW_AGAIN).await;
+        sleep(WITHDRAW_RETRY_INTERVAL).await;
     }
 }

@@ -1,5 +1,4 @@
-//! What elections by a Lease and in etcd have in common: a host that stands, and the fence that ends what
-//! it holds.
+//! The interface shared by Lease and etcd elections: the elector handle and the fence.
 
 use std::fmt;
 use std::io;
@@ -11,146 +10,148 @@ use tracing::{error, info};
 
 use crate::lease::{Standing, Term};
 
-/// What keeps a host from answering past its time.
+/// Stops a host from answering for a VIP after its term has expired.
 pub trait Fence: Send + Sync + 'static {
     /// Time since the host's boot, by the clock that a term's end is compared with.
     fn now(&self) -> Duration;
 
-    /// This host may answer until the term ends.
+    /// Lets this host answer for the VIP until the term ends.
     ///
     /// # Errors
     ///
-    /// The kernel does not know of it: the host answers for shorter than it might.
+    /// The kernel was not updated, so the earlier deadline still applies.
     fn offer(&self, term: Term) -> io::Result<()>;
 
-    /// This host must not answer any more.
+    /// Stops this host from answering for the VIP.
     ///
     /// # Errors
     ///
-    /// The kernel does not know of it: the last term holds to its end.
+    /// The kernel was not updated, so the last term runs until it expires.
     fn withdraw(&self) -> io::Result<()>;
 }
 
-/// This host as a candidate. Losing ends nothing: the host stands again. One that is dropped is like a
-/// process that was killed: its last term holds to its end.
+/// A handle to this host's election task, which campaigns again after losing. Dropping it does not release the lease:
+/// the last term runs until it expires, as after a crash.
 #[derive(Debug)]
 pub struct Elector {
-    wish: watch::Sender<Wish>,
+    control: watch::Sender<Control>,
     standing: watch::Receiver<Standing>,
     task: JoinHandle<()>,
 }
 
-/// What a host does about a lease that several can have.
+/// How a host competes for a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
-    /// It takes it as soon as it is free.
+    /// Acquires the lease as soon as it is free.
     #[default]
     Takes,
-    /// It lets others come first.
+    /// Gives other hosts a head start.
     Waits,
-    /// It gives it back, and leaves it to others.
+    /// Releases the lease and does not compete.
     Leaves,
 }
 
-/// What a candidate is asked to do.
+/// The inputs that an [`Elector`] sends to its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct Control {
     fit: bool,
     barred: bool,
     part: Part,
-    /// Others serve better.
+    /// Other hosts are better suited to own the lease.
     reserve: bool,
-    /// It is to end.
+    /// Shutdown was requested.
     pub(crate) ends: bool,
 }
 
-impl Wish {
+impl Control {
     const FIRST: Self =
         Self { fit: true, barred: false, part: Part::Takes, reserve: false, ends: false };
 
-    /// Whether it may own.
-    pub(crate) fn stands(self) -> bool {
+    /// Whether this host may hold the lease.
+    pub(crate) fn is_eligible(self) -> bool {
         self.fit && !self.barred && !self.ends && self.part != Part::Leaves
     }
 
-    /// Whether others are to come first.
+    /// Whether other hosts get a head start.
     pub(crate) fn waits(self) -> bool {
         self.part == Part::Waits || self.reserve
     }
 }
 
 impl Elector {
-    /// Stands from now on: the task hears wishes, and ends when nobody has any more.
-    pub(crate) fn start<T>(task: impl FnOnce(watch::Receiver<Wish>, Office) -> T) -> Self
+    /// Spawns the election task, which must exit when its control channel closes.
+    pub(crate) fn start<T>(task: impl FnOnce(watch::Receiver<Control>, ElectionState) -> T) -> Self
     where
         T: Future<Output = ()> + Send + 'static,
     {
-        let wish = watch::Sender::new(Wish::FIRST);
+        let control = watch::Sender::new(Control::FIRST);
         let standing = watch::Sender::new(Standing::Follower { holder: None });
         let watched = standing.subscribe();
-        let task = tokio::spawn(task(wish.subscribe(), Office { standing }));
-        Self { wish, standing: watched, task }
+        let task = tokio::spawn(task(control.subscribe(), ElectionState { standing }));
+        Self { control, standing: watched, task }
     }
 
-    /// Where this host stands, now and whenever that changes.
+    /// Subscribes to this host's election state.
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.standing.clone()
     }
 
-    /// Whether this host can own. One that cannot gives back what it owns and stands aside.
+    /// An ineligible host releases the lease and stops competing.
     pub fn set_eligible(&self, fit: bool) {
-        self.change(|wish| wish.fit = fit);
+        self.change(|control| control.fit = fit);
     }
 
-    /// Which part it has among those that can own. One that leaves gives back what it owns.
+    /// Sets how this host competes. [`Part::Leaves`] releases the lease.
     pub fn set_part(&self, part: Part) {
-        self.change(|wish| wish.part = part);
+        self.change(|control| control.part = part);
     }
 
-    /// Whether this host serves less than others, which then come first.
+    /// A reserve host gives better-suited hosts a head start.
     pub fn set_reserve(&self, reserve: bool) {
-        self.change(|wish| wish.reserve = reserve);
+        self.change(|control| control.reserve = reserve);
     }
 
-    /// Whether nobody who counts as this host does may own now; then it gives back what it owns.
+    /// Bars this host because its `svc_leases` conflicts with another's. A barred host releases the lease.
     pub fn set_barred(&self, barred: bool) {
-        self.change(|wish| wish.barred = barred);
+        self.change(|control| control.barred = barred);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Wish)) {
-        self.wish.send_if_modified(|wish| {
-            let before = *wish;
-            change(wish);
-            *wish != before
+    fn change(&self, change: impl FnOnce(&mut Control)) {
+        self.control.send_if_modified(|control| {
+            let before = *control;
+            change(control);
+            *control != before
         });
     }
 
-    /// Gives back what it owns, if it reaches anybody, and ends.
+    /// Releases the lease if the server is reachable, and stops the task.
     pub async fn stop(self) {
-        self.change(|wish| wish.ends = true);
+        self.change(|control| control.ends = true);
         // The task ends by itself within the renew deadline.
         if let Err(error) = self.task.await {
-            error!("the election has failed: {error}");
+            error!(%error, "election task failed");
         }
     }
 }
 
-/// What is known of where this host stands.
+/// Publishes this host's election state.
 #[derive(Debug)]
-pub(crate) struct Office {
+pub(crate) struct ElectionState {
     standing: watch::Sender<Standing>,
 }
 
-impl Office {
-    /// Tells of it, if it has changed; `lease` is what is stood for.
-    pub(crate) fn tell(&self, standing: Standing, lease: &dyn fmt::Display) {
+impl ElectionState {
+    /// Publishes and logs the state if it has changed.
+    pub(crate) fn publish(&self, standing: Standing, lease: &dyn fmt::Display) {
         self.standing.send_if_modified(|old| {
             if *old == standing {
                 return false;
             }
             match &standing {
                 Standing::Owner { epoch } => info!(%lease, epoch, "owned by this host"),
-                Standing::Follower { holder } => info!(%lease, ?holder, "not owned by this host"),
+                Standing::Follower { holder } => {
+                    info!(%lease, holder = holder.as_deref(), "not owned by this host");
+                }
             }
             *old = standing;
             true

@@ -1,4 +1,4 @@
-//! Errors of the API server, as somebody reads them who is to do something about it.
+//! Formats API errors for operators, with remedies.
 
 use std::error::Error as _;
 
@@ -6,10 +6,10 @@ use kube::Error;
 use kube::core::Status;
 use kube::runtime::watcher;
 
-use crate::client::NoWayYet;
+use crate::client::NotConfigured;
 
-/// kubeadm's administrator, as the API server writes him.
-const KUBEADMS: &str = r#"User "kubernetes-admin""#;
+/// kubeadm's admin user, as it appears in API error messages.
+const KUBEADM_ADMIN: &str = r#"User "kubernetes-admin""#;
 
 /// The last error of a repeated operation, so that the log has each error and each recovery once.
 #[derive(Debug, Default)]
@@ -35,11 +35,11 @@ impl LastError {
     }
 }
 
-/// What a request has come to. A refusal names verb and resource, as the API server has it.
+/// Describes a failed request. An RBAC denial keeps the server's message, which names verb and resource.
 pub(crate) fn of_request(error: &Error) -> String {
     match error {
         Error::Api(status) => of_status(status),
-        // What is wrong stands at the end of the chain: `connection refused`.
+        // The root cause, such as `connection refused`, is last in the chain.
         other => {
             let mut cause = other.source();
             while let Some(deeper) = cause.and_then(std::error::Error::source) {
@@ -50,7 +50,7 @@ pub(crate) fn of_request(error: &Error) -> String {
     }
 }
 
-/// Why a watch does not go on.
+/// Describes a failed watch.
 pub(crate) fn of_watch(error: &watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(error)
@@ -61,33 +61,32 @@ pub(crate) fn of_watch(error: &watcher::Error) -> String {
     }
 }
 
-/// Whether another way may do better: the API server does not know this host by its credentials, or there
-/// were none yet.
-pub(crate) fn is_stranger(error: &Error) -> bool {
+/// Whether the credentials are rejected or missing, so that reloading them may help.
+pub(crate) fn is_unauthenticated(error: &Error) -> bool {
     match error {
         Error::Api(status) => status.code == 401,
-        Error::Service(error) => error.is::<NoWayYet>(),
+        Error::Service(error) => error.is::<NotConfigured>(),
         _ => false,
     }
 }
 
-/// Whether this host has no right to what it has asked for.
 pub(crate) fn is_forbidden(error: &Error) -> bool {
     matches!(error, Error::Api(status) if status.code == 403)
 }
 
 fn of_status(Status { code, message, reason, .. }: &Status) -> String {
-    let said = if message.is_empty() { reason } else { message };
+    let detail = if message.is_empty() { reason } else { message };
     match code {
-        403 if said.contains(KUBEADMS) => format!(
-            "{said}; kubeadm gives him his rights, in many versions by way of the virtual IP: then this \
-             host needs /etc/kubernetes/super-admin.conf beside admin.conf, as in the manifest that \
-             `kube-vip kubeadm init` prints"
+        403 if detail.contains(KUBEADM_ADMIN) => format!(
+            "{detail}; kubeadm grants this user's RBAC permissions, in many versions through \
+             the VIP, so this host needs /etc/kubernetes/super-admin.conf next to admin.conf, \
+             as in the manifest from `kube-vip kubeadm init`"
         ),
         403 => format!(
-            "{said}; `kube-vip manifest rbac` prints the rights that are needed, some by its --features"
+            "{detail}; `kube-vip manifest rbac` prints the required RBAC rules (some need \
+             --features)"
         ),
-        _ => format!("{said} ({code})"),
+        _ => format!("{detail} ({code})"),
     }
 }
 
@@ -110,18 +109,18 @@ mod tests {
 
     #[test]
     fn a_refusal_names_verb_and_resource_and_the_way_out() {
-        let said = r#"leases "a" is forbidden: User "b" cannot update resource "leases""#;
-        let error = watcher::Error::WatchStartFailed(Error::Api(status(403, said)));
+        let detail = r#"leases "a" is forbidden: User "b" cannot update resource "leases""#;
+        let error = watcher::Error::WatchStartFailed(Error::Api(status(403, detail)));
         let text = of_watch(&error);
-        assert!(text.starts_with(said) && text.contains("kube-vip manifest rbac"), "{text}");
+        assert!(text.starts_with(detail) && text.contains("kube-vip manifest rbac"), "{text}");
         assert_eq!(of_request(&Error::Api(status(500, ""))), "Reason (500)");
     }
 
     #[test]
     fn kubeadms_administrator_is_told_of_the_one_who_has_rights() {
-        let said =
+        let detail =
             r#"leases "a" is forbidden: User "kubernetes-admin" cannot get resource "leases""#;
-        let text = of_request(&Error::Api(status(403, said)));
+        let text = of_request(&Error::Api(status(403, detail)));
         assert!(text.contains("super-admin.conf") && !text.contains("manifest rbac"), "{text}");
     }
 

@@ -1,4 +1,4 @@
-//! What the API says, for fuzzers and for tests with random input.
+//! Entry points for fuzzing the parsers of API objects.
 
 pub use crate::ownership::registry::registry;
 pub use crate::pools::fuzzing::pool;

@@ -11,17 +11,16 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error::LastError;
 use crate::objects::Node;
 
-/// Its key.
+/// The label key.
 pub const HAS_IP: &str = "kube-vip.io/has-ip";
 
-/// After a try that has failed.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The label on this host's Node, kept as it should be.
+/// A handle to the task that maintains the label on this host's Node.
 #[derive(Debug)]
 pub struct Label {
     wanted: watch::Sender<Option<IpAddr>>,
@@ -29,50 +28,50 @@ pub struct Label {
 }
 
 impl Label {
-    /// For the Node of this name. What an agent before this one has left there goes at once.
+    /// Starts the task, which first removes any label left by a previous agent.
     pub fn start(server: Access, node: &str) -> Self {
-        let (wanted, asked) = watch::channel(None);
-        let server = Occasional::new(server);
+        let (wanted, updates) = watch::channel(None);
+        let server = LazyClient::new(server);
         let writer = Writer { server, node: node.to_owned(), last_error: LastError::default() };
-        Self { wanted, task: tokio::spawn(writer.run(asked)) }
+        Self { wanted, task: tokio::spawn(writer.run(updates)) }
     }
 
-    /// This host owns that address, or none.
+    /// Sets the label to the VIP that this host owns; `None` removes it.
     pub fn set(&self, address: Option<IpAddr>) {
         self.wanted.send_if_modified(|old| std::mem::replace(old, address) != address);
     }
 
-    /// Takes the label away, and ends when that is done or after `patience`.
-    pub async fn stop(self, patience: Duration) {
+    /// Removes the label, waiting at most `time_limit`.
+    pub async fn stop(self, time_limit: Duration) {
         self.set(None);
         let Self { wanted, mut task } = self;
         drop(wanted);
-        if timeout(patience, &mut task).await.is_err() {
+        if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
         }
     }
 }
 
 struct Writer {
-    server: Occasional,
+    server: LazyClient,
     node: String,
     last_error: LastError,
 }
 
 impl Writer {
-    async fn run(mut self, mut asked: watch::Receiver<Option<IpAddr>>) {
+    async fn run(mut self, mut updates: watch::Receiver<Option<IpAddr>>) {
         loop {
-            let address = *asked.borrow_and_update();
-            let result = self.write(address, &asked).await;
+            let address = *updates.borrow_and_update();
+            let result = self.write(address, &updates).await;
             let failed = result.is_err();
             self.log(result.err());
             if failed {
                 self.server.renew();
                 tokio::select! {
-                    () = sleep(RETRY) => {}
-                    Ok(()) = asked.changed() => {}
+                    () = sleep(RETRY_INTERVAL) => {}
+                    Ok(()) = updates.changed() => {}
                 }
-            } else if asked.changed().await.is_err() {
+            } else if updates.changed().await.is_err() {
                 return;
             }
         }
@@ -81,19 +80,19 @@ impl Writer {
     async fn write(
         &mut self,
         address: Option<IpAddr>,
-        asked: &watch::Receiver<Option<IpAddr>>,
+        updates: &watch::Receiver<Option<IpAddr>>,
     ) -> kube::Result<()> {
         let api: Api<Node> = Api::all(self.server.client().await?);
         let value = address.map(value);
         let patch = json!({ "metadata": { "labels": { HAS_IP: value } } });
         api.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)).await?;
         let Some(value) = value else { return Ok(()) };
-        // A host that was lost could not take its label away.
+        // Remove the label from failed hosts, which could not remove it themselves.
         let with = ListParams::default().labels(&format!("{HAS_IP}={value}"));
         for other in api.list(&with).await? {
             let name = other.name_any();
-            // By then another host may own the address, and its label is right.
-            if name == self.node || asked.has_changed().unwrap_or(true) {
+            // If ownership has changed meanwhile, the other Node's label may be correct.
+            if name == self.node || updates.has_changed().unwrap_or(true) {
                 continue;
             }
             // Refused if the Node has changed since it was listed.
@@ -101,7 +100,7 @@ impl Writer {
             let labels = json!({ HAS_IP: null });
             let patch = json!({ "metadata": { "labels": labels, "resourceVersion": version } });
             match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                Ok(_) => info!("the label {HAS_IP} was left on node {name}, and is gone"),
+                Ok(_) => info!(node = %name, "removed stale label {HAS_IP}"),
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => {}
                 Err(error) => return Err(error),
             }
@@ -110,23 +109,23 @@ impl Writer {
     }
 
     fn log(&mut self, error: Option<kube::Error>) {
-        let trouble = error.map(|error| match error {
+        let error = error.map(|error| match error {
             kube::Error::Api(status) if status.code == 403 => format!(
-                "this needs the verbs list and patch for nodes, which `kube-vip manifest rbac` \
+                "missing RBAC verbs list and patch for nodes, which `kube-vip manifest rbac` \
                  grants ({})",
                 status.message
             ),
             error => error.to_string(),
         });
         self.last_error.note(
-            trouble,
-            |trouble| warn!("the label {HAS_IP} may be wrong: {trouble}"),
-            || info!("the label {HAS_IP} is right again"),
+            error,
+            |error| warn!(%error, "failed to update the Node label {HAS_IP}"),
+            || info!("updated the Node label {HAS_IP}"),
         );
     }
 }
 
-/// Labels have no colons: an IPv6 address is written as its 32 digits, as the Go program does.
+/// Label values cannot contain colons, so IPv6 is written as 32 hex digits, as in Go kube-vip.
 pub(crate) fn value(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => v4.to_string(),

@@ -1,6 +1,6 @@
-//! What the agent has to do with Kubernetes.
+//! The agent's Kubernetes integration: API client, watches, leader election, address pools and status updates.
 //!
-//! A crate of its own, so that a change of the agent does not compile the API's types again.
+//! It is a separate crate so that changes to the agent do not recompile the API types.
 
 #![forbid(unsafe_code)]
 

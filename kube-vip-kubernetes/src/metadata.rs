@@ -1,8 +1,7 @@
-//! The metadata of objects, read so that no object can end a list.
+//! Lenient deserialization of object metadata, so that one object cannot fail a whole list.
 //!
-//! Whoever may write an object writes most of this too, `managedFields` among it: structures as deep as they like, and
-//! dates that Go prints and nobody reads, like the year 10000. So those are passed over, and every field has the type
-//! that the API server's own has, or is text.
+//! Tenants control most metadata. `managedFields` can hold arbitrarily deep structures and unparsable dates, such as
+//! the year 10000, so it is skipped. Every other field has the API server's own type, or is read as a string.
 
 use std::collections::BTreeMap;
 
@@ -28,10 +27,10 @@ struct Metadata {
     owner_references: Option<Vec<OwnerReference>>,
 }
 
-/// For `deserialize_with`.
+/// Deserializes `ObjectMeta` leniently, for `deserialize_with`.
 pub(crate) fn read<'de, D: Deserializer<'de>>(object: D) -> Result<ObjectMeta, D::Error> {
     let it: Metadata = or_default(object)?;
-    // The API server's own clock says these two. One that cannot be read is later than any other.
+    // The API server sets both timestamps. An unparsable one sorts last.
     let time = |text: String| Time(text.parse().unwrap_or(Timestamp::MAX));
     Ok(ObjectMeta {
         name: it.name,
@@ -47,13 +46,13 @@ pub(crate) fn read<'de, D: Deserializer<'de>>(object: D) -> Result<ObjectMeta, D
         annotations: it.annotations,
         finalizers: it.finalizers,
         owner_references: it.owner_references,
-        // Who leaves them out of a write leaves them as they are.
+        // Omitting `managedFields` from an update leaves them unchanged.
         managed_fields: None,
         ..ObjectMeta::default()
     })
 }
 
-/// For `deserialize_with`: Go writes what is empty as `null`, unless its type says otherwise.
+/// Deserializes `null`, which Go writes for empty values, as the default.
 pub(crate) fn or_default<'de, D, T>(value: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -80,7 +79,7 @@ mod tests {
             "managedFields": [{ "time": "10000-01-01T11:59:59Z", "fieldsV1": deep }, 5],
         })
         .to_string();
-        // Deeper than what reads whole values would follow.
+        // Exceeds serde_json's recursion limit.
         let text = text.replace("{}", &format!("{}{}", "[".repeat(500), "]".repeat(500)));
         let read = read(&mut serde_json::Deserializer::from_str(&text)).unwrap();
         assert_eq!((read.name.as_deref(), read.managed_fields), (Some("web"), None));

@@ -1,4 +1,4 @@
-//! The nodes of the cluster, as far as whoever balances over them has to know.
+//! Watches the cluster's Nodes, keeping the fields that load balancing needs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
-use crate::cache::{self, Kept};
+use crate::cache::{self, Cached};
 use crate::client::Access;
 use crate::objects::Node as Object;
 use crate::{Symbol, annotation};
@@ -20,46 +20,43 @@ pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The label of nodes that load balancers are to leave out.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// The taint of a node that has been shut down, whatever its effect is.
+/// The taint of a node that has been shut down. It counts with any effect.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The condition of a node whose network plugin has still to set it up, as after each boot.
+/// The condition of a node that its CNI plugin has not set up yet, as after a boot.
 const WITHOUT_NETWORK: &str = "NetworkUnavailable";
 
-/// A node.
+/// The cached fields of a Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// Its addresses of type `InternalIP`, in the order of the object.
     pub addresses: Vec<IpAddr>,
     /// Its condition `Ready` is true.
     pub ready: bool,
-    /// It is to own no Service's address as long as others can: load balancers are to leave it out, it is
-    /// cordoned, Pods have to leave it, or its Pods have no network yet.
+    /// The node should own Service addresses only as a last resort: it is excluded from load balancers, cordoned,
+    /// evicting its Pods, or without a Pod network.
     pub spared: bool,
-    /// When its object was made.
     pub created: Option<Time>,
-    /// It runs an API server.
+    /// The node has the control-plane label.
     pub control_plane: bool,
-    /// Addresses of its Pods.
+    /// The node's Pod CIDRs.
     pub pods: Vec<IpNet>,
-    /// How its agents are spoken to, as those have [written](crate::annotation) it there, by key.
+    /// The peer [annotations](crate::annotation) of the node's agents, by key.
     pub peers: BTreeMap<&'static str, String>,
 }
 
 /// Nodes by name.
 pub type Nodes = BTreeMap<String, Node>;
 
-/// Which nodes there are to know of.
+/// Selects the Nodes to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// All.
     All,
-    /// Those that run an API server.
     ControlPlane,
 }
 
-/// Follows the nodes until nobody listens any more. Nothing is known until the API server has listed them
-/// once; while it is away the last that was heard stands.
+/// Watches Nodes until all receivers are dropped. The value is `None` before the first list, and is retained during
+/// API outages.
 pub fn follow(server: Access, which: Which) -> watch::Receiver<Option<Nodes>> {
     let config = match which {
         Which::All => Config::default(),
@@ -68,7 +65,7 @@ pub fn follow(server: Access, which: Which) -> watch::Receiver<Option<Nodes>> {
     cache::follow::<Node, _>(server, "nodes", Api::all, config)
 }
 
-impl Kept for Node {
+impl Cached for Node {
     type Object = Object;
     type Name = String;
 
@@ -77,7 +74,7 @@ impl Kept for Node {
     }
 
     fn read(object: &Object) -> Option<Self> {
-        // From now on it is known to whoever reads where Pods run.
+        // Intern the name, so that EndpointSlices can refer to it without using their namespace's quota.
         Symbol::of_node(&object.name_any());
         let known = |key: &'static str| Some((key, object.annotations().get(key)?.clone()));
         let Object { spec, status, .. } = object;
@@ -105,8 +102,8 @@ impl Kept for Node {
     }
 }
 
-/// An address at which others can reach a node. Whoever runs one says what its object has, and the API server lets
-/// anything through: what is nobody's own would be no peer's address, and keep everybody from taking up the others.
+/// Parses a node address, rejecting those that other hosts cannot reach. The API server does not validate them, and
+/// one invalid peer address would make every agent reject the whole configuration.
 fn address(text: &str) -> Option<IpAddr> {
     let address = text.parse::<IpAddr>().ok()?.to_canonical();
     let is_local = match address {

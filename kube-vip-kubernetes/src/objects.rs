@@ -1,9 +1,8 @@
-//! Objects of the API with as much of them as is read here. Whoever writes one uses [`Whole`] or [`Lease`]: what is
-//! not named in the others would be lost.
+//! Partial API types with only the fields that the agent reads. Updates must use [`FullService`] or [`Lease`], since the
+//! other types drop unknown fields.
 //!
-//! One object that cannot be read would end the list that it is in, and everybody's Services with it. So fields have
-//! the types that the API server's own have, numbers of any size among them, or are text. What they mean is for whoever
-//! keeps them to say, object by object.
+//! One undecodable object would fail its whole list, and so affect every Service. Fields therefore accept everything
+//! that the API server does, and the caches validate each object separately.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use serde_json::{Map, Value};
 use crate::metadata::{self, or_default};
 use crate::services;
 
-/// Has kube know an object by its names in the API.
+/// Implements `kube::Resource` for a partial type.
 macro_rules! resource {
     ($object:ident is $kind:literal, $scope:ty, $group:literal, $version:literal, $plural:literal) => {
         impl kube::Resource for $object {
@@ -54,7 +53,7 @@ macro_rules! resource {
 
 resource!(Node is "Node", ClusterResourceScope, "", "v1", "nodes");
 resource!(Service is "Service", NamespaceResourceScope, "", "v1", "services");
-resource!(Whole is "Service", NamespaceResourceScope, "", "v1", "services");
+resource!(FullService is "Service", NamespaceResourceScope, "", "v1", "services");
 resource!(
     EndpointSlice is "EndpointSlice",
     NamespaceResourceScope,
@@ -181,7 +180,7 @@ pub(crate) struct ClientIpConfig {
 pub(crate) struct Port {
     pub(crate) name: Option<String>,
     pub(crate) protocol: Option<String>,
-    /// Any number where nobody checks it, as in slices.
+    /// May be out of range: the API server does not validate it in EndpointSlices.
     pub(crate) port: Option<i64>,
 }
 
@@ -214,10 +213,10 @@ pub(crate) struct EndpointSlice {
     #[serde(deserialize_with = "metadata::read")]
     pub(crate) metadata: ObjectMeta,
     pub(crate) address_type: Option<String>,
-    /// `null` where there are none.
+    /// `null` in an empty slice.
     pub(crate) endpoints: Option<Vec<Endpoint>>,
     pub(crate) ports: Option<Vec<Port>>,
-    /// The Service that it is of, where there is one of type LoadBalancer. Whoever follows slices says so.
+    /// The slice's Service, if it is of type LoadBalancer. Filled in by the slice watch.
     #[serde(skip)]
     pub(crate) service: Option<Arc<services::Service>>,
 }
@@ -297,7 +296,7 @@ pub(crate) struct ContainerStatus {
     pub(crate) restart_count: i32,
 }
 
-/// A Lease as a whole, to be written back.
+/// A complete Lease, safe to write back.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, into = "WrittenLease")]
 pub(crate) struct Lease {
@@ -325,7 +324,7 @@ struct ReadLeaseSpec {
     strategy: Option<String>,
 }
 
-/// A time that cannot be read is none. Who holds the Lease counts all the same, from when that is heard.
+/// An unparsable timestamp becomes `None`. The holder stays valid, since expiry uses the local clock.
 fn lease_spec<'de, D: Deserializer<'de>>(spec: D) -> Result<Option<LeaseSpec>, D::Error> {
     let time = |text: Option<String>| text?.parse().ok().map(MicroTime);
     Ok(Option::<ReadLeaseSpec>::deserialize(spec)?.map(|it| LeaseSpec {
@@ -339,9 +338,9 @@ fn lease_spec<'de, D: Deserializer<'de>>(spec: D) -> Result<Option<LeaseSpec>, D
     }))
 }
 
-/// A Service as a whole, to be written back.
+/// A complete Service, safe to write back.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(crate) struct Whole {
+pub(crate) struct FullService {
     #[serde(deserialize_with = "metadata::read")]
     pub(crate) metadata: ObjectMeta,
     #[serde(flatten)]
@@ -355,7 +354,7 @@ mod tests {
 
     use super::*;
 
-    /// With each value in it in turn replaced by what may be there as well, a list of it can be read.
+    /// Replaces each value of `object` in turn with edge cases, and asserts that a list containing it still decodes.
     fn survives<T: DeserializeOwned>(object: &Value) {
         let others = |value: &Value| match value {
             Value::Number(_) => vec![json!(i32::MIN), json!(0), json!(i32::MAX), Value::Null],
@@ -374,7 +373,7 @@ mod tests {
                 Value::Array(all) => (0..all.len()).map(|index| index.to_string()).collect(),
                 _ => Vec::new(),
             };
-            // The object itself is there, and so is what a list or a map of texts has.
+            // The object itself, list entries and string map values are never null.
             let is_entry = place.rsplit('/').next().is_some_and(|it| it.parse::<u8>().is_ok());
             let is_text =
                 ["/labels/", "/annotations/", "/data/"].iter().any(|it| place.contains(it));
@@ -394,13 +393,13 @@ mod tests {
         }
     }
 
-    /// Lists want what can be copied.
+    /// Satisfies the `Clone` bound of `ObjectList`.
     #[derive(Deserialize)]
     struct Guard<T>(T);
 
     impl<T> Clone for Guard<T> {
         fn clone(&self) -> Self {
-            unreachable!("nobody copies it")
+            unreachable!("never cloned")
         }
     }
 
@@ -453,7 +452,7 @@ mod tests {
             "holderIdentity": "a", "leaseDurationSeconds": 15, "leaseTransitions": 1,
             "acquireTime": "2026-01-02T03:04:05.000006Z", "renewTime": "2026-01-02T03:04:05.000006Z",
         } }));
-        survives::<Whole>(&json!({ "metadata": metadata(), "spec": { "ports": [port] } }));
+        survives::<FullService>(&json!({ "metadata": metadata(), "spec": { "ports": [port] } }));
     }
 
     #[test]

@@ -10,8 +10,8 @@ use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
-use crate::cache::{self, Kept};
-use crate::client::{Access, Occasional};
+use crate::cache::{self, Cached};
+use crate::client::{Access, LazyClient};
 use crate::error::{is_forbidden, of_request};
 use crate::objects;
 use crate::services::{Name, api};
@@ -23,7 +23,6 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 pub struct Pod {
     /// Distinguishes it from an earlier Pod of the same name.
     pub uid: String,
-    /// What selectors match.
     pub labels: BTreeMap<String, String>,
     /// Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
@@ -57,7 +56,7 @@ pub struct ClusterNetworks {
 /// API access for one node.
 pub struct NodePods {
     access: Access,
-    server: Occasional,
+    server: LazyClient,
     namespace: Option<String>,
     node: String,
 }
@@ -65,16 +64,13 @@ pub struct NodePods {
 impl NodePods {
     /// Sends no request. Without a `namespace`, it reads all of them.
     pub fn new(access: Access, namespace: Option<String>, node: String) -> Self {
-        Self { server: Occasional::new(access.clone()), access, namespace, node }
+        Self { server: LazyClient::new(access.clone()), access, namespace, node }
     }
 
     /// Lists the Pods once.
-    ///
-    /// # Errors
-    /// The request failed.
     pub async fn list(&mut self) -> Result<Pods, String> {
         let (mut pods, mut params) =
-            (Pods::new(), ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE));
+            (Pods::new(), ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE));
         loop {
             let page = self.api().await?.list(&params).await.map_err(|it| self.describe(&it))?;
             pods.extend(page.iter().filter_map(|it| Some((Name::of(it), Pod::read(it)?))));
@@ -170,7 +166,7 @@ impl NodePods {
     }
 }
 
-impl Kept for Pod {
+impl Cached for Pod {
     type Object = objects::Pod;
     type Name = Name;
 
@@ -195,7 +191,7 @@ impl Kept for Pod {
     }
 }
 
-impl Kept for Endpoints {
+impl Cached for Endpoints {
     type Object = objects::EndpointSlice;
     type Name = Name;
 

@@ -10,18 +10,18 @@ use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads single objects with the verb `get`.
-pub struct Poller(Occasional);
+pub struct Poller(LazyClient);
 
 impl Poller {
     /// Sends no request yet.
     pub fn new(access: Access) -> Self {
-        Self(Occasional::new(access))
+        Self(LazyClient::new(access))
     }
 
     /// One value of a Secret; `None` if the Secret or its key is missing.

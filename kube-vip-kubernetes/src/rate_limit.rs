@@ -1,4 +1,4 @@
-//! How often something may happen for each object: what one of them causes is bounded, however often it changes.
+//! A token bucket per object, which bounds the API traffic that one object can cause.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,49 +6,49 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// So many forgotten objects are looked for at a time.
-const SWEEP: usize = 256;
+/// The number of buckets above which full ones are pruned.
+const SWEEP_THRESHOLD: usize = 256;
 
-/// How often something may happen.
+/// Token bucket parameters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rate {
-    /// So often in a row.
-    pub(crate) at_once: u32,
-    /// Once more after each such time.
-    pub(crate) one_more: Duration,
+    /// The bucket size.
+    pub(crate) burst: u32,
+    /// The time to refill one token.
+    pub(crate) refill: Duration,
 }
 
-/// Who has used how much of it.
+/// One token bucket per key.
 #[derive(Debug)]
-pub(crate) struct Allowances<K> {
+pub(crate) struct RateLimiter<K> {
     rate: Rate,
-    /// When all of it is there again, for those of whom it is not.
-    whole: HashMap<K, Instant>,
+    /// When each bucket is full again. A missing key has a full bucket.
+    full_at: HashMap<K, Instant>,
     sweep: usize,
 }
 
-impl<K: Hash + Eq + Clone> Allowances<K> {
+impl<K: Hash + Eq + Clone> RateLimiter<K> {
     pub(crate) fn new(rate: Rate) -> Self {
-        Self { rate, whole: HashMap::new(), sweep: SWEEP }
+        Self { rate, full_at: HashMap::new(), sweep: SWEEP_THRESHOLD }
     }
 
-    /// From when on it may happen for this one again.
+    /// When the next token for `key` is available.
     pub(crate) fn next(&self, key: &K, now: Instant) -> Instant {
-        let Rate { at_once, one_more } = self.rate;
-        let latest = one_more * at_once.saturating_sub(1);
-        self.whole
+        let Rate { burst, refill } = self.rate;
+        let latest = refill * burst.saturating_sub(1);
+        self.full_at
             .get(key)
-            .map_or(now, |whole| (*whole).checked_sub(latest).unwrap_or(now).max(now))
+            .map_or(now, |full_at| (*full_at).checked_sub(latest).unwrap_or(now).max(now))
     }
 
-    /// It happens for this one, from the time on that is returned.
+    /// Reserves a token for `key`, and returns when it may be used.
     pub(crate) fn take(&mut self, key: &K, now: Instant) -> Instant {
         let next = self.next(key, now);
-        let whole = self.whole.entry(key.clone()).or_insert(now);
-        *whole = (*whole).max(now) + self.rate.one_more;
-        if self.whole.len() > self.sweep {
-            self.whole.retain(|_, whole| *whole > now);
-            self.sweep = SWEEP.max(2 * self.whole.len());
+        let full_at = self.full_at.entry(key.clone()).or_insert(now);
+        *full_at = (*full_at).max(now) + self.rate.refill;
+        if self.full_at.len() > self.sweep {
+            self.full_at.retain(|_, full_at| *full_at > now);
+            self.sweep = SWEEP_THRESHOLD.max(2 * self.full_at.len());
         }
         next
     }
@@ -61,23 +61,23 @@ mod tests {
     #[test]
     fn each_has_some_at_once_and_then_one_after_the_other() {
         let second = Duration::from_secs(1);
-        let mut allowances = Allowances::new(Rate { at_once: 3, one_more: 10 * second });
+        let mut limiter = RateLimiter::new(Rate { burst: 3, refill: 10 * second });
         let start = Instant::now();
         let mut take =
-            |key, after: u32| (allowances.take(&key, start + after * second) - start).as_secs();
+            |key, after: u32| (limiter.take(&key, start + after * second) - start).as_secs();
         assert_eq!([0; 5].map(|at| take("a", at)), [0, 0, 0, 10, 20]);
-        assert_eq!(take("b", 0), 0, "that is another one's");
+        assert_eq!(take("b", 0), 0, "buckets are per key");
         assert_eq!([60, 60, 60, 60].map(|at| take("a", at)), [60, 60, 60, 70]);
     }
 
     #[test]
     fn who_has_used_nothing_lately_is_forgotten() {
         let second = Duration::from_secs(1);
-        let mut allowances = Allowances::new(Rate { at_once: 3, one_more: second });
+        let mut limiter = RateLimiter::new(Rate { burst: 3, refill: second });
         let start = Instant::now();
         for number in 0..100_000_u32 {
-            allowances.take(&number, start + number * second / 100);
+            limiter.take(&number, start + number * second / 100);
         }
-        assert!(allowances.whole.len() < 3 * SWEEP, "{}", allowances.whole.len());
+        assert!(limiter.full_at.len() < 3 * SWEEP_THRESHOLD, "{}", limiter.full_at.len());
     }
 }

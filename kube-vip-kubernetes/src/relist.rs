@@ -1,7 +1,6 @@
-//! Watches that begin anew, with credentials and a whole list, whenever something goes wrong.
+//! Watches that restart after any error, with reloaded credentials and a full list.
 //!
-//! One that went on where it was would hear nothing of a server whose memory was restored from a
-//! backup: versions there begin again from a lower one.
+//! Resuming instead would miss changes after etcd is restored from a backup, which rewinds resource versions.
 //!
 //! Plain lists cost the API server less than streaming lists: 60 against 170 ms for 1,000 Services.
 
@@ -19,14 +18,12 @@ use crate::client::Access;
 use crate::error;
 use crate::freshness::Tracker;
 
-/// Before the first new beginning, and after a watch that went well for long.
-const FIRST: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The longest time between two beginnings.
-const LAST: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// A watch that has lasted for so long went well.
-const LONG: Duration = Duration::from_secs(60);
+/// A watch that lasts this long resets the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 type Events<T> = Pin<Box<dyn Stream<Item = watcher::Result<T>> + Send>>;
 
@@ -39,7 +36,7 @@ struct Watching<B, T> {
     pause: Duration,
 }
 
-/// What `begin` watches with a client, for ever. After what went wrong, it begins again.
+/// Runs the watch that `begin` creates, and restarts it with backoff after each error.
 pub(crate) fn watch<B, S, T>(
     server: Access,
     begin: B,
@@ -69,9 +66,9 @@ where
             None => {
                 // The time it took to detect a silent server counts towards the backoff.
                 let left = self.pause.saturating_sub(self.begun.elapsed());
-                sleep(left.max(self.pause.min(FIRST))).await;
+                sleep(left.max(self.pause.min(MIN_BACKOFF))).await;
                 self.begun = Instant::now();
-                self.pause = (self.pause * 2).clamp(FIRST, LAST);
+                self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
                 let config = self.server.look().await.map_err(|error| error.to_string())?;
                 let client = self.server.client(config);
                 let client = client.map_err(|error| error::of_request(&error))?;
@@ -79,35 +76,35 @@ where
                 self.events.insert(Box::pin(events))
             }
         };
-        let trouble = match events.next().await {
+        let error = match events.next().await {
             Some(Ok(event)) => return Ok(event),
             Some(Err(error)) => error::of_watch(&error),
             None => "the watch has ended".to_owned(),
         };
         self.events = None;
-        if self.begun.elapsed() > LONG {
-            self.pause = FIRST;
+        if self.begun.elapsed() > STABLE_AFTER {
+            self.pause = MIN_BACKOFF;
         }
-        Err(trouble)
+        Err(error)
     }
 }
 
-/// What the log has of a watch that begins anew.
+/// Logs the restarts of a watch.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts {
     last: Option<Instant>,
-    /// How many followed each other.
+    /// Consecutive restarts.
     count: u32,
 }
 
 impl Restarts {
-    /// Says why the watch of `what` begins anew. It is a warning once: where the first new beginning has not helped.
+    /// Logs a restart of the watch of `what`. Only the second in a row is a warning.
     pub(crate) fn note(&mut self, what: impl Display, error: &str) {
-        let is_new = self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > LONG);
+        let is_new = self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > STABLE_AFTER);
         self.count = if is_new { 1 } else { self.count.saturating_add(1) };
         match self.count {
-            2 => warn!("changes of {what} may be heard late, the API server: {error}"),
-            _ => debug!("the watch of {what} begins anew: {error}"),
+            2 => warn!(%error, "failed to watch {what}; updates may be delayed"),
+            _ => debug!(%error, "restarting the watch of {what}"),
         }
     }
 }

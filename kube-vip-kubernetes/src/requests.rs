@@ -1,4 +1,4 @@
-//! Counts what is asked of the API server, by verb, resource and status.
+//! Counts API requests by verb, resource and status.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -11,20 +11,19 @@ use tower::{Layer, Service};
 /// A kind of request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind {
-    /// As rules of RBAC have it: `get`, `list`, `watch`, `create`, `update`, `patch` or `delete`.
+    /// The RBAC verb: `get`, `list`, `watch`, `create`, `update`, `patch` or `delete`.
     pub verb: &'static str,
-    /// `leases`, `nodes`, `nodes/status` …; the path where it is no resource, like `/version`.
+    /// The resource, such as `leases` or `nodes/status`, or a non-resource path, such as `/version`.
     pub resource: String,
-    /// The HTTP status of the answer; none where there was no answer.
+    /// The HTTP status; `None` if there was no response.
     pub status: Option<u16>,
 }
 
-/// The requests of one process. Clones count together.
+/// The request counters of a process. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Requests(Arc<Mutex<BTreeMap<Kind, u64>>>);
 
 impl Requests {
-    /// How many there were of each kind.
     pub fn counts(&self) -> BTreeMap<Kind, u64> {
         self.lock().clone()
     }
@@ -80,7 +79,7 @@ impl<S> Layer<S> for Requests {
     }
 }
 
-/// A client's way to the API server, with a counter in it.
+/// Middleware that counts requests.
 #[derive(Clone, Debug)]
 pub struct Counted<S> {
     inner: S,
@@ -102,29 +101,29 @@ where
 
     fn call(&mut self, request: Request<A>) -> Self::Future {
         let kind = Kind::of(request.method(), request.uri());
-        let mut asked = Asked { kind, requests: self.requests.clone() };
+        let mut asked = InFlight { kind, requests: self.requests.clone() };
         let answer = self.inner.call(request);
         Box::pin(async move {
             let answer = answer.await;
-            asked.answered(answer.as_ref().ok().map(Response::status));
+            asked.on_response(answer.as_ref().ok().map(Response::status));
             answer
         })
     }
 }
 
-/// A request under way. It counts when it ends, also where nobody waits for its answer any more.
-struct Asked {
+/// Counts its request when dropped, so that cancelled requests count too.
+struct InFlight {
     kind: Kind,
     requests: Requests,
 }
 
-impl Asked {
-    fn answered(&mut self, status: Option<StatusCode>) {
+impl InFlight {
+    fn on_response(&mut self, status: Option<StatusCode>) {
         self.kind.status = status.map(|status| status.as_u16());
     }
 }
 
-impl Drop for Asked {
+impl Drop for InFlight {
     fn drop(&mut self) {
         *self.requests.lock().entry(self.kind.clone()).or_default() += 1;
     }
@@ -158,8 +157,8 @@ mod tests {
     fn who_gives_up_waiting_has_asked_all_the_same() {
         let requests = Requests::default();
         let kind = Kind { verb: "get", resource: "leases".to_owned(), status: None };
-        drop(Asked { kind: kind.clone(), requests: requests.clone() });
-        drop(Asked { kind: kind.clone(), requests: requests.clone() });
+        drop(InFlight { kind: kind.clone(), requests: requests.clone() });
+        drop(InFlight { kind: kind.clone(), requests: requests.clone() });
         assert_eq!(requests.counts(), [(kind, 2)].into());
     }
 }

@@ -1,4 +1,4 @@
-//! Values out of Secrets.
+//! Reads and watches Secrets.
 
 use std::collections::BTreeMap;
 
@@ -6,38 +6,27 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use tokio::sync::watch;
 
-use crate::cache::{self, Kept};
+use crate::cache::{self, Cached};
 use crate::client::Access;
 
 /// A value could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// There is no such object.
-    #[error("there is no Secret {name} in the namespace {namespace}")]
+    #[error("Secret {name} not found in namespace {namespace}")]
     Missing {
-        /// Where it was looked for.
         namespace: String,
-        /// What was looked for.
         name: String,
     },
-    /// It has no such key, or no text there.
-    #[error("the Secret {name} has no text under the key {key}")]
+    #[error("key {key} of Secret {name} is missing or not UTF-8")]
     Key {
-        /// The Secret.
         name: String,
-        /// The key.
         key: String,
     },
-    /// The API server did not give it.
     #[error(transparent)]
     Api(#[from] kube::Error),
 }
 
-/// Reads the text that a Secret has under a key. Needs the verb `get` for that one object.
-///
-/// # Errors
-///
-/// It is not there, or the API server does not say.
+/// Reads one key of a Secret as UTF-8. Needs the RBAC verb `get` for that Secret.
 pub async fn text(
     client: &Client,
     namespace: &str,
@@ -68,7 +57,7 @@ pub fn follow(
     cache::follow::<Values, _>(server, "a Secret", api, cache::named(name))
 }
 
-impl Kept for Values {
+impl Cached for Values {
     type Object = Secret;
     type Name = ();
 

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error::{self, LastError};
 use crate::label;
 use crate::objects::Node;
@@ -21,7 +21,7 @@ use crate::services::{Name, Services};
 const PREFIX: &str = "service-provided.kube-vip.io/";
 /// Kubernetes' limit for the rest of a key.
 const MAX_NAME: usize = 63;
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Batches changes, since every update of a Node goes to all its watchers.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,7 +56,7 @@ impl ServiceLabels {
         services: watch::Receiver<Option<Services>>,
     ) -> Self {
         let (managed, updates) = watch::channel(None);
-        let (server, node) = (Occasional::new(server), node.to_owned());
+        let (server, node) = (LazyClient::new(server), node.to_owned());
         let writer =
             Writer { server, node, namespace, services, updates, written: BTreeSet::new() };
         Self { managed, task: tokio::spawn(writer.run()) }
@@ -79,7 +79,7 @@ impl ServiceLabels {
 }
 
 struct Writer {
-    server: Occasional,
+    server: LazyClient,
     node: String,
     namespace: Option<String>,
     services: watch::Receiver<Option<Services>>,
@@ -98,14 +98,14 @@ impl Writer {
             let error = self.write(&managed).await.err();
             last_error.note(
                 error.as_ref().map(error::of_request),
-                |error| warn!("failed to update the {PREFIX} node labels: {error}"),
+                |error| warn!(%error, "failed to update the {PREFIX} node labels"),
                 || info!("updated the {PREFIX} node labels"),
             );
             if error.is_some() {
                 self.server.renew();
                 self.updates.mark_changed();
             }
-            sleep(if error.is_some() { RETRY } else { MIN_INTERVAL }).await;
+            sleep(if error.is_some() { RETRY_INTERVAL } else { MIN_INTERVAL }).await;
         }
     }
 

@@ -10,8 +10,8 @@ use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::cache::{self, Kept};
-use crate::client::{Access, Occasional};
+use crate::cache::{self, Cached};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::lease::LeaseName;
 use crate::objects::Lease;
@@ -31,14 +31,14 @@ pub struct Entries(pub BTreeMap<String, String>);
 /// Access to one such object.
 pub struct Store {
     access: Access,
-    server: Occasional,
+    server: LazyClient,
     name: LeaseName,
 }
 
 impl Store {
     /// Sends no request yet.
     pub fn new(access: Access, name: LeaseName) -> Self {
-        Self { server: Occasional::new(access.clone()), access, name }
+        Self { server: LazyClient::new(access.clone()), access, name }
     }
 
     /// Starts a watch. The outer option is `None` until the first list, the inner one if the object does not exist.
@@ -90,7 +90,7 @@ impl Store {
     }
 }
 
-impl Kept for Entries {
+impl Cached for Entries {
     type Object = Lease;
     type Name = ();
 

@@ -1,4 +1,4 @@
-//! Services that somebody else changes back each time. They are written seldom then, and an event says who it is.
+//! Reports Services whose fields another controller keeps reverting, with an event that names the suspects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use crate::events::{Event, Events, Subject};
 use crate::metadata::or_default;
 use crate::services::Name;
 
-/// So many are told of at a time: each is asked for.
-const AT_ONCE: usize = 8;
+/// Services reported per call. Each costs an API request.
+const MAX_REPORTS: usize = 8;
 
-/// So many others are named.
-const MOST: usize = 4;
+/// The maximum number of field managers named in an event.
+const MAX_MANAGERS: usize = 4;
 
-/// Those that were told of.
+/// Reports each write conflict once.
 #[derive(Debug)]
-pub(crate) struct Contests {
+pub(crate) struct ConflictReporter {
     events: Events,
-    /// What others change, in words.
+    /// Describes the reverted field in messages.
     what: &'static str,
-    told: BTreeSet<Name>,
+    reported: BTreeSet<Name>,
 }
 
-/// As much as is read of an object.
+/// The part of an object that lists its field managers.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Object {
@@ -43,57 +43,57 @@ struct Metadata {
     managed_fields: Vec<Manager>,
 }
 
-/// Somebody who has written some of an object's fields.
+/// An entry of `managedFields`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Manager {
     #[serde(deserialize_with = "or_default")]
     manager: String,
-    /// When he did last, as the API server writes it: the later, the greater.
+    /// The time of the last write, in RFC 3339 UTC, which sorts chronologically.
     #[serde(deserialize_with = "or_default")]
     time: String,
 }
 
-impl Contests {
-    /// Nobody has been told of; this node tells.
+impl ConflictReporter {
+    /// `node` is the reporting instance of the events.
     pub(crate) fn start(server: Access, node: &str, what: &'static str) -> Self {
-        Self { events: Events::start(server, node), what, told: BTreeSet::new() }
+        Self { events: Events::start(server, node), what, reported: BTreeSet::new() }
     }
 
-    /// Tells of those that have not been told of, each with its `uid`. Of the others nobody has to be told any more.
-    pub(crate) async fn tell(&mut self, client: &Client, contested: &BTreeMap<Name, Arc<str>>) {
-        self.told.retain(|name| contested.contains_key(name));
-        let new = contested.iter().filter(|(name, _)| !self.told.contains(name));
-        let new: Vec<_> = new.take(AT_ONCE).collect();
+    /// Reports new conflicts, and forgets resolved ones. `contested` maps Services to their UIDs.
+    pub(crate) async fn report(&mut self, client: &Client, contested: &BTreeMap<Name, Arc<str>>) {
+        self.reported.retain(|name| contested.contains_key(name));
+        let new = contested.iter().filter(|(name, _)| !self.reported.contains(name));
+        let new: Vec<_> = new.take(MAX_REPORTS).collect();
         for (name, uid) in new {
             let others = match find(client, name).await {
                 Ok(others) => others,
                 Err(error) => {
-                    debug!("who changes Service {name} is not known: {error}");
+                    debug!(service = %name, %error, "failed to read the Service's field managers");
                     continue;
                 }
             };
-            // Who takes something out leaves no trace there, so it may be any of them.
+            // Removing a field leaves no trace in `managedFields`, so any manager may be responsible.
             let others = match others.is_empty() {
-                true => "nobody else says that he has written it".to_owned(),
-                false => format!("besides it has been written by {}", others.join(", ")),
+                true => "no other field manager is recorded".to_owned(),
+                false => format!("other field managers: {}", others.join(", ")),
             };
             let what = self.what;
             let note = format!(
-                "{what} is changed back again and again, and so written less often; {others}. Have whoever it is leave \
-                 that alone"
+                "another controller keeps reverting {what}, so updates are rate-limited \
+                 ({others}); configure that controller to ignore it"
             );
-            warn!("Service {name}: {note}");
+            warn!(service = %name, "write conflict on Service: {note}");
             let about = Subject::Service { name: name.clone(), uid: Arc::clone(uid) };
             let (reason, action) = ("ChangedByOthers", "Write");
             if self.events.tell(Event { about, warning: true, reason, action, note }) {
-                self.told.insert(name.clone());
+                self.reported.insert(name.clone());
             }
         }
     }
 }
 
-/// Who else has written a Service, the last one first.
+/// The Service's other field managers, most recent first.
 async fn find(client: &Client, name: &Name) -> kube::Result<Vec<String>> {
     let Name { namespace, name } = name;
     let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
@@ -107,7 +107,7 @@ fn others(object: Object) -> Vec<String> {
     managers.sort_by(|one, other| other.time.cmp(&one.time));
     let mut names: Vec<String> = managers.into_iter().map(|it| it.manager).collect();
     names.dedup();
-    names.truncate(MOST);
+    names.truncate(MAX_MANAGERS);
     names
 }
 

@@ -1,4 +1,4 @@
-//! Why a request failed.
+//! UPnP errors, with remedies.
 
 use std::io;
 

@@ -24,7 +24,6 @@ const ONLY_PERMANENT_LEASES: u16 = 725;
 /// A port, which is the same on both sides of the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
-    /// The port number.
     pub number: u16,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: &'static str,
@@ -78,7 +77,7 @@ impl Gateway {
         best
     }
 
-    /// Its address on the link.
+    /// The gateway's LAN address.
     pub fn address(&self) -> IpAddr {
         self.service.control.server.ip()
     }

@@ -16,7 +16,7 @@ const DEVICE: &str = "urn:schemas-upnp-org:device:InternetGatewayDevice";
 /// Devices delay their reply by up to `MX` seconds.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where to search.
+/// The interface to search on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interface {
     /// The kernel's index.

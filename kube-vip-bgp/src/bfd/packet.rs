@@ -13,14 +13,14 @@ const MULTIPOINT: u8 = 0x01;
 /// The state of one end of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// Switched off on purpose, which says nothing about the path.
+    /// Administratively disabled; does not imply a path failure.
     AdminDown,
-    /// The other end is not heard.
+    /// No packets are arriving from the peer.
     #[default]
     Down,
-    /// The other end is heard, and does not know that yet.
+    /// The peer's packets arrive, but it has not yet confirmed receiving ours.
     Init,
-    /// Both ends hear each other.
+    /// Packets arrive in both directions.
     Up,
 }
 
@@ -32,14 +32,14 @@ pub struct Packet {
     pub(super) poll: bool,
     pub(super) is_final: bool,
     pub(super) multiplier: u8,
-    pub(super) mine: u32,
-    pub(super) yours: u32,
+    pub(super) my_discriminator: u32,
+    pub(super) your_discriminator: u32,
     pub(super) desired_tx: Duration,
     pub(super) required_rx: Duration,
 }
 
 impl Packet {
-    /// The payload of its UDP datagram.
+    /// Returns the UDP payload.
     pub fn encode(&self) -> Vec<u8> {
         let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         let flags = (u8::from(self.poll) * POLL) | (u8::from(self.is_final) * FINAL);
@@ -49,13 +49,13 @@ impl Packet {
             self.multiplier,
             LENGTH as u8,
         ];
-        let words = [self.mine, self.yours, micros(self.desired_tx), micros(self.required_rx), 0];
+        let words = [self.my_discriminator, self.your_discriminator, micros(self.desired_tx), micros(self.required_rx), 0];
         head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
     }
 
-    /// Nothing for a datagram that RFC 5880 §6.8.6 has discarded whatever the session.
+    /// `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
-        let &[[first, flags, multiplier, length], mine, yours, tx, rx, _, ..] =
+        let &[[first, flags, multiplier, length], my_discriminator, your_discriminator, tx, rx, _, ..] =
             datagram.as_chunks::<4>().0
         else {
             return None;
@@ -67,8 +67,8 @@ impl Packet {
             poll: flags & POLL != 0,
             is_final: flags & FINAL != 0,
             multiplier,
-            mine: u32::from_be_bytes(mine),
-            yours: u32::from_be_bytes(yours),
+            my_discriminator: u32::from_be_bytes(my_discriminator),
+            your_discriminator: u32::from_be_bytes(your_discriminator),
             desired_tx: micros(tx),
             required_rx: micros(rx),
         };
@@ -76,8 +76,8 @@ impl Packet {
             && (LENGTH..=datagram.len()).contains(&length.into())
             && flags & (AUTHENTICATED | MULTIPOINT) == 0
             && multiplier != 0
-            && packet.mine != 0
-            && (packet.yours != 0 || matches!(packet.state, State::Down | State::AdminDown));
+            && packet.my_discriminator != 0
+            && (packet.your_discriminator != 0 || matches!(packet.state, State::Down | State::AdminDown));
         is_valid.then_some(packet)
     }
 }

@@ -1,12 +1,12 @@
-//! One end of a session (RFC 5880 §6).
+//! The BFD session state machine (RFC 5880 §6).
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use super::{Packet, State};
 
-/// The least interval while the session is not up (§6.8.3).
-const SLOW: Duration = Duration::from_secs(1);
+/// Minimum transmit interval while the session is not up (§6.8.3).
+const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Diagnostic codes (§4.1).
 const NONE: u8 = 0;
@@ -14,14 +14,14 @@ const DETECTION_TIME_EXPIRED: u8 = 1;
 const NEIGHBOUR_DOWN: u8 = 3;
 const ADMINISTRATIVELY_DOWN: u8 = 7;
 
-/// What one end asks for.
+/// The timer values that the local system proposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// The shortest interval at which it wants to receive.
+    /// Required minimum receive interval.
     pub receive: Duration,
-    /// The shortest interval at which it wants to send.
+    /// Desired minimum transmit interval.
     pub transmit: Duration,
-    /// The number of its packets that may be missed.
+    /// Missed packets after which the peer declares the session down.
     pub multiplier: u8,
 }
 
@@ -32,22 +32,22 @@ impl Default for Timers {
     }
 }
 
-/// The state machine. [`Self::tick`] is to be called after each other call, and by [`Self::deadline`].
+/// The state machine. Call [`Self::tick`] after every other call, and at [`Self::deadline`].
 #[derive(Debug)]
 pub struct Session {
     timers: Timers,
     discriminator: u32,
     state: State,
     diagnostic: u8,
-    /// The last packet of the other end and its arrival, until the detection time is over.
-    heard: Option<(Packet, Instant)>,
-    /// Nothing where a packet is due at once.
+    /// The peer's last packet and its arrival time; cleared when the detection time expires.
+    last_received: Option<(Packet, Instant)>,
+    /// `None` if a packet is due immediately.
     last_sent: Option<Instant>,
     /// A changed interval has yet to be confirmed (§6.5).
     polling: bool,
     owes_final: bool,
     /// The state of the generator for jitter.
-    noise: u32,
+    jitter_state: u32,
     failures: u64,
 }
 
@@ -59,16 +59,15 @@ impl Session {
             discriminator: discriminator.get(),
             state: State::Down,
             diagnostic: NONE,
-            heard: None,
+            last_received: None,
             last_sent: None,
             polling: false,
             owes_final: false,
-            noise: discriminator.get(),
+            jitter_state: discriminator.get(),
             failures: 0,
         }
     }
 
-    /// The state of this end.
     pub fn state(&self) -> State {
         self.state
     }
@@ -78,12 +77,12 @@ impl Session {
         self.failures
     }
 
-    /// Takes a packet from the other end's address.
+    /// Handles a packet from the peer's address.
     pub fn receive(&mut self, packet: Packet, now: Instant) {
-        if ![0, self.discriminator].contains(&packet.yours) || self.state == State::AdminDown {
+        if ![0, self.discriminator].contains(&packet.your_discriminator) || self.state == State::AdminDown {
             return;
         }
-        self.heard = Some((packet, now));
+        self.last_received = Some((packet, now));
         self.polling &= !packet.is_final;
         self.owes_final |= packet.poll;
         match (self.state, packet.state) {
@@ -97,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Switches the session off, so that the other end does not take the silence for a failure.
+    /// Enters `AdminDown`, so that the peer does not treat the shutdown as a path failure.
     pub fn shut_down(&mut self) {
         self.enter(State::AdminDown, ADMINISTRATIVELY_DOWN);
     }
@@ -105,7 +104,7 @@ impl Session {
     /// Runs the timers; returns the packet to send, if one is due.
     pub fn tick(&mut self, now: Instant) -> Option<Packet> {
         if self.detection_deadline().is_some_and(|at| at <= now) {
-            self.heard = None;
+            self.last_received = None;
             if matches!(self.state, State::Init | State::Up) {
                 self.fail(DETECTION_TIME_EXPIRED);
             }
@@ -114,7 +113,7 @@ impl Session {
         if !is_final {
             self.transmit_deadline(now).filter(|at| *at <= now)?;
             self.last_sent = Some(now);
-            self.noise = self.noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            self.jitter_state = self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         }
         Some(Packet {
             diagnostic: self.diagnostic,
@@ -122,14 +121,14 @@ impl Session {
             poll: self.polling && !is_final,
             is_final,
             multiplier: self.timers.multiplier,
-            mine: self.discriminator,
-            yours: self.heard.map_or(0, |(packet, _)| packet.mine),
+            my_discriminator: self.discriminator,
+            your_discriminator: self.last_received.map_or(0, |(packet, _)| packet.my_discriminator),
             desired_tx: self.desired_tx(),
             required_rx: self.timers.receive,
         })
     }
 
-    /// When [`Self::tick`] has something to do without any other call.
+    /// When the next [`Self::tick`] is due.
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
         self.transmit_deadline(now).into_iter().chain(self.detection_deadline()).min()
     }
@@ -146,23 +145,23 @@ impl Session {
     }
 
     fn desired_tx(&self) -> Duration {
-        if self.state == State::Up { self.timers.transmit } else { self.timers.transmit.max(SLOW) }
+        if self.state == State::Up { self.timers.transmit } else { self.timers.transmit.max(SLOW_INTERVAL) }
     }
 
-    /// §6.8.7: the slower of both wishes, less 10 to 25%; never where the other end wants no packets.
+    /// The longer of both ends' intervals, minus 10 to 25% jitter (§6.8.7). `None` if the peer wants no packets.
     fn transmit_deadline(&self, now: Instant) -> Option<Instant> {
         let Some(last) = self.last_sent else { return Some(now) };
-        let interval = match self.heard {
+        let interval = match self.last_received {
             Some((packet, _)) if packet.required_rx.is_zero() => return None,
             Some((packet, _)) => packet.required_rx.max(self.desired_tx()),
             None => self.desired_tx(),
         };
-        Some(last + interval * (75 + (self.noise >> 28)) / 100)
+        Some(last + interval * (75 + (self.jitter_state >> 28)) / 100)
     }
 
-    /// §6.8.4.
+    /// When the detection time expires (§6.8.4).
     fn detection_deadline(&self) -> Option<Instant> {
-        let (packet, at) = self.heard?;
+        let (packet, at) = self.last_received?;
         Some(at + self.timers.receive.max(packet.desired_tx) * packet.multiplier.into())
     }
 }
@@ -218,7 +217,7 @@ mod tests {
         let receive = Duration::from_millis(400);
         let mut pair = Pair::up(Timers { receive, ..Timers::default() });
         let of = |from| pair.sent.iter().filter(move |it| it.0 == from).map(|it| it.2);
-        assert!(of(0).all(|it| it.state == State::Up || it.desired_tx == SLOW));
+        assert!(of(0).all(|it| it.state == State::Up || it.desired_tx == SLOW_INTERVAL));
         assert!(of(0).any(|it| it.poll) && of(1).any(|it| it.is_final));
         assert!(pair.sent.iter().all(|(.., it)| !(it.poll && it.is_final)));
         pair.sent.clear();
@@ -259,7 +258,7 @@ mod tests {
     fn packets_of_another_session_and_malformed_ones_change_nothing() {
         let mut pair = Pair::up(Timers::default());
         let good = pair.sent.iter().rfind(|it| it.0 == 1).unwrap().2;
-        pair.ends[0].receive(Packet { state: State::Down, yours: 8, ..good }, pair.now);
+        pair.ends[0].receive(Packet { state: State::Down, your_discriminator: 8, ..good }, pair.now);
         assert_eq!(pair.states(), [State::Up; 2]);
         // Version, authentication, multipoint, multiplier, length twice, each discriminator.
         for (at, value) in

@@ -1,4 +1,4 @@
-//! One session with a router, from an open TCP connection to its end (RFC 4271 §8).
+//! The BGP session state machine, starting from an established TCP connection (RFC 4271 §8).
 //!
 //! Memory is bounded whatever the router does: its routes are dropped unread, and messages are made only while nothing
 //! waits to be sent, so a slow router gets the latest state and not its history.
@@ -12,10 +12,10 @@ use crate::message::{self, Family, Message, Open};
 use crate::update::{self, NextHop, NextHops, Path};
 use crate::{Attributes, Community, Notification};
 
-/// The least time that a router has for its OPEN.
-const OPEN_WAIT: Duration = Duration::from_secs(10);
+/// Minimum time to wait for the router's OPEN.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A router that reads nothing for this long is given up (RFC 9687), since it would keep stale routes.
+/// The session closes if the router reads nothing for this long, since it would keep stale routes (RFC 9687).
 const SEND_HOLD: Duration = Duration::from_secs(120);
 
 /// Host routes, by address.
@@ -28,17 +28,17 @@ pub struct Settings {
     pub local_as: u32,
     /// This host's BGP identifier.
     pub router_id: Ipv4Addr,
-    /// The router's autonomous system; any is accepted without it.
+    /// The router's autonomous system; `None` accepts any.
     pub remote_as: Option<u32>,
-    /// The hold time that is proposed; whole seconds count.
+    /// The proposed hold time, truncated to seconds.
     pub hold_time: Duration,
-    /// Time between keepalives; at most a third of the agreed hold time, which zero stands for.
+    /// Time between keepalives, capped at a third of the negotiated hold time. Zero selects that cap.
     pub keepalive: Duration,
     /// The connection is over IPv6, so IPv4 routes may have an IPv6 next hop.
     pub over_ipv6: bool,
     /// Asks the router to keep the routes when the connection ends without a NOTIFICATION.
     pub restart: Option<Restart>,
-    /// What all routes to this router carry.
+    /// Attributes added to every route to this router.
     pub attributes: Attributes,
     /// Time from establishment to the first route.
     pub hold_down: Duration,
@@ -53,28 +53,27 @@ pub struct Restart {
     pub restarted: bool,
 }
 
-/// What is to be announced.
+/// The routes to announce.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offer {
-    /// The routes.
     pub routes: Arc<Routes>,
-    /// They are about to be withdrawn, and routers should prefer other paths (RFC 8326).
+    /// The routes are about to be withdrawn, so routers should prefer other paths (RFC 8326).
     pub shutting_down: bool,
 }
 
-/// The states of RFC 4271 §8.2.2. A [`Session`] begins in `OpenSent`; the earlier ones are its caller's.
+/// The states of RFC 4271 §8.2.2. A [`Session`] starts in `OpenSent`; the caller handles the earlier states.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum State {
-    /// Between two attempts.
+    /// Between connection attempts.
     #[default]
     Idle,
-    /// Dialling.
+    /// Connecting to the router.
     Connect,
-    /// Waiting for the router to dial.
+    /// Waiting for the router to connect.
     Active,
     /// Waiting for the router's OPEN.
     OpenSent,
-    /// Waiting for its first KEEPALIVE.
+    /// Waiting for the router's first KEEPALIVE.
     OpenConfirm,
     /// Routes are exchanged.
     Established,
@@ -86,33 +85,32 @@ pub enum End {
     /// The router sent a NOTIFICATION.
     #[error("the router ended the session: {0}")]
     Received(Notification),
-    /// This host sent one.
+    /// This host sent a NOTIFICATION.
     #[error("this host ended the session: {0}")]
     Sent(Notification),
-    /// The router has another AS than the settings say.
+    /// The router's AS differs from the configured one.
     #[error("the router is in AS {found}, not {expected}; correct its entry")]
     OtherAs {
-        /// By its OPEN.
+        /// From the router's OPEN.
         found: u32,
-        /// By the settings.
         expected: u32,
     },
     /// Nothing has arrived within the hold time.
-    #[error("the router has been silent for {} s (hold timer)", .0.as_secs())]
+    #[error("hold timer expired: no message from the router for {} s", .0.as_secs())]
     Silent(Duration),
 }
 
-/// What the router has been told.
+/// The state last advertised to the router.
 #[derive(Debug, Default)]
-struct Told {
+struct Advertised {
     offer: Offer,
     next_hops: NextHops,
     attributes: Attributes,
-    /// Families that it has asked for again.
+    /// Families with a pending ROUTE-REFRESH request.
     refresh: Vec<Family>,
 }
 
-/// The state machine. After each call, [`Self::output`] is to be written and [`Self::tick`] called by [`Self::deadline`].
+/// The state machine. After each call, send [`Self::output`]; call [`Self::tick`] at [`Self::deadline`].
 #[derive(Debug)]
 pub struct Session {
     settings: Settings,
@@ -120,20 +118,20 @@ pub struct Session {
     end: Option<End>,
     /// The router's OPEN.
     remote: Option<Open>,
-    /// Zero switches both timers off.
+    /// Zero disables the hold and keepalive timers.
     hold_time: Duration,
-    last_heard: Instant,
+    last_received: Instant,
     last_keepalive: Instant,
     /// When the output was last empty, or became shorter.
     last_progress: Instant,
-    /// No route is sent before.
+    /// End of the hold-down period, during which no routes are sent.
     held_until: Option<Instant>,
     input: Vec<u8>,
     output: Vec<u8>,
-    /// Nothing while it is undecided: a router that has kept routes over a restart must not be told that there are none.
+    /// `None` until the routes are known. An early End-of-RIB would flush routes retained by graceful restart.
     offer: Option<Offer>,
     next_hops: NextHops,
-    told: Option<Told>,
+    advertised: Option<Advertised>,
 }
 
 impl Session {
@@ -150,12 +148,12 @@ impl Session {
         };
         open.encode(&mut output, settings.restart);
         Self {
-            hold_time: settings.hold_time.max(OPEN_WAIT),
+            hold_time: settings.hold_time.max(OPEN_TIMEOUT),
             settings,
             state: State::OpenSent,
             end: None,
             remote: None,
-            last_heard: now,
+            last_received: now,
             last_keepalive: now,
             last_progress: now,
             held_until: None,
@@ -163,26 +161,26 @@ impl Session {
             output,
             offer: None,
             next_hops,
-            told: None,
+            advertised: None,
         }
     }
 
-    /// `Idle` once it has ended.
+    /// `Idle` once the session has ended.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Why it has ended. The output may still hold a NOTIFICATION.
+    /// Why the session ended. The output may still hold a NOTIFICATION.
     pub fn end(&self) -> Option<&End> {
         self.end.as_ref()
     }
 
-    /// The router's autonomous system, once it has said so.
+    /// The router's autonomous system, once its OPEN has arrived.
     pub fn remote_as(&self) -> Option<u32> {
         self.remote.as_ref().map(|open| open.asn)
     }
 
-    /// Announces exactly this from the next [`Self::tick`] on.
+    /// Replaces the announced routes at the next [`Self::tick`].
     pub fn offer(&mut self, offer: Offer) {
         self.offer = Some(offer);
     }
@@ -210,8 +208,8 @@ impl Session {
                 }
                 Ok(Some((message, length))) => {
                     rest = &rest[length..];
-                    self.last_heard = now;
-                    self.hear(message, now);
+                    self.last_received = now;
+                    self.handle_message(message, now);
                 }
                 Err((notification, data)) => {
                     self.fail(End::Sent(notification), notification, &data);
@@ -220,7 +218,7 @@ impl Session {
         }
     }
 
-    /// Runs the timers, and makes the messages that are due.
+    /// Runs the timers, and queues the messages that are due.
     pub fn tick(&mut self, now: Instant) {
         if self.end.is_some() {
             return;
@@ -245,7 +243,7 @@ impl Session {
         }
     }
 
-    /// When [`Self::tick`] has something to do without any other call.
+    /// When the next [`Self::tick`] is due.
     pub fn deadline(&self) -> Option<Instant> {
         let sending = match self.output.is_empty() {
             true => [self.keepalive_deadline(), self.held_until],
@@ -259,13 +257,13 @@ impl Session {
         &self.output
     }
 
-    /// Says that the first `count` bytes of the output have been sent.
+    /// Marks the first `count` bytes of the output as sent.
     pub fn sent(&mut self, count: usize, now: Instant) {
         self.output = self.output.split_off(count.min(self.output.len()));
         self.last_progress = now;
     }
 
-    /// Ends the session, with which the router drops its routes.
+    /// Ends the session with a NOTIFICATION, which makes the router drop our routes.
     pub fn close(&mut self, notification: Notification) {
         if self.end.is_none() {
             self.fail(End::Sent(notification), notification, &[]);
@@ -274,9 +272,9 @@ impl Session {
 
     /// The number of routes that the router has from this session.
     pub fn announced(&self) -> usize {
-        let Some(told) = self.told.as_ref().filter(|_| self.end.is_none()) else { return 0 };
-        let sent = Family::BOTH.map(|family| self.next_hop(&told.next_hops, family).is_some());
-        told.offer.routes.keys().filter(|address| sent[usize::from(address.is_ipv6())]).count()
+        let Some(advertised) = self.advertised.as_ref().filter(|_| self.end.is_none()) else { return 0 };
+        let sent = Family::BOTH.map(|family| self.next_hop(&advertised.next_hops, family).is_some());
+        advertised.offer.routes.keys().filter(|address| sent[usize::from(address.is_ipv6())]).count()
     }
 
     /// Why offered routes of an established session are not announced, for each family that this concerns.
@@ -299,7 +297,7 @@ impl Session {
         families.into_iter().filter_map(obstacle).collect()
     }
 
-    fn hear(&mut self, message: Message, now: Instant) {
+    fn handle_message(&mut self, message: Message, now: Instant) {
         match (self.state, message) {
             (_, Message::Notification(notification)) => {
                 (self.state, self.end) = (State::Idle, Some(End::Received(notification)));
@@ -312,10 +310,10 @@ impl Session {
             }
             (State::Established, Message::Keepalive | Message::Update) => {}
             (State::Established, Message::RouteRefresh(family)) => {
-                if let Some((told, family)) = self.told.as_mut().zip(family)
-                    && !told.refresh.contains(&family)
+                if let Some((advertised, family)) = self.advertised.as_mut().zip(family)
+                    && !advertised.refresh.contains(&family)
                 {
-                    told.refresh.push(family);
+                    advertised.refresh.push(family);
                 }
             }
             (State::OpenSent, _) => self.close(Notification::unexpected(1)),
@@ -352,45 +350,45 @@ impl Session {
     }
 
     fn hold_deadline(&self) -> Option<Instant> {
-        (!self.hold_time.is_zero()).then(|| self.last_heard + self.hold_time)
+        (!self.hold_time.is_zero()).then(|| self.last_received + self.hold_time)
     }
 
     fn keepalive_deadline(&self) -> Option<Instant> {
-        let (wished, most) = (self.settings.keepalive, self.hold_time / 3);
-        let interval = if wished.is_zero() { most } else { wished.min(most) };
+        let (configured, most) = (self.settings.keepalive, self.hold_time / 3);
+        let interval = if configured.is_zero() { most } else { configured.min(most) };
         (self.remote.is_some() && !interval.is_zero()).then(|| self.last_keepalive + interval)
     }
 
-    /// Nothing where routes of that family cannot be sent.
+    /// `None` if routes of `family` cannot be sent.
     fn next_hop(&self, next_hops: &NextHops, family: Family) -> Option<NextHop> {
         let remote = self.remote.as_ref().filter(|open| open.families.contains(&family))?;
         next_hops.of(family, remote.extended_next_hop && self.settings.over_ipv6)
     }
 
-    /// Sends the difference between what the router has been told and the offer.
+    /// Queues UPDATEs for the difference between the advertised and the offered routes.
     fn update(&mut self) {
         let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
-        let is_same = |told: &Told| {
-            told.offer == *offer
-                && told.next_hops == self.next_hops
-                && told.attributes == self.settings.attributes
-                && told.refresh.is_empty()
+        let is_same = |advertised: &Advertised| {
+            advertised.offer == *offer
+                && advertised.next_hops == self.next_hops
+                && advertised.attributes == self.settings.attributes
+                && advertised.refresh.is_empty()
         };
-        if self.told.as_ref().is_some_and(is_same) {
+        if self.advertised.as_ref().is_some_and(is_same) {
             return;
         }
-        let (is_first, told) = (self.told.is_none(), self.told.take().unwrap_or_default());
+        let (is_first, advertised) = (self.advertised.is_none(), self.advertised.take().unwrap_or_default());
         let mut out = Vec::new();
         for family in Family::BOTH.into_iter().filter(|it| remote.families.contains(it)) {
             let [old_hop, new_hop] =
-                [&told.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
-            let (old, new) = (&told.offer.routes, &offer.routes);
+                [&advertised.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
+            let (old, new) = (&advertised.offer.routes, &offer.routes);
             let is_meant = |address: &&IpAddr| Family::of(address) == family;
             if let Some(next_hop) = new_hop {
                 let all = old_hop != new_hop
-                    || told.attributes != self.settings.attributes
-                    || told.offer.shutting_down != offer.shutting_down
-                    || told.refresh.contains(&family);
+                    || advertised.attributes != self.settings.attributes
+                    || advertised.offer.shutting_down != offer.shutting_down
+                    || advertised.refresh.contains(&family);
                 let mut groups: BTreeMap<&Attributes, Vec<IpAddr>> = BTreeMap::new();
                 for (address, attributes) in new.iter().filter(|(it, _)| is_meant(it)) {
                     if all || old.get(address) != Some(attributes) {
@@ -414,7 +412,7 @@ impl Session {
                 update::end_of_rib(&mut out, family);
             }
         }
-        self.told = Some(Told {
+        self.advertised = Some(Advertised {
             offer: offer.clone(),
             next_hops: self.next_hops,
             attributes: self.settings.attributes.clone(),
@@ -423,7 +421,7 @@ impl Session {
         self.output.append(&mut out);
     }
 
-    /// A route's own attributes with the router's.
+    /// Merges a route's attributes with the per-router and graceful-shutdown attributes.
     fn attributes(&self, own: &Attributes, offer: &Offer) -> Attributes {
         let usual = own.over(&self.settings.attributes);
         if !offer.shutting_down {

@@ -1,4 +1,4 @@
-//! Sessions in virtual time. What they send is read by another implementation, zettabgp.
+//! Session tests in virtual time. An independent implementation, zettabgp, decodes the output.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -69,8 +69,8 @@ impl Link {
 
     fn established(settings: Settings, next_hops: NextHops, open: &Open) -> Self {
         let mut link = Self::new(settings, next_hops);
-        link.say(&encoded(open));
-        link.say(&message(4, &[]));
+        link.send(&encoded(open));
+        link.send(&message(4, &[]));
         assert_eq!(link.session.state(), State::Established);
         link.log.clear();
         link
@@ -80,7 +80,7 @@ impl Link {
         Self::established(settings(), HOPS, &open())
     }
 
-    fn say(&mut self, bytes: &[u8]) {
+    fn send(&mut self, bytes: &[u8]) {
         bytes.chunks(1000).for_each(|piece| self.session.receive(piece, self.now));
         self.read();
     }
@@ -285,7 +285,7 @@ fn routes_wait_for_a_next_hop_and_say_so() {
     link.offer(&routes);
     assert_eq!((&link.routes, link.session.announced()), (&plain(&["10.0.0.9"]), 1));
     assert!(link.session.obstacles()[0].starts_with("this host has no IPv6 address"));
-    // IPv4 over IPv6 is for routers that have asked for it.
+    // IPv4 routes get an IPv6 next hop only if the router has that capability.
     link.session.set_next_hops(NextHops { v4: None, ..HOPS });
     link.read();
     assert_eq!(link.routes, plain(&["fd00::9"]));
@@ -319,11 +319,11 @@ fn nothing_is_sent_while_undecided_or_held_down_and_all_again_on_request() {
     assert_eq!(link.count(2), 0);
     link.wait(hold_down / 2);
     assert_eq!(std::mem::take(&mut link.routes), routes);
-    link.say(&message(5, &[0, 2, 0, 1]));
+    link.send(&message(5, &[0, 2, 0, 1]));
     assert_eq!(link.routes, plain(&["fd00::9"]));
     let mut undecided = Link::usual();
     undecided.wait(Duration::from_secs(8));
-    assert_eq!(undecided.count(2), 0, "not even the end of all routes");
+    assert_eq!(undecided.count(2), 0, "not even End-of-RIB");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn keepalives_go_on_under_a_flood_of_routes_which_costs_no_memory() {
     let mut link = Link::usual();
     let flood = message(2, &[0; 3000]).repeat(20);
     for _ in 0..300 {
-        link.say(&flood);
+        link.send(&flood);
         link.wait(Duration::from_millis(100));
         assert!(link.session.input.capacity() < 4096);
     }
@@ -393,7 +393,7 @@ fn each_fault_of_a_router_gets_its_notification() {
         (encoded(&open()).repeat(2), &[5, 2]),
     ] {
         let mut link = Link::new(Settings { remote_as: Some(ROUTER), ..settings() }, HOPS);
-        link.say(&bytes);
+        link.send(&bytes);
         assert_eq!(link.log.last(), Some(&(3, expected.to_vec())), "{bytes:?}");
         assert_eq!(link.session.state(), State::Idle);
     }
@@ -403,7 +403,7 @@ fn each_fault_of_a_router_gets_its_notification() {
 fn an_open_with_extended_lengths_and_no_families_is_one_for_ipv4() {
     let body = [4, 0xfe, 0x4c, 0, 9, 10, 0, 0, 254, 255, 255, 0, 5, 2, 0, 2, 2, 0];
     let mut link = Link::new(settings(), HOPS);
-    link.say(&message(1, &body));
+    link.send(&message(1, &body));
     let expected = Open { families: vec![Family::V4], four_octet_as: false, ..open() };
     assert_eq!(link.session.remote, Some(expected));
 }

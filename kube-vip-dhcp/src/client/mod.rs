@@ -20,7 +20,7 @@ const GIVE_UP_FOR: Duration = Duration::from_secs(300);
 const PROBES: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 
-/// RFC 2131 §3.1.
+/// Delay before restarting after a DHCPDECLINE (RFC 2131 §3.1).
 const AFTER_DECLINE: Duration = Duration::from_secs(10);
 
 /// Why a client has no address, or may lose it.
@@ -66,7 +66,7 @@ pub struct Options {
     pub seed: u64,
 }
 
-/// What to send.
+/// A packet for the caller to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transmit {
     /// A DHCP message.
@@ -130,7 +130,6 @@ impl Client {
         self.lease.as_ref()
     }
 
-    /// The state's name.
     pub fn state(&self) -> &'static str {
         match self.state {
             State::Selecting | State::Declining(_) => "selecting",
@@ -152,7 +151,7 @@ impl Client {
         self.begin(State::Selecting, now);
     }
 
-    /// Whether it is looking for a server.
+    /// Whether the client is looking for a server.
     pub fn is_selecting(&self) -> bool {
         self.state == State::Selecting
     }
@@ -180,7 +179,7 @@ impl Client {
         }
     }
 
-    /// What to send now. A caller that limits its rate calls later.
+    /// Returns the packet that is due, if any. A rate-limited caller may postpone this call.
     pub fn poll(&mut self, now: Duration) -> Option<Transmit> {
         self.expire(now);
         if self.next_at <= now {

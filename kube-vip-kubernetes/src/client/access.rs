@@ -1,4 +1,4 @@
-//! A process's access to the API server for as long as it runs: the way there can change.
+//! Creates API clients from the current server address and credentials.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,83 +7,79 @@ use std::time::Duration;
 use kube::{Client, Config};
 use tracing::info;
 
-use super::connect::connect_with_all_rights;
-use super::fallback_credentials::{Deputy, nobody};
+use super::connect::connect_as_super_admin;
+use super::fallback_credentials::{FallbackLayer, unconfigured_client};
 use super::kubeconfig::{ADMIN, SUPER_ADMIN};
-use super::response_limit::Bounded;
+use super::response_limit::ResponseLimitLayer;
 use super::{ConnectError, Wishes, connect, transport};
 use crate::freshness::Freshness;
 use crate::requests::Requests;
 
-/// What all clients of a process have in common. Who has trouble with the API server looks for the way
-/// anew, as credentials and addresses are replaced. Clones are the same access.
+/// State shared by all API clients of a process. Callers reload the client configuration after an error, because
+/// credentials and addresses can change. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    wishes: Wishes,
+    options: Wishes,
     requests: Requests,
     freshness: Freshness,
     found: Arc<Mutex<Option<String>>>,
-    /// Somebody else was asked for this host: the log has it already.
-    deputized: Arc<AtomicBool>,
+    /// Whether the use of fallback credentials has been logged.
+    fallback_logged: Arc<AtomicBool>,
 }
 
 impl Access {
-    /// By this way, which need not be there yet.
-    pub fn new(wishes: Wishes) -> Self {
-        Self { wishes, ..Self::default() }
+    /// The configured kubeconfig need not exist yet.
+    pub fn new(options: Wishes) -> Self {
+        Self { options, ..Self::default() }
     }
 
-    /// Looks for the way. Nothing is sent.
-    ///
-    /// # Errors
-    ///
-    /// As for [`connect`].
+    /// Loads the client configuration with [`connect`]. Sends no API request.
     pub async fn look(&self) -> Result<Config, ConnectError> {
-        let config = connect(&self.wishes).await?;
+        let config = connect(&self.options).await?;
         let url = Some(config.cluster_url.to_string());
         let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
         if *found != url {
-            info!("the API server is {}", config.cluster_url);
+            info!(url = %config.cluster_url, "using API server");
             *found = url;
         }
         Ok(config)
     }
 
-    /// A client that asks each thing once. Whoever has it asks again by himself, and each time counts.
+    /// Builds a client without automatic retries, so that callers control them and every attempt is counted.
     ///
     /// # Errors
     ///
     /// The configuration's certificates or token cannot be used.
     pub fn client(&self, config: Config) -> kube::Result<Client> {
-        let deputy = Deputy::new(self.clone(), config.connect_timeout);
+        let fallback = FallbackLayer::new(self.clone(), config.connect_timeout);
         let client = transport::builder(config).map_err(of_old_certificate)?;
         let client = client.with_layer(&self.requests);
-        Ok(client.with_layer(&deputy).with_layer(&Bounded).build())
+        Ok(client.with_layer(&fallback).with_layer(&ResponseLimitLayer).build())
     }
 
-    /// One for the time until there is a way: all that it is asked comes to nothing.
+    /// A placeholder client that fails every request with `error`.
     pub fn nobody(&self, error: &ConnectError) -> Client {
-        nobody(error)
+        unconfigured_client(error)
     }
 
-    /// A client of somebody who has all rights, if there is one on this host.
-    pub(super) async fn with_all_rights(
+    /// A client with kubeadm's `super-admin.conf`, if this host has that file.
+    pub(super) async fn with_super_admin(
         &self,
         connect_timeout: Option<Duration>,
     ) -> Option<Client> {
-        let mut config = connect_with_all_rights(&self.wishes).await?;
+        let mut config = connect_as_super_admin(&self.options).await?;
         config.connect_timeout = connect_timeout;
         transport::builder(config).ok().map(|client| client.with_layer(&self.requests).build())
     }
 
-    /// Notes that one was asked, and may do more than this host.
-    pub(super) fn deputized(&self) {
-        if !self.deputized.swap(true, Ordering::Relaxed) {
-            info!("{ADMIN} has no rights yet: until kubeadm has made them, {SUPER_ADMIN} is used");
+    /// Logs the first use of the fallback credentials.
+    pub(super) fn log_fallback(&self) {
+        if !self.fallback_logged.swap(true, Ordering::Relaxed) {
+            info!("{ADMIN} has no RBAC permissions yet; using {SUPER_ADMIN} until kubeadm grants them");
         }
     }
 
-    /// Where the API server was when it was looked for last.
+    /// The API server URL from the last loaded configuration.
     pub fn server(&self) -> Option<String> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -93,34 +89,34 @@ impl Access {
         &self.freshness
     }
 
-    /// What was asked so far.
+    /// The API request counters.
     pub fn requests(&self) -> &Requests {
         &self.requests
     }
 }
 
-/// What to do about a client certificate that kubectl takes: TLS libraries read X.509 of version 1 no more.
+/// Adds a remedy to the error for X.509 v1 client certificates, which kubectl accepts but rustls rejects.
 fn of_old_certificate(error: kube::Error) -> kube::Error {
     if !format!("{error} {error:?}").contains("UnsupportedCertVersion") {
         return error;
     }
-    let text = "the client certificate is X.509 of version 1, which cannot be used: make it again as one of \
-                version 3, by `openssl x509 -req -copy_extensions copy` or with an -extfile";
+    let text = "unsupported X.509 version 1 client certificate: reissue it as version 3, with `openssl \
+     x509 -req -copy_extensions copy` or an -extfile";
     kube::Error::Service(text.into())
 }
 
-/// For who asks now and then: a client that is made when it is needed.
-pub(crate) struct Occasional {
+/// A client created on demand, for infrequent requests.
+pub(crate) struct LazyClient {
     access: Access,
     client: Option<Client>,
 }
 
-impl Occasional {
+impl LazyClient {
     pub(crate) fn new(access: Access) -> Self {
         Self { access, client: None }
     }
 
-    /// The one there is, or a new one.
+    /// Returns the cached client, or creates one.
     pub(crate) async fn client(&mut self) -> kube::Result<Client> {
         if let Some(client) = &self.client {
             return Ok(client.clone());
@@ -131,7 +127,7 @@ impl Occasional {
         Ok(self.client.insert(client).clone())
     }
 
-    /// Lets go of it and its connections, after trouble or when there is no more to ask: the next one is made anew.
+    /// Drops the client and its connections, after an error or when idle. The next use reloads the configuration.
     pub(crate) fn renew(&mut self) {
         self.client = None;
     }

@@ -1,4 +1,4 @@
-//! Looks what is there, and reads what the way needs.
+//! Loads the client configuration from a kubeconfig or the Pod's service account.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -12,57 +12,47 @@ use tokio::time::timeout;
 
 use super::kubeconfig::{ADMIN, Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
 
-/// What Kubernetes puts into a Pod.
+/// The mount point of the Pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// What the certificate of every API server is for.
-const NAME: &str = "kubernetes";
+/// A DNS name that every API server certificate contains.
+const SERVER_NAME: &str = "kubernetes";
 
-/// Who asks. What is before the slash is the [`MANAGER`](super::MANAGER) of what is written.
+/// The User-Agent. The part before the slash becomes the field [`MANAGER`](super::MANAGER) of writes.
 const AGENT: &str = concat!("kube-vip/", env!("CARGO_PKG_VERSION"));
 
-/// How long it may take to find out where a name leads.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// There is no way to an API server, or what says it cannot be read.
+/// The client configuration is missing or invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// Nothing says where one is.
+    /// There is no kubeconfig and no service account.
     #[error(transparent)]
     NoWay(#[from] NoWay),
-    /// A kubeconfig that is no good.
-    #[error("{path}: no kubeconfig that leads to an API server")]
+    #[error("failed to load kubeconfig {path}")]
     File {
-        /// Its path.
         path: PathBuf,
-        /// What is wrong.
         source: Box<KubeconfigError>,
     },
-    /// A service account that is no good.
-    #[error("the service account in {SERVICE_ACCOUNT} does not lead to an API server")]
+    #[error("failed to load the service account in {SERVICE_ACCOUNT}")]
     ServiceAccount(#[source] Box<kube::config::InClusterError>),
-    /// What is configured is no address.
-    #[error("kubernetes_addr: {0:?} is no address; write https://host:port or host:port")]
+    #[error("invalid kubernetes_addr {0:?}: expected https://host:port or host:port")]
     Address(String),
 }
 
-/// How to reach the API server. Nothing is sent yet; a service account's token and authority are read
-/// again when they change.
-///
-/// # Errors
-///
-/// What was looked for, or which file is no good.
-pub async fn connect(wishes: &Wishes) -> Result<Config, ConnectError> {
-    follow(wishes, wishes.context(&look(wishes))?).await
+/// Loads the client configuration without contacting the API server. A service account's token and CA are reloaded
+/// when they change.
+pub async fn connect(options: &Wishes) -> Result<Config, ConnectError> {
+    load(options, options.context(&discover(options))?).await
 }
 
-/// The same as somebody who has all rights, where kubeadm has left his credentials beside those that are used.
-pub(super) async fn connect_with_all_rights(wishes: &Wishes) -> Option<Config> {
-    let context = wishes.context(&look(wishes)).ok()?.with_all_rights()?;
-    follow(wishes, context).await.ok()
+/// Like [`connect`], with kubeadm's `super-admin.conf`. `None` unless `admin.conf` is in use and both exist.
+pub(super) async fn connect_as_super_admin(options: &Wishes) -> Option<Config> {
+    let context = options.context(&discover(options)).ok()?.with_super_admin()?;
+    load(options, context).await.ok()
 }
 
-async fn follow(wishes: &Wishes, context: KubeContext) -> Result<Config, ConnectError> {
+async fn load(options: &Wishes, context: KubeContext) -> Result<Config, ConnectError> {
     let mut config = match context.credentials {
         Credentials::ServiceAccount => {
             Config::incluster().map_err(|source| ConnectError::ServiceAccount(Box::new(source)))?
@@ -72,22 +62,22 @@ async fn follow(wishes: &Wishes, context: KubeContext) -> Result<Config, Connect
             .map_err(|source| ConnectError::File { path, source: Box::new(source) })?,
     };
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
-    let server = match (context.server, wishes.own_server()) {
-        (Server::AsTheySay, Some(own)) if leads_to_vip(wishes, &config).await => own,
+    let server = match (context.server, options.own_server()) {
+        (Server::AsTheySay, Some(own)) if resolves_to_vip(options, &config).await => own,
         (server, _) => server,
     };
     if matches!(server, Server::Alias { .. } | Server::Loopback { .. }) {
-        // A proxy that the environment names is for others than this host.
+        // Bypass any proxy from the environment for the local API server.
         config.proxy_url = None;
     }
     let (address, name) = match server {
         Server::AsTheySay => return Ok(config),
         Server::At(address) => (address, None),
-        Server::Alias { port } if lookup_host((NAME, port)).await.is_ok() => {
-            (format!("{NAME}:{port}"), None)
+        Server::Alias { port } if lookup_host((SERVER_NAME, port)).await.is_ok() => {
+            (format!("{SERVER_NAME}:{port}"), None)
         }
         Server::Alias { port } | Server::Loopback { port } => {
-            (format!("127.0.0.1:{port}"), Some(NAME.to_owned()))
+            (format!("127.0.0.1:{port}"), Some(SERVER_NAME.to_owned()))
         }
     };
     let url = if address.contains("://") { address.clone() } else { format!("https://{address}") };
@@ -96,44 +86,44 @@ async fn follow(wishes: &Wishes, context: KubeContext) -> Result<Config, Connect
     Ok(config)
 }
 
-/// Whether credentials lead to what this host may have to hold before anybody answers there. A name that
-/// leads nowhere is taken for such a one: nobody else answers there either.
-async fn leads_to_vip(wishes: &Wishes, config: &Config) -> bool {
+/// Whether the server address resolves to a VIP, which may have no owner yet. An unresolvable name counts as a VIP,
+/// since it is equally unreachable.
+async fn resolves_to_vip(options: &Wishes, config: &Config) -> bool {
     let host = config.cluster_url.host().unwrap_or_default();
     let host = host.trim_matches(['[', ']']);
-    if wishes.names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
+    if options.names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
         return true;
     }
-    let places = find(host).await;
-    if places.is_empty() || places.iter().any(|ip| wishes.vips.contains(ip)) {
+    let places = resolve(host).await;
+    if places.is_empty() || places.iter().any(|ip| options.vips.contains(ip)) {
         return true;
     }
-    for name in &wishes.names {
-        if find(name).await.iter().any(|ip| places.contains(ip)) {
+    for name in &options.names {
+        if resolve(name).await.iter().any(|ip| places.contains(ip)) {
             return true;
         }
     }
     false
 }
 
-/// Where a name leads; an address is where it is.
-async fn find(host: &str) -> Vec<IpAddr> {
+/// Resolves a host name or IP literal. Empty on failure.
+async fn resolve(host: &str) -> Vec<IpAddr> {
     if let Ok(ip) = host.parse() {
         return vec![ip];
     }
-    let found = timeout(PATIENCE, lookup_host((host, 0))).await;
+    let found = timeout(DNS_TIMEOUT, lookup_host((host, 0))).await;
     found.into_iter().flatten().flatten().map(|place| place.ip()).collect()
 }
 
-/// The namespace of the Pod that this is, if it is one.
+/// The Pod's namespace; `None` outside a Pod.
 pub fn own_namespace() -> Option<String> {
     std::fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("namespace")).ok()
 }
 
-fn look(wishes: &Wishes) -> Surroundings {
+fn discover(options: &Wishes) -> Surroundings {
     let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
     let home = home.map(|home| Path::new(&home).join(".kube/config"));
-    let files = [wishes.kubeconfig.clone(), Some(ADMIN.into()), home.clone()];
+    let files = [options.kubeconfig.clone(), Some(ADMIN.into()), home.clone()];
     let files = files.into_iter().flatten().filter(|path| path.is_file()).collect();
     let in_cluster = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
         && Path::new(SERVICE_ACCOUNT).join("token").is_file();

@@ -1,8 +1,8 @@
-//! Who is asked when this host may not do something yet, and when there is nobody to ask.
+//! Retries forbidden requests with kubeadm's `super-admin.conf`, and provides a placeholder client.
 //!
-//! kubeadm's administrator has no rights until kubeadm has given them to him, and in many versions it does
-//! that by way of the virtual IP: this host would have to write its Lease first. The first node has the
-//! credentials of somebody who may. They are used for what the administrator is refused, and for nothing else.
+//! `admin.conf` has no RBAC permissions until kubeadm grants them, which many versions do through the VIP. But the
+//! VIP only comes up once this host has written its Lease. `super-admin.conf`, on the first node, breaks this cycle.
+//! It is used only for requests that `admin.conf` is denied.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -19,45 +19,45 @@ use super::{Access, ConnectError};
 type Answer = Response<Box<DynBody>>;
 type Pending = Pin<Box<dyn Future<Output = Result<Answer, BoxError>> + Send>>;
 
-/// Whoever has all rights, if this host has his credentials.
+/// Middleware that falls back to `super-admin.conf`, if this host has it.
 #[derive(Clone)]
-pub(super) struct Deputy {
+pub(super) struct FallbackLayer {
     access: Access,
     connect_timeout: Option<Duration>,
 }
 
-impl Deputy {
+impl FallbackLayer {
     pub(super) fn new(access: Access, connect_timeout: Option<Duration>) -> Self {
         Self { access, connect_timeout }
     }
 
-    /// Asks for this host; nothing where he cannot be asked, or is refused too.
-    async fn ask(&self, request: Request<Body>) -> Option<Answer> {
-        let client = self.access.with_all_rights(self.connect_timeout).await?;
+    /// Sends the request with the fallback credentials. `None` if that fails or is denied too.
+    async fn retry(&self, request: Request<Body>) -> Option<Answer> {
+        let client = self.access.with_super_admin(self.connect_timeout).await?;
         let answer = client.send(request).await.ok()?;
         if [StatusCode::FORBIDDEN, StatusCode::UNAUTHORIZED].contains(&answer.status()) {
             return None;
         }
-        self.access.deputized();
+        self.access.log_fallback();
         Some(answer.map(|body| Box::new(body.map_err(BoxError::from)) as Box<DynBody>))
     }
 }
 
-impl<S> Layer<S> for Deputy {
-    type Service = Deputized<S>;
+impl<S> Layer<S> for FallbackLayer {
+    type Service = FallbackService<S>;
 
-    fn layer(&self, inner: S) -> Deputized<S> {
-        Deputized { inner, deputy: self.clone() }
+    fn layer(&self, inner: S) -> FallbackService<S> {
+        FallbackService { inner, fallback: self.clone() }
     }
 }
 
-/// A client's way to the API server, with somebody beside it who is asked for what was refused.
-pub(super) struct Deputized<S> {
+/// Retries requests that get HTTP 403 with the fallback credentials.
+pub(super) struct FallbackService<S> {
     inner: S,
-    deputy: Deputy,
+    fallback: FallbackLayer,
 }
 
-impl<S> Service<Request<Body>> for Deputized<S>
+impl<S> Service<Request<Body>> for FallbackService<S>
 where
     S: Service<Request<Body>, Response = Answer, Error = BoxError>,
     S::Future: Send + 'static,
@@ -71,19 +71,19 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Pending {
-        let (same, deputy) = (copy(&request), self.deputy.clone());
+        let (same, fallback) = (copy(&request), self.fallback.clone());
         let answer = self.inner.call(request);
         Box::pin(async move {
             let answer = answer.await?;
             let Some(same) = same.filter(|_| answer.status() == StatusCode::FORBIDDEN) else {
                 return Ok(answer);
             };
-            Ok(deputy.ask(same).await.unwrap_or(answer))
+            Ok(fallback.retry(same).await.unwrap_or(answer))
         })
     }
 }
 
-/// The same request again, where its body is at hand.
+/// Clones a request; `None` if its body is a stream.
 fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     let mut same = Request::new(request.body().try_clone()?);
     *same.method_mut() = request.method().clone();
@@ -92,28 +92,28 @@ fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     Some(same)
 }
 
-/// A client for whom there is no way to an API server.
-pub(super) fn nobody(error: &ConnectError) -> Client {
-    Client::new(Nobody(error.to_string()), "default")
+/// A client that fails every request with `error`.
+pub(super) fn unconfigured_client(error: &ConnectError) -> Client {
+    Client::new(Unconfigured(error.to_string()), "default")
 }
 
-struct Nobody(String);
+struct Unconfigured(String);
 
-/// There is no way to an API server yet; it may be looked for again.
+/// No client configuration was found; a later attempt may find one.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct NoWayYet(String);
+pub(crate) struct NotConfigured(String);
 
-impl Service<Request<Body>> for Nobody {
+impl Service<Request<Body>> for Unconfigured {
     type Response = Response<Body>;
-    type Error = NoWayYet;
-    type Future = std::future::Ready<Result<Response<Body>, NoWayYet>>;
+    type Error = NotConfigured;
+    type Future = std::future::Ready<Result<Response<Body>, NotConfigured>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NoWayYet>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), NotConfigured>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, _: Request<Body>) -> Self::Future {
-        std::future::ready(Err(NoWayYet(self.0.clone())))
+        std::future::ready(Err(NotConfigured(self.0.clone())))
     }
 }

@@ -1,4 +1,4 @@
-//! Which credentials to use, and which address: the order that the Go program has.
+//! Selects the credentials and API server address, with the same precedence as Go kube-vip.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 /// An administrator's kubeconfig on a control-plane node of kubeadm.
 pub(super) const ADMIN: &str = "/etc/kubernetes/admin.conf";
 
-/// That of one whom no API server refuses anything. kubeadm leaves it on the first node alone.
+/// The kubeconfig that bypasses RBAC. kubeadm writes it only on the first node.
 pub(super) const SUPER_ADMIN: &str = "/etc/kubernetes/super-admin.conf";
 
-/// What was configured.
+/// The settings that select the API server and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wishes {
     /// `k8s_config_file`: a kubeconfig.
@@ -19,23 +19,22 @@ pub struct Wishes {
     pub address: Option<String>,
     /// `cp_enable`: this host runs an API server.
     pub control_plane: bool,
-    /// `cp_detect`: it is reached through loopback, whatever the name `kubernetes` stands for.
+    /// `cp_detect`: use loopback for the local API server, whatever the name `kubernetes` resolves to.
     pub detect: bool,
     /// The port of this host's API server.
     pub port: u16,
-    /// The control plane's virtual IPs. Nobody may hold them yet, so credentials that lead there lead to
-    /// this host's own API server.
+    /// The control plane's VIPs. They may have no owner yet, so the local API server is used in their place.
     pub vips: Vec<IpAddr>,
-    /// Names that lead to further ones.
+    /// DNS names of further control-plane VIPs.
     pub names: Vec<String>,
 }
 
-/// What is there.
+/// The credential sources available on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
-    /// Those of the kubeconfigs asked for that exist.
+    /// The candidate kubeconfigs that exist.
     pub files: Vec<PathBuf>,
-    /// Where a user keeps his own: `~/.kube/config`.
+    /// The path of `~/.kube/config`.
     pub home: Option<PathBuf>,
     /// Whether this is a Pod with a service account.
     pub in_cluster: bool,
@@ -44,16 +43,14 @@ pub struct Surroundings {
 /// An API server and the credentials for it, as in the context of a kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubeContext {
-    /// Who this host is there.
     pub credentials: Credentials,
-    /// Where it is.
     pub server: Server,
 }
 
-/// Who this host is for the API server.
+/// The source of the API credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
-    /// What a kubeconfig says.
+    /// A kubeconfig file.
     File(PathBuf),
     /// The Pod's service account.
     ServiceAccount,
@@ -62,24 +59,22 @@ pub enum Credentials {
 /// Where the API server is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Server {
-    /// Where the credentials say.
+    /// The address from the kubeconfig or the Pod's environment.
     AsTheySay,
-    /// There.
+    /// The address from `kubernetes_addr`.
     At(String),
-    /// Where the name `kubernetes` leads, which the manifests' `hostAliases` set; to this host where
-    /// it leads nowhere, as in a static Pod.
+    /// The name `kubernetes`, which the manifests set in `hostAliases`. Falls back to loopback if it does not
+    /// resolve, as in a static Pod.
     Alias {
-        /// The port.
         port: u16,
     },
-    /// On this host, whose certificate is for `kubernetes` but need not be for 127.0.0.1.
+    /// 127.0.0.1, with the TLS server name `kubernetes`, since the certificate may not list the address.
     Loopback {
-        /// The port.
         port: u16,
     },
 }
 
-/// There is no way, and this is what was looked for.
+/// No credentials were found. Holds the sources that were tried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct NoWay(Vec<String>);
 
@@ -87,19 +82,15 @@ impl fmt::Display for NoWay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "no way to an API server: there is neither {}; name a kubeconfig in k8s_config_file, or \
-             run this in a Pod",
-            self.0.join(" nor ")
+            "no API server credentials found (tried {}); set k8s_config_file to a kubeconfig, \
+             or run in a Pod",
+            self.0.join(", ")
         )
     }
 }
 
 impl Wishes {
-    /// The first context there is.
-    ///
-    /// # Errors
-    ///
-    /// There is none.
+    /// Selects the available credentials with the highest precedence, and their server.
     pub fn context(&self, there: &Surroundings) -> Result<KubeContext, NoWay> {
         let exists = |path: &Path| there.files.iter().any(|file| file == path);
         let to = |path: &Path, server| {
@@ -128,7 +119,7 @@ impl Wishes {
         Err(NoWay(files.chain(["a service account".to_owned()]).collect()))
     }
 
-    /// The API server of this host, where it has one and nobody names another.
+    /// The local API server, on a control-plane node without `kubernetes_addr`.
     pub(super) fn own_server(&self) -> Option<Server> {
         let port = self.port;
         let server = if self.detect { Server::Loopback { port } } else { Server::Alias { port } };
@@ -137,8 +128,8 @@ impl Wishes {
 }
 
 impl KubeContext {
-    /// The same server as somebody who has all rights, for the time in which kubeadm's administrator has none.
-    pub(super) fn with_all_rights(self) -> Option<Self> {
+    /// Replaces `admin.conf` with `super-admin.conf`; `None` for other credentials.
+    pub(super) fn with_super_admin(self) -> Option<Self> {
         let is_admin = self.credentials == Credentials::File(ADMIN.into());
         is_admin.then(|| Self { credentials: Credentials::File(SUPER_ADMIN.into()), ..self })
     }
@@ -162,14 +153,14 @@ mod tests {
 
     #[test]
     fn the_order_is_that_of_the_go_program() {
-        let wishes = Wishes { port: 6443, ..Wishes::default() };
-        let named = Wishes { kubeconfig: Some("/k".into()), ..wishes.clone() };
+        let options = Wishes { port: 6443, ..Wishes::default() };
+        let named = Wishes { kubeconfig: Some("/k".into()), ..options.clone() };
         let all = there(&["/k", ADMIN, "/root/.kube/config"], true);
         assert_eq!(named.context(&all), file("/k", Server::AsTheySay));
-        assert_eq!(wishes.context(&all), file(ADMIN, Server::AsTheySay));
+        assert_eq!(options.context(&all), file(ADMIN, Server::AsTheySay));
         let home = there(&["/root/.kube/config"], true);
         assert_eq!(named.context(&home), file("/root/.kube/config", Server::AsTheySay));
-        let context = wishes.context(&there(&[], true)).unwrap();
+        let context = options.context(&there(&[], true)).unwrap();
         assert_eq!(context.credentials, Credentials::ServiceAccount);
     }
 
@@ -183,9 +174,9 @@ mod tests {
         ];
         for (address, detect, server) in cases {
             let address = address.map(str::to_owned);
-            let wishes =
+            let options =
                 Wishes { address, detect, control_plane: true, port: 6444, ..Wishes::default() };
-            assert_eq!(wishes.context(&there), file(ADMIN, server));
+            assert_eq!(options.context(&there), file(ADMIN, server));
         }
     }
 
@@ -195,16 +186,16 @@ mod tests {
             credentials: Credentials::File(path.into()),
             server: Server::Alias { port: 6443 },
         };
-        assert_eq!(of(ADMIN).with_all_rights(), Some(of(SUPER_ADMIN)));
-        assert_eq!(of("/root/.kube/config").with_all_rights(), None);
+        assert_eq!(of(ADMIN).with_super_admin(), Some(of(SUPER_ADMIN)));
+        assert_eq!(of("/root/.kube/config").with_super_admin(), None);
         let account = KubeContext { credentials: Credentials::ServiceAccount, ..of(ADMIN) };
-        assert_eq!(account.with_all_rights(), None);
+        assert_eq!(account.with_super_admin(), None);
     }
 
     #[test]
     fn an_error_names_all_that_was_looked_for() {
-        let wishes = Wishes { kubeconfig: Some("/k".into()), ..Wishes::default() };
-        let error = wishes.context(&there(&[], false)).unwrap_err().to_string();
+        let options = Wishes { kubeconfig: Some("/k".into()), ..Wishes::default() };
+        let error = options.context(&there(&[], false)).unwrap_err().to_string();
         for part in ["/k", ADMIN, "/root/.kube/config", "a service account", "k8s_config_file"] {
             assert!(error.contains(part), "{part}: {error}");
         }

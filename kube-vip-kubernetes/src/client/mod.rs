@@ -1,6 +1,6 @@
-//! Finding the API server: `way` decides by what is there (pure), `connect` looks and reads. `deputy` asks for who
-//! has no rights yet. `bounded` says how long an answer may be. `transport` sends requests and detects
-//! silent servers.
+//! The Kubernetes API client. `kubeconfig` selects credentials (pure), `connect` loads them, and
+//! `fallback_credentials` covers kubeadm's bootstrap. `transport` sends requests and detects unresponsive servers;
+//! `response_limit` caps response sizes.
 
 mod access;
 mod connect;
@@ -13,15 +13,15 @@ mod transport;
 
 pub use kube::Config;
 
-/// What the API server calls this program where it notes who has written what.
+/// This program's field manager name in `managedFields`.
 pub(crate) const MANAGER: &str = "kube-vip";
 
 pub use access::Access;
-pub(crate) use access::Occasional;
+pub(crate) use access::LazyClient;
 pub use connect::{ConnectError, connect, own_namespace};
-pub(crate) use fallback_credentials::NoWayYet;
+pub(crate) use fallback_credentials::NotConfigured;
 pub use kubeconfig::{Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
-pub(crate) use response_limit::TooLong;
+pub(crate) use response_limit::ResponseTooLarge;
 
 type Response = http::Response<Box<kube::client::DynBody>>;
 

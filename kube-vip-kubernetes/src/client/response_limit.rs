@@ -1,4 +1,4 @@
-//! How long answers may be: who reads a list has all of a page in memory, and anybody may have written long objects.
+//! Limits API response sizes. A list page is held in memory, and any tenant can create large objects.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,30 +8,29 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kube::client::{Body, DynBody};
 use tower::{BoxError, Layer, Service};
 
-/// The longest answer that is read. A page of usual objects has a megabyte.
-const MOST: usize = 64 << 20;
+/// A page of typical objects is about 1 MB.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 type Answer = Response<Box<DynBody>>;
 
-/// There is more in an answer than is read.
 #[derive(Debug, thiserror::Error)]
-#[error("an answer of more than 64 MiB; shorter ones are asked for now")]
-pub(crate) struct TooLong;
+#[error("response larger than 64 MiB; retrying with a smaller page size")]
+pub(crate) struct ResponseTooLarge;
 
-/// Bounds all answers but those of watches, which never end.
-pub(super) struct Bounded;
+/// Limits the size of all responses except watches, which are unbounded streams.
+pub(super) struct ResponseLimitLayer;
 
-impl<S> Layer<S> for Bounded {
-    type Service = BoundedService<S>;
+impl<S> Layer<S> for ResponseLimitLayer {
+    type Service = ResponseLimit<S>;
 
-    fn layer(&self, inner: S) -> BoundedService<S> {
-        BoundedService(inner)
+    fn layer(&self, inner: S) -> ResponseLimit<S> {
+        ResponseLimit(inner)
     }
 }
 
-pub(super) struct BoundedService<S>(S);
+pub(super) struct ResponseLimit<S>(S);
 
-impl<S> Service<Request<Body>> for BoundedService<S>
+impl<S> Service<Request<Body>> for ResponseLimit<S>
 where
     S: Service<Request<Body>, Response = Answer, Error = BoxError>,
     S::Future: Send + 'static,
@@ -49,17 +48,17 @@ where
         let answer = self.0.call(request);
         Box::pin(async move {
             let answer = answer.await?;
-            Ok(if watches { answer } else { answer.map(|body| bounded(body, MOST)) })
+            Ok(if watches { answer } else { answer.map(|body| bounded(body, MAX_RESPONSE_BYTES)) })
         })
     }
 }
 
-fn bounded(body: Box<DynBody>, most: usize) -> Box<DynBody> {
+fn bounded(body: Box<DynBody>, max_bytes: usize) -> Box<DynBody> {
     let say = |error: BoxError| match error.is::<LengthLimitError>() {
-        true => TooLong.into(),
+        true => ResponseTooLarge.into(),
         false => error,
     };
-    Box::new(Limited::new(body, most).map_err(say))
+    Box::new(Limited::new(body, max_bytes).map_err(say))
 }
 
 #[cfg(test)]
@@ -74,6 +73,6 @@ mod tests {
         let read = bounded(body(), 5).collect().await.unwrap();
         assert_eq!(read.to_bytes(), "12345");
         let error = bounded(body(), 4).collect().await.unwrap_err();
-        assert!(error.is::<TooLong>(), "{error}");
+        assert!(error.is::<ResponseTooLarge>(), "{error}");
     }
 }

@@ -1,95 +1,93 @@
-//! One host that stands in etcd: what it does next, and until when it owns.
+//! The state machine of a candidate in an etcd election.
 //!
-//! Pure: every moment and everything that happens is passed in, what is to be done comes out. There is
-//! one request under way at most.
+//! It does no I/O: time and events go in, and actions come out. At most one request is in flight.
 
 use std::time::Duration;
 
 use crate::lease::{Standing, Term, Timing};
 
-/// What happens to a candidate.
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The moment of [`Candidate::wake`] has come, or any other.
+    /// The [`Candidate::wake`] timer fired. Spurious wakeups are harmless.
     Wake,
-    /// The request under way has ended.
+    /// The request in flight completed.
     Answered(Answer),
-    /// Whether this host can own: one that cannot takes its key away.
+    /// Whether this host is eligible. An ineligible host deletes its key.
     Fit(bool),
 }
 
-/// What to ask etcd for. A lease is this host's presence. Its number is drawn anew each time, so that a
-/// request that arrives late means nothing that has come after it.
+/// A request to etcd. Each lease gets a new random ID, so a delayed request cannot affect a later lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// A lease.
+    /// Creates a lease.
     Grant(u64),
-    /// A key of our own, tied to it.
+    /// Creates this host's key, attached to the lease.
     Enter(u64),
-    /// The oldest key.
+    /// Reads the oldest key.
     Look,
-    /// To keep the lease.
+    /// Renews the lease.
     Renew(u64),
-    /// To end the lease and with it the key.
+    /// Revokes the lease, which deletes the key.
     Leave(u64),
 }
 
-/// How a request has ended.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The lease is there, or goes on, for this long from when etcd has heard that.
+    /// The lease was granted or renewed with this TTL, counted from when etcd received the request.
     Alive(Duration),
     /// There is no such lease any more.
     Gone,
-    /// The key is there; this is the revision in which it was made.
+    /// The key exists, with this create revision.
     Entered(u64),
     /// The oldest key, if there is any.
     First(Option<Entry>),
-    /// No answer, or an error. Nobody knows whether it was carried out.
+    /// A timeout or error. The request may or may not have taken effect.
     Lost,
 }
 
-/// Somebody's key.
+/// A candidate's key in etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The revision in which it was made: the lowest owns.
+    /// The create revision; the lowest wins the election.
     pub revision: u64,
-    /// Who it is.
+    /// The candidate's node name.
     pub name: String,
-    /// It is one of our agents', whose kernel has ended its ownership when its lease ends.
+    /// The candidate is a Rust agent, whose kernel stops answering before its lease expires.
     pub fenced: bool,
 }
 
-/// What is to be done; the answer to a request is an [`Event::Answered`].
+/// An output of the state machine. Responses return as [`Event::Answered`].
 pub type Action = crate::Action<Request>;
 
-/// One host that stands.
+/// This host's state in an etcd election.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     name: String,
     timing: Timing,
     fit: bool,
     session: Option<Session>,
-    /// Who was first when somebody looked last.
+    /// The oldest key at the last read.
     first: Option<Entry>,
-    /// Not before that: an owner without a fence needs time to notice that it has lost.
+    /// The earliest takeover time. An unfenced previous owner needs time to notice that it has lost.
     free: Duration,
     offered: Option<Term>,
-    /// Number of the last tenure.
+    /// The epoch of the last term.
     epoch: u64,
-    /// Since when a request is under way.
+    /// When the request in flight was sent.
     pending: Option<Duration>,
     next: Duration,
     random: u64,
 }
 
-/// This host's presence.
+/// This host's etcd lease and key.
 #[derive(Clone, Copy, Debug)]
 struct Session {
     lease: u64,
-    /// Ownership under it has been given back, whatever etcd has heard of that.
+    /// Ownership under this lease was released locally, whether or not etcd has revoked it yet.
     leaving: bool,
-    /// When this host must take it to have ended.
+    /// When this host must consider the lease expired.
     until: Duration,
     renew: Duration,
     /// The revision of its key.
@@ -97,8 +95,7 @@ struct Session {
 }
 
 impl Candidate {
-    /// Has done nothing yet. `timing` is as for a Lease: how long others wait for a silent owner, and
-    /// the time between two looks. `seed` is random.
+    /// `timing` supplies the lease TTL and the polling interval. `seed` must be random.
     pub fn new(name: String, timing: Timing, seed: u64) -> Self {
         Self {
             name,
@@ -115,7 +112,7 @@ impl Candidate {
         }
     }
 
-    /// Takes in what happens at a moment since the host's boot, and says what to do.
+    /// Handles an event at `now` (time since boot), and returns the actions to execute.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match event {
             Event::Wake => {}
@@ -123,7 +120,7 @@ impl Candidate {
             Event::Fit(fit) => (self.fit, self.next) = (fit, now),
             Event::Answered(answer) => {
                 if let Some(sent) = self.pending.take() {
-                    self.answered(sent, answer, now);
+                    self.on_response(sent, answer, now);
                 }
             }
         }
@@ -159,7 +156,7 @@ impl Candidate {
         next.min(ends).min(begins)
     }
 
-    /// Where this host stands.
+    /// This host's election state.
     pub fn standing(&self, now: Duration) -> Standing {
         match self.offered.filter(|term| term.until > now) {
             Some(Term { epoch, .. }) => Standing::Owner { epoch },
@@ -177,14 +174,14 @@ impl Candidate {
         entered.is_some() && entered == self.first.as_ref().map(|first| first.revision)
     }
 
-    /// Until when this host owns, if it does. Its key stays the oldest for as long as its lease lasts.
+    /// The ownership deadline, if this host is the owner. Its key stays the oldest while its lease lasts.
     fn owned_until(&self, now: Duration) -> Option<Duration> {
         let owns = self.fit && self.is_first() && now >= self.free;
         let until = self.session.filter(|session| owns && !session.leaving)?.until;
         (until > now).then_some(until)
     }
 
-    /// The tenure goes on, or a new one begins: the same key may own again after etcd was away.
+    /// Extends the current term or starts a new epoch. The same key may own again after an etcd outage.
     fn term(&mut self, until: Duration) -> Term {
         if self.offered.is_none() {
             let entered = self.session.and_then(|session| session.entered);
@@ -201,31 +198,31 @@ impl Candidate {
         let lease = session.lease;
         Some(match session {
             Session { leaving: true, .. } => Request::Leave(lease),
-            // Also where it should have ended: after etcd was away it may go on.
+            // Renew even past the local deadline: the lease may have survived an etcd outage.
             Session { renew, .. } if now >= *renew => Request::Renew(lease),
             Session { entered: None, .. } => Request::Enter(lease),
             Session { .. } => Request::Look,
         })
     }
 
-    /// Knuth's generator; the upper bits are the better ones.
+    /// Draws a lease ID from the upper, more random bits of Knuth's linear congruential generator.
     fn draw(&mut self) -> u64 {
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         self.drawn()
     }
 
-    /// The number of the lease that was asked for last.
+    /// The most recently drawn lease ID.
     fn drawn(&self) -> u64 {
         self.random >> 32
     }
 
-    fn answered(&mut self, sent: Duration, answer: Answer, now: Duration) {
+    fn on_response(&mut self, sent: Duration, answer: Answer, now: Duration) {
         let entered = self.session.and_then(|session| session.entered);
-        // Most answers lead to the next question.
+        // By default, send the next request immediately.
         self.next = now;
         match answer {
             Answer::Alive(length) => {
-                // etcd counts from when it has heard of it, which is later.
+                // Counting from the send time is safe, because etcd counts from receipt.
                 let until = sent + Timing::usable(length);
                 let (lease, renew) = (self.drawn(), sent + length / 3);
                 self.session = Some(Session { lease, leaving: false, until, renew, entered });
@@ -256,7 +253,7 @@ impl Candidate {
             && lowest.is_none_or(|lowest| lowest > own)
             && let Some(session) = &mut self.session
         {
-            // Somebody has deleted our key.
+            // Our key was deleted externally.
             session.entered = None;
         }
         let unfenced = before.is_some_and(|before| !before.fenced && before.name != self.name);

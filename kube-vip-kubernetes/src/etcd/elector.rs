@@ -1,4 +1,4 @@
-//! A candidate with etcd as its server.
+//! Runs the election state machine against etcd.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
@@ -11,18 +11,17 @@ use tracing::{info, warn};
 use super::gateway::{self, KeyPrefix};
 use super::{Action, Answer, Candidate, Event, Request};
 use crate::campaign::{Campaign, Pending, Protocol};
-use crate::elector::{Elector, Fence, Wish};
+use crate::elector::{Elector, Fence, Control};
 use crate::error::LastError;
 use crate::lease::{Standing, Timing};
 
-/// What a candidate has to know.
+/// The settings of an etcd election.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// What is stood for: the Go program's `NAMESPACE-LEASE`.
+    /// The election name: `NAMESPACE-LEASE`, as in Go kube-vip.
     pub election: String,
-    /// Who stands.
+    /// This node's name.
     pub name: String,
-    /// How long things take.
     pub timing: Timing,
 }
 
@@ -31,14 +30,14 @@ struct EtcdProtocol {
     timing: Timing,
     prefix: KeyPrefix,
     clients: Vec<Client>,
-    /// Which of them answered last.
+    /// The index of the client in use.
     current: usize,
     last_error: LastError,
 }
 
-/// Stands from now on, by way of any of these servers.
+/// Starts campaigning, failing over between `clients` on errors.
 pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
-    Elector::start(|wishes, office| async move {
+    Elector::start(|controls, state| async move {
         let Settings { election, name, timing } = settings;
         let seed = RandomState::new().build_hasher().finish();
         let protocol = EtcdProtocol {
@@ -49,7 +48,7 @@ pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) ->
             current: 0,
             last_error: LastError::default(),
         };
-        Campaign::new(protocol, election, fence, office).run(wishes, timing.renew).await;
+        Campaign::new(protocol, election, fence, state).run(controls, timing.renew).await;
     })
 }
 
@@ -76,40 +75,40 @@ impl Protocol for EtcdProtocol {
         self.candidate.standing(now)
     }
 
-    fn ask(&self, request: Request) -> Option<Pending<Self::Response>> {
+    fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let client = self.clients.get(self.current)?.clone();
         let (prefix, length) = (self.prefix.clone(), self.timing.request());
-        let (path, body) = prefix.question(request, self.timing.lease);
+        let (path, body) = prefix.encode(request, self.timing.lease);
         Some(Box::pin(async move {
             let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
             match timeout(length, client.request(http)).await {
                 Ok(Ok(body)) => prefix
                     .answer(request, &body)
-                    .ok_or_else(|| format!("an answer that is not understood: {body}")),
+                    .ok_or_else(|| format!("invalid response: {body}")),
                 Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),
-                Err(_) => Err(format!("no answer within {length:?}")),
+                Err(_) => Err(format!("request timed out after {length:?}")),
             }
         }))
     }
 
-    async fn answered(&mut self, _: Duration, result: Self::Response) -> Event {
-        let (answer, trouble) = match result {
+    async fn on_response(&mut self, _: Duration, result: Self::Response) -> Event {
+        let (answer, error) = match result {
             Ok(answer) => (answer, None),
-            Err(trouble) => {
-                // Another one may be well.
+            Err(error) => {
+                // Fail over to the next endpoint.
                 self.current = (self.current + 1) % self.clients.len().max(1);
-                (Answer::Lost, Some(trouble))
+                (Answer::Lost, Some(error))
             }
         };
         self.last_error.note(
-            trouble,
-            |trouble| warn!("etcd: {trouble}"),
-            || info!("etcd answers again"),
+            error,
+            |error| warn!(%error, "etcd request failed"),
+            || info!("etcd is available again"),
         );
         Event::Answered(answer)
     }
 
-    fn wished(&mut self, wish: Wish) -> Vec<Event> {
-        vec![Event::Fit(wish.stands())]
+    fn on_control(&mut self, control: Control) -> Vec<Event> {
+        vec![Event::Fit(control.is_eligible())]
     }
 }

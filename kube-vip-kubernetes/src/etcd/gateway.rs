@@ -1,5 +1,4 @@
-//! etcd, by its JSON gateway: the same questions as by gRPC, over HTTP. Servers from 3.4 on have it
-//! unless it was switched off.
+//! A client for etcd's JSON gateway, which serves the gRPC API over HTTP. It is on by default since etcd 3.4.
 //!
 //! The `etcd-client` crate would need gRPC and `protoc`.
 
@@ -15,48 +14,38 @@ use serde_json::{Value, json};
 
 use super::{Answer, Entry, Request};
 
-/// Where etcd is, and who we are there.
+/// The etcd endpoints and TLS credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints {
-    /// URLs of its servers, any of them.
     pub urls: Vec<String>,
-    /// File with the certificate that signed theirs; the system's if there is none.
+    /// The CA certificate file; `None` uses the system's trust store.
     pub authority: Option<PathBuf>,
-    /// File with our own certificate.
+    /// The client certificate file.
     pub certificate: Option<PathBuf>,
-    /// File with its key.
+    /// The client key file.
     pub key: Option<PathBuf>,
 }
 
-/// There is no client for an endpoint.
+/// Failure to create a client for an etcd endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// A file cannot be read, or the address is none.
-    #[error("{url}: no client for etcd")]
+    /// A file is unreadable, or the URL is invalid.
+    #[error("failed to create an etcd client for {url}")]
     Settings {
-        /// The endpoint.
         url: String,
-        /// What is wrong.
         source: Box<KubeconfigError>,
     },
     /// The certificates cannot be used.
-    #[error("{url}: no client for etcd")]
+    #[error("failed to create an etcd client for {url}")]
     Client {
-        /// The endpoint.
         url: String,
-        /// What is wrong.
         source: Box<kube::Error>,
     },
 }
 
 impl Endpoints {
-    /// A client for each server: those for Kubernetes are HTTP clients, whoever answers. Nothing is sent
-    /// yet. `patience` is how long connecting may take.
-    ///
-    /// # Errors
-    ///
-    /// A file or an address is no good.
-    pub async fn clients(&self, patience: Duration) -> Result<Vec<Client>, SetupError> {
+    /// Creates a client for each endpoint, without connecting. kube's client serves as a generic HTTP client.
+    pub async fn clients(&self, connect_timeout: Duration) -> Result<Vec<Client>, SetupError> {
         let mut clients = Vec::new();
         for url in &self.urls {
             let options = KubeConfigOptions::default();
@@ -66,7 +55,7 @@ impl Endpoints {
                 source: Box::new(source),
             })?;
             config.default_retry = false;
-            config.connect_timeout = Some(patience);
+            config.connect_timeout = Some(connect_timeout);
             let client = Client::try_from(config).map_err(|source| SetupError::Client {
                 url: url.clone(),
                 source: Box::new(source),
@@ -115,7 +104,7 @@ impl Endpoints {
     }
 }
 
-/// What is stood for: all keys that begin so.
+/// The key prefix of an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPrefix {
     /// The election's name; a key is this, a slash and the number of a lease.
@@ -124,13 +113,13 @@ pub struct KeyPrefix {
 }
 
 impl KeyPrefix {
-    /// As the Go program has it: `NAMESPACE-LEASE`, and the node's name.
+    /// `election` is `NAMESPACE-LEASE` and `name` is the node name, as in Go kube-vip.
     pub fn new(election: String, name: String) -> Self {
         Self { election, name }
     }
 
-    /// etcd's number for a lease: 31 bits that say that the agent of that name has a fence, then the
-    /// number itself. The Go program's follows from other names in another way.
+    /// The etcd lease ID: a 31-bit hash that marks the agent `name` as fenced, followed by `number`. Go kube-vip
+    /// derives its IDs differently.
     fn lease(&self, name: &str, number: u64) -> u64 {
         let all = [self.election.as_bytes(), b"/", name.as_bytes(), b"/fenced"].concat();
         let mark = fnv(&all) >> 33;
@@ -142,7 +131,7 @@ impl KeyPrefix {
     }
 
     /// Path and body of a request.
-    pub(super) fn question(&self, request: Request, length: Duration) -> (&'static str, Value) {
+    pub(super) fn encode(&self, request: Request, length: Duration) -> (&'static str, Value) {
         let bytes = |text: String| json!(ByteString(text.into_bytes()));
         let own = |number| self.lease(&self.name, number);
         let id = |number| own(number).to_string();
@@ -168,7 +157,7 @@ impl KeyPrefix {
                 ("/v3/kv/txn", body)
             }
             Request::Look => {
-                // A slash is followed by a zero: the end of all that begins with the prefix.
+                // `0` follows `/` in ASCII, so this range covers the prefix.
                 let (first, end) = (bytes(self.prefix()), bytes(format!("{}0", self.election)));
                 let order = json!({
                     "key": first, "range_end": end, "limit": "1",
@@ -179,7 +168,7 @@ impl KeyPrefix {
         }
     }
 
-    /// What etcd has answered.
+    /// Parses a response; `None` if it is malformed.
     pub(super) fn answer(&self, request: Request, body: &Value) -> Option<Answer> {
         Some(match request {
             Request::Grant(_) => alive(body),
@@ -212,13 +201,13 @@ impl KeyPrefix {
     }
 }
 
-/// An error that is an answer.
+/// Maps etcd's "lease not found" error to [`Answer::Gone`].
 pub(super) fn refusal(error: &kube::Error) -> Option<Answer> {
     let kube::Error::Api(status) = error else { return None };
     status.message.contains("lease not found").then_some(Answer::Gone)
 }
 
-/// Zeros are left out, and a lease that has ended has no time left.
+/// Parses a lease response. An expired lease has TTL 0, which the gateway omits.
 fn alive(body: &Value) -> Answer {
     match number(body, "TTL") {
         0 => Answer::Gone,
@@ -226,7 +215,7 @@ fn alive(body: &Value) -> Answer {
     }
 }
 
-/// 64 bits travel as text.
+/// The gateway encodes 64-bit integers as strings.
 fn number(body: &Value, key: &str) -> u64 {
     let text = body.get(key).and_then(Value::as_str);
     text.and_then(|text| text.parse().ok()).unwrap_or_default()
@@ -239,7 +228,7 @@ fn fnv(bytes: &[u8]) -> u64 {
     })
 }
 
-/// A request as HTTP.
+/// Builds a JSON POST request.
 pub(super) fn http(path: &str, body: &Value) -> Result<HttpRequest<Vec<u8>>, http::Error> {
     let request = HttpRequest::post(path).header("content-type", "application/json");
     request.body(body.to_string().into_bytes())

@@ -1,14 +1,9 @@
-//! Election in etcd itself, where there need be no Kubernetes.
+//! Leader election directly in etcd, without Kubernetes.
 //!
-//! Candidates have a key each under one prefix, tied to a lease of etcd's that they keep alive. Whose
-//! key is the oldest owns. That is how etcd's own client elects (`concurrency.Election`), and with it
-//! the Go program, so that agents of both kinds can compete.
+//! Each candidate creates a key under a common prefix, attached to an etcd lease that it keeps alive. The oldest key
+//! wins. Go kube-vip uses the same protocol (`concurrency.Election`), so both kinds of agent can compete.
 //!
-//! ```text
-//!  candidate   what to do next (pure)
-//!  elector     its requests, for `campaign`
-//!  gateway     etcd, by its JSON gateway
-//! ```
+//! `candidate` is the pure state machine, `elector` sends its requests, and `gateway` encodes them.
 
 mod candidate;
 mod elector;

@@ -1,4 +1,4 @@
-//! What a candidate does at each turn, and several of them over a model of etcd.
+//! Tests of the candidate state machine, alone and competing against a model of etcd.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn play(it: &mut Candidate, start: f64, answers: &[Answer]) -> Vec<Action> {
     actions
 }
 
-/// One that has begun to stand at 0, entered with revision 5, and looked.
+/// A candidate that started at time 0, created its key at revision 5, and read the oldest key.
 fn entered(first: Answer) -> (Candidate, Vec<Action>) {
     let mut it = Candidate::new("n1".to_owned(), Timing::default(), 7);
     let asked = it.step(at(0.0), Event::Wake);
@@ -53,7 +53,7 @@ fn the_oldest_key_owns_until_its_lease_could_end() {
     // Counted from before the lease was asked for.
     assert!(term.until > at(14.6) && term.until < at(14.9), "{term:?}");
     assert_eq!(it.standing(at(1.0)), Standing::Owner { epoch: 5 });
-    // The next look, then a renewal, which counts from its own sending.
+    // The next poll, then a renewal, which counts from its send time.
     assert_eq!(it.step(at(2.4), Event::Wake), [Action::Ask(Request::Look)]);
     it.step(at(2.5), Event::Answered(entry(5, "n1", true)));
     it.step(at(4.6), Event::Wake);
@@ -113,7 +113,7 @@ fn one_that_cannot_own_is_silent_before_it_leaves() {
     let [Action::Withdraw, Action::Ask(Request::Leave(old))] = actions[..] else {
         panic!("{actions:?}")
     };
-    // Nobody knows whether etcd has heard of it: nothing is owned by that lease again.
+    // The revocation may have reached etcd, so that lease must never confer ownership again.
     assert_eq!(it.step(at(1.1), Event::Answered(Answer::Lost)), []);
     assert_eq!(it.step(at(2.0), Event::Fit(true)), [Action::Ask(Request::Leave(old))]);
     let actions = it.step(at(2.1), Event::Answered(Answer::Gone));
@@ -138,18 +138,18 @@ fn a_key_that_somebody_has_deleted_is_made_again_and_owns_nothing_meanwhile() {
 #[test]
 fn etcds_own_words_are_understood() {
     let prefix = KeyPrefix::new("kube-system-plndr-cp-lock".to_owned(), "n1".to_owned());
-    let (path, body) = prefix.question(Request::Look, TTL);
+    let (path, body) = prefix.encode(Request::Look, TTL);
     assert_eq!(path, "/v3/kv/range");
     assert_eq!(body["key"], "a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jay8=");
     assert_eq!(body["range_end"], "a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jazA=");
-    let ours = prefix.question(Request::Enter(77), TTL).1["compare"][0]["key"].clone();
+    let ours = prefix.encode(Request::Enter(77), TTL).1["compare"][0]["key"].clone();
     let kv = |key: &serde_json::Value| {
         serde_json::json!({ "header": { "revision": "9" }, "kvs": [
             { "key": key, "create_revision": "7", "mod_revision": "7", "value": "bjE=" }
         ]})
     };
     assert_eq!(prefix.answer(Request::Look, &kv(&ours)), Some(entry(7, "n1", true)));
-    // As the Go program's key, which is of another lease.
+    // A key of Go kube-vip, whose lease ID lacks the fence mark.
     let theirs = serde_json::json!("a3ViZS1zeXN0ZW0tcGxuZHItY3AtbG9jay8tMWE=");
     assert_eq!(prefix.answer(Request::Look, &kv(&theirs)), Some(entry(7, "n1", false)));
     let gone = serde_json::json!({ "result": { "header": {}, "ID": "5" } });
@@ -204,37 +204,36 @@ impl Model {
     }
 }
 
-/// A request under way.
-struct Asked {
+/// A request in flight.
+struct InFlight {
     request: Request,
-    /// When etcd carries it out: after its host has given up waiting, too, or never.
+    /// When etcd executes the request, possibly after the client's timeout. `None` if it is lost.
     arrives: Option<Duration>,
     returns: Duration,
-    /// Whether its answer gets there.
+    /// Whether the response reaches the client.
     heard: bool,
 }
 
 proptest! {
-    /// Requests are slow, lost and late, hosts cannot own for a while, and never two do. When all that
-    /// ends somebody owns.
+    /// Delayed or lost requests and ineligible hosts never cause two owners. Once the faults end, there is one.
     #[test]
     fn one_owner_at_every_moment(
         dice in proptest::collection::vec(any::<(u16, u16, u8)>(), 400),
         seeds: [u64; 3],
     ) {
         const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-        const TROUBLE: usize = 4000;
+        const FAULT_STEPS: usize = 4000;
         let mut dice = dice.into_iter().cycle();
         let mut model = Model::default();
         let mut hosts =
             seeds.map(|seed| Candidate::new("any".to_owned(), Timing::default(), seed));
         let mut kernels = [Duration::ZERO; 3];
-        let mut asked: [Option<Asked>; 3] = [None, None, None];
+        let mut asked: [Option<InFlight>; 3] = [None, None, None];
         let mut answers: [Option<Answer>; 3] = [None, None, None];
         let mut late: Vec<(Duration, usize, Request)> = Vec::new();
         let mut owners = 0;
         let mut now = at(0.0);
-        for step in 0..TROUBLE + 1600 {
+        for step in 0..FAULT_STEPS + 1600 {
             now += Duration::from_millis(50);
             let (due, rest) = late.into_iter().partition(|(at, ..)| *at <= now);
             late = rest;
@@ -243,7 +242,7 @@ proptest! {
             }
             for index in 0..NAMES.len() {
                 let (slow, back, chance) = dice.next().unwrap();
-                let chance = if step < TROUBLE { chance } else { 16 };
+                let chance = if step < FAULT_STEPS { chance } else { 16 };
                 let mut event = Event::Wake;
                 if let Some(it) = &mut asked[index] {
                     if it.arrives.take_if(|at| *at <= now).is_some() {
@@ -256,7 +255,7 @@ proptest! {
                         asked[index] = None;
                     }
                 }
-                if event == Event::Wake && (chance < 2 || step >= TROUBLE) {
+                if event == Event::Wake && (chance < 2 || step >= FAULT_STEPS) {
                     event = Event::Fit(chance != 1);
                 }
                 for action in hosts[index].step(now, event) {
@@ -272,7 +271,7 @@ proptest! {
                             };
                             let returns = now + time(slow, 500) + time(back, 500);
                             let heard = chance % 16 != 5;
-                            asked[index] = Some(Asked { request, arrives, returns, heard });
+                            asked[index] = Some(InFlight { request, arrives, returns, heard });
                         }
                     }
                 }
@@ -280,6 +279,6 @@ proptest! {
             owners = kernels.iter().filter(|until| **until > now).count();
             prop_assert!(owners <= 1, "{kernels:?} at {now:?}");
         }
-        prop_assert!(owners == 1, "nobody owns at last: {kernels:?} at {now:?}");
+        prop_assert!(owners == 1, "no owner at the end: {kernels:?} at {now:?}");
     }
 }

@@ -1,7 +1,6 @@
 //! Events about this host's Node and about Services: `kubectl describe` shows them there.
 //!
-//! Whoever tells of something never waits for it. What the API server refuses is not told, and the log
-//! says once why.
+//! Recording an event never blocks. Events that the API server rejects are dropped; an RBAC denial is logged once.
 
 mod queue;
 
@@ -22,125 +21,121 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use self::queue::{Next, Queue};
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::services::Name;
 
-/// One that cannot be written is tried again for so long.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// From one try to the next.
-const RETRY: Duration = Duration::from_secs(10);
-/// A right that is missing is not asked for again within this time.
-const DENIED: Duration = Duration::from_secs(60);
-/// The same again within this time is one event with a higher count.
-const SERIES: SignedDuration = SignedDuration::from_mins(10);
-/// So often a count is written each time, and later once in [`PAUSE`].
-const EACH: i32 = 10;
-const PAUSE: SignedDuration = SignedDuration::from_mins(1);
+/// How long a failed write is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a namespace's events are dropped after an RBAC denial.
+const DENIED_BACKOFF: Duration = Duration::from_secs(60);
+/// A repeat within this time increments the count of the existing event.
+const SERIES_WINDOW: SignedDuration = SignedDuration::from_mins(10);
+/// A series is updated on every repeat up to this count, then once per [`SERIES_INTERVAL`].
+const SERIES_BURST: i32 = 10;
+const SERIES_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 
-/// Events about what belongs to no namespace are in this one.
+/// The namespace for events about cluster-scoped objects.
 const NAMESPACE: &str = "default";
 
 /// The API server refuses longer notes.
-const NOTE: usize = 1024;
+const MAX_NOTE_BYTES: usize = 1024;
 
-/// The same of who tells.
-const INSTANCE: usize = 128;
+/// The API server's length limit for `reportingInstance`.
+const MAX_INSTANCE_BYTES: usize = 128;
 
-/// What an event is about.
+/// The object that an event refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// This host's Node.
     Node,
-    /// A Service.
     Service {
-        /// Its name.
         name: Name,
-        /// Tells it from an earlier one of that name.
+        /// Distinguishes the Service from a deleted one of the same name.
         uid: Arc<str>,
     },
 }
 
-/// Something that has happened.
+/// A Kubernetes event to record.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Event {
-    /// Who shows it.
     pub about: Subject,
-    /// Somebody should look at it.
+    /// Selects the type `Warning` instead of `Normal`.
     pub warning: bool,
-    /// One word for programs, like `VirtualIPTaken`.
+    /// A machine-readable reason, such as `VirtualIPTaken`.
     pub reason: &'static str,
-    /// What was done, in one word.
+    /// The action taken, as one word.
     pub action: &'static str,
-    /// One sentence for people.
+    /// The human-readable message.
     pub note: String,
 }
 
-/// The way to them.
+/// A handle to the task that writes events.
 #[derive(Debug)]
 pub struct Events {
-    teller: Teller,
+    sender: Sender,
     task: JoinHandle<()>,
 }
 
-/// Whoever tells. There is nothing more to write once it is gone.
+/// The sending end of the queue. Dropping it lets the writer drain the queue and exit.
 #[derive(Debug)]
-struct Teller(Arc<Told>);
+struct Sender(Arc<SharedQueue>);
 
-impl Drop for Teller {
+impl Drop for Sender {
     fn drop(&mut self) {
         self.0.queue().end();
         self.0.news.notify_one();
     }
 }
 
-/// What is told, and yet to be written.
+/// The queue shared by the sender and the writer task.
 #[derive(Debug)]
-struct Told {
+struct SharedQueue {
     queue: Mutex<Queue>,
-    /// There is more, or the end.
+    /// Wakes the writer for a new event or for shutdown.
     news: Notify,
 }
 
-impl Told {
+impl SharedQueue {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Events {
-    /// Events that this node tells.
+    /// Starts the writer, with `node` as the reporting instance.
     pub fn start(server: Access, node: &str) -> Self {
-        let told = Arc::new(Told { queue: Mutex::new(Queue::new()), news: Notify::new() });
-        let (server, node) = (Occasional::new(server), node.to_owned());
+        let shared = Arc::new(SharedQueue { queue: Mutex::new(Queue::new()), news: Notify::new() });
+        let (server, node) = (LazyClient::new(server), node.to_owned());
         let writer = Writer { server, node, series: HashMap::new(), denied: HashMap::new() };
-        let task = tokio::spawn(writer.run(Arc::clone(&told)));
-        Self { teller: Teller(told), task }
+        let task = tokio::spawn(writer.run(Arc::clone(&shared)));
+        Self { sender: Sender(shared), task }
     }
 
-    /// Tells of something. False where too much of its namespace waits already. Of what is told of one object again and
-    /// again some is left out, but not the last.
+    /// Queues an event; false if its namespace's queue is full. Frequent events about one object are rate-limited,
+    /// but the latest is always kept.
     pub fn tell(&self, event: Event) -> bool {
-        let Teller(told) = &self.teller;
-        let is_taken = told.queue().put(event, Instant::now());
-        told.news.notify_one();
+        let Sender(shared) = &self.sender;
+        let is_taken = shared.queue().put(event, Instant::now());
+        shared.news.notify_one();
         is_taken
     }
 
-    /// Ends when all is told, or after `patience`.
-    pub async fn stop(self, patience: Duration) {
-        let Self { teller, mut task } = self;
-        drop(teller);
-        if timeout(patience, &mut task).await.is_err() {
+    /// Flushes the queue, waiting at most `time_limit`.
+    pub async fn stop(self, time_limit: Duration) {
+        let Self { sender, mut task } = self;
+        drop(sender);
+        if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
         }
     }
 }
 
 struct Writer {
-    server: Occasional,
+    server: LazyClient,
     node: String,
     series: HashMap<Event, Series>,
-    /// The namespaces in which no events may be written, as of then.
+    /// The time of the last RBAC denial, by namespace.
     denied: HashMap<String, Instant>,
 }
 
@@ -153,32 +148,32 @@ struct Series {
 }
 
 impl Writer {
-    async fn run(mut self, told: Arc<Told>) {
+    async fn run(mut self, shared: Arc<SharedQueue>) {
         loop {
-            let next = told.queue().next(Instant::now());
+            let next = shared.queue().next(Instant::now());
             let event = match next {
                 Next::Event(event) => event,
                 Next::End => return,
                 Next::At(at) => {
                     tokio::select! {
-                        () = told.news.notified() => {}
+                        () = shared.news.notified() => {}
                         () = sleep_until(at.unwrap_or_else(Instant::now)), if at.is_some() => {}
                     }
                     continue;
                 }
             };
             let denied = self.denied.get(event.namespace());
-            if denied.is_some_and(|at| at.elapsed() < DENIED) {
+            if denied.is_some_and(|at| at.elapsed() < DENIED_BACKOFF) {
                 continue;
             }
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + RETRY_TIMEOUT;
             while let Err(error) = self.write(&event).await {
                 self.server.renew();
                 if self.is_refused(&event, &error) || Instant::now() >= deadline {
                     break;
                 }
-                debug!("an event waits for the API server: {error}");
-                sleep(RETRY).await;
+                debug!(%error, "failed to write an event; retrying");
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -186,10 +181,10 @@ impl Writer {
     async fn write(&mut self, event: &Event) -> kube::Result<()> {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
-        self.series.retain(|_, known| now.duration_since(known.seen) < SERIES);
+        self.series.retain(|_, known| now.duration_since(known.seen) < SERIES_WINDOW);
         if let Some(known) = self.series.get_mut(event) {
             known.seen = now;
-            if known.count >= EACH && now.duration_since(known.written) < PAUSE {
+            if known.count >= SERIES_BURST && now.duration_since(known.written) < SERIES_INTERVAL {
                 known.count += 1;
                 return Ok(());
             }
@@ -209,22 +204,22 @@ impl Writer {
         let name = object.metadata.name.clone().unwrap_or_default();
         api.create(&PostParams::default(), &object).await?;
         if self.denied.remove(event.namespace()).is_some() {
-            info!("events are written now");
+            info!("resumed writing events");
         }
         self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
         Ok(())
     }
 
-    /// Whether there is no use in trying again.
+    /// Whether the error is permanent. Records RBAC denials.
     fn is_refused(&mut self, event: &Event, error: &kube::Error) -> bool {
         let kube::Error::Api(status) = error else { return false };
         if status.code == 403 {
             if self.denied.is_empty() {
                 warn!(
-                    "no events are written, all else goes on: this needs the verbs create and patch \
-                     for events in the API group events.k8s.io, which `kube-vip manifest rbac \
-                     --features events` grants ({})",
-                    status.message
+                    error = %status.message,
+                    "failed to write events; continuing without them: missing RBAC verbs create \
+                     and patch for events in the API group events.k8s.io, which `kube-vip manifest \
+                     rbac --features events` grants"
                 );
             }
             self.denied.insert(event.namespace().to_owned(), Instant::now());
@@ -234,7 +229,7 @@ impl Writer {
 }
 
 impl Event {
-    /// Where it is written: beside what it is about.
+    /// The namespace that the event is written to.
     fn namespace(&self) -> &str {
         match &self.about {
             Subject::Node => NAMESPACE,
@@ -243,14 +238,14 @@ impl Event {
     }
 }
 
-/// As much of a text as there is room for, in bytes.
-fn cut(text: &str, most: usize) -> &str {
-    &text[..text.floor_char_boundary(most)]
+/// Truncates to a byte limit, at a character boundary.
+fn truncate(text: &str, max_bytes: usize) -> &str {
+    &text[..text.floor_char_boundary(max_bytes)]
 }
 
 fn object(node: &str, event: &Event, now: Timestamp) -> Object {
     let (kind, name, uid) = match &event.about {
-        // The kubelet does so too, and `kubectl describe node` looks for it.
+        // Use the name as the UID, as the kubelet does and `kubectl describe node` expects.
         Subject::Node => ("Node", node, node),
         Subject::Service { name, uid } => ("Service", &*name.name, &**uid),
     };
@@ -267,10 +262,10 @@ fn object(node: &str, event: &Event, now: Timestamp) -> Object {
         type_: Some(if event.warning { "Warning" } else { "Normal" }.to_owned()),
         reason: Some(event.reason.to_owned()),
         action: Some(event.action.to_owned()),
-        note: Some(cut(&event.note, NOTE).to_owned()),
+        note: Some(truncate(&event.note, MAX_NOTE_BYTES).to_owned()),
         event_time: Some(MicroTime(now)),
         reporting_controller: Some("kube-vip".to_owned()),
-        reporting_instance: Some(cut(node, INSTANCE).to_owned()),
+        reporting_instance: Some(truncate(node, MAX_INSTANCE_BYTES).to_owned()),
         regarding: Some(ObjectReference {
             api_version: Some("v1".to_owned()),
             kind: Some(kind.to_owned()),
@@ -295,16 +290,16 @@ mod tests {
             (Subject::Node, "default", ["Node", "", "n1", "n1"]),
             (service, "shop", ["Service", "shop", "web", "1-2"]),
         ] {
-            let (reason, action, note) = ("Told", "Tell", "ä".repeat(NOTE));
+            let (reason, action, note) = ("Told", "Tell", "ä".repeat(MAX_NOTE_BYTES));
             let event = Event { about, warning: true, reason, action, note };
             let object = object("n1", &event, Timestamp::UNIX_EPOCH);
             assert_eq!(object.metadata.namespace.as_deref(), Some(place));
             let to = object.regarding.unwrap();
             let to = [to.kind, to.namespace, to.name, to.uid].map(Option::unwrap_or_default);
             assert_eq!(to, regarding);
-            assert_eq!(object.note.unwrap().len(), NOTE, "a longer one is refused");
+            assert_eq!(object.note.unwrap().len(), MAX_NOTE_BYTES, "the note is truncated");
             let object = self::object(&"n".repeat(253), &event, Timestamp::UNIX_EPOCH);
-            assert_eq!(object.reporting_instance.unwrap().len(), INSTANCE, "as is a longer name");
+            assert_eq!(object.reporting_instance.unwrap().len(), MAX_INSTANCE_BYTES, "the name is truncated");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Events that wait for the API server. What one object or one namespace has to tell keeps nobody else from telling.
+//! A fair queue of pending events: no object or namespace can starve the others.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
@@ -7,35 +7,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Event, Subject};
-use crate::rate_limit::{Allowances, Rate};
+use crate::rate_limit::{RateLimiter, Rate};
 
-/// So many wait of one namespace; what comes on top is not told. So many come at most of a host that takes over
-/// thousands of Services.
-const WAITING: usize = 128;
+/// Queue limit per namespace; further events are dropped. It is reached when a host takes over thousands of Services.
+const MAX_QUEUED: usize = 128;
 
-/// How often one thing is told of one object.
-const RATE: Rate = Rate { at_once: 20, one_more: Duration::from_secs(60) };
+/// The rate limit per object and reason.
+const RATE: Rate = Rate { burst: 20, refill: Duration::from_secs(60) };
 
 type Kind = (Subject, &'static str);
 
-/// What there is to do.
+/// The writer's next step.
 #[derive(Debug, PartialEq)]
 pub(super) enum Next {
-    /// To write this.
+    /// Write this event.
     Event(Event),
-    /// Nothing until then, or until more is told.
+    /// Wait until this time, or for a new event.
     At(Option<Instant>),
-    /// Nothing any more.
+    /// The queue is closed and empty.
     End,
 }
 
 #[derive(Debug)]
 pub(super) struct Queue {
     waiting: BTreeMap<String, VecDeque<Event>>,
-    /// Whose turn it was.
+    /// The namespace served last.
     last: String,
-    allowances: Allowances<Kind>,
-    /// The last of those that come too often, and when it is told.
+    limiter: RateLimiter<Kind>,
+    /// The latest rate-limited event of each kind, and when it is due.
     held: HashMap<Kind, (Instant, Event)>,
     ended: bool,
 }
@@ -43,16 +42,16 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn new() -> Self {
         let (waiting, held) = (BTreeMap::new(), HashMap::new());
-        let allowances = Allowances::new(RATE);
-        Self { waiting, last: String::new(), allowances, held, ended: false }
+        let limiter = RateLimiter::new(RATE);
+        Self { waiting, last: String::new(), limiter, held, ended: false }
     }
 
-    /// Nothing more is told, and nothing is held back.
+    /// Closes the queue, and releases rate-limited events.
     pub(super) fn end(&mut self) {
         self.ended = true;
     }
 
-    /// False where too much waits already.
+    /// Returns false if the namespace's queue is full.
     pub(super) fn put(&mut self, event: Event, now: Instant) -> bool {
         let kind = (event.about.clone(), event.reason);
         if let Some((_, held)) = self.held.get_mut(&kind) {
@@ -60,10 +59,10 @@ impl Queue {
             return true;
         }
         let waiting = self.waiting.get(event.namespace()).map_or(0, VecDeque::len);
-        if waiting >= WAITING {
+        if waiting >= MAX_QUEUED {
             return false;
         }
-        let at = self.allowances.take(&kind, now);
+        let at = self.limiter.take(&kind, now);
         if at > now {
             self.held.insert(kind, (at, event));
         } else {
@@ -76,7 +75,7 @@ impl Queue {
         self.waiting.entry(event.namespace().to_owned()).or_default().push_back(event);
     }
 
-    /// The next one in turn, namespace by namespace.
+    /// Takes the next event, round-robin across namespaces.
     pub(super) fn next(&mut self, now: Instant) -> Next {
         let ended = self.ended;
         let due = self.held.extract_if(|_, (at, _)| ended || *at <= now);
@@ -107,8 +106,8 @@ mod tests {
         Event { about, warning: false, reason: "Told", action: "Tell", note }
     }
 
-    /// What is told at this moment.
-    fn told(queue: &mut Queue, now: Instant) -> Vec<String> {
+    /// Drains the events that are due at `now`.
+    fn drain(queue: &mut Queue, now: Instant) -> Vec<String> {
         let mut all = Vec::new();
         while let Next::Event(event) = queue.next(now) {
             all.push(format!("{}{}", event.namespace(), event.note));
@@ -120,9 +119,9 @@ mod tests {
     fn one_namespace_that_says_much_keeps_no_other_from_telling() {
         let (mut queue, now) = (Queue::new(), Instant::now());
         let taken = (0..1000).filter(|it| queue.put(event("a", &it.to_string(), *it), now));
-        assert_eq!(taken.count(), WAITING);
+        assert_eq!(taken.count(), MAX_QUEUED);
         assert!(queue.put(event("b", "web", 1), now) && queue.put(event("c", "web", 1), now));
-        assert_eq!(told(&mut queue, now)[..4], ["a0", "b1", "c1", "a1"]);
+        assert_eq!(drain(&mut queue, now)[..4], ["a0", "b1", "c1", "a1"]);
         assert_eq!(queue.next(now), Next::At(None));
     }
 
@@ -134,15 +133,15 @@ mod tests {
         for number in 0..600 {
             let now = start + number as u32 * second;
             assert!(queue.put(event("a", "web", number), now));
-            all.extend(told(&mut queue, now));
+            all.extend(drain(&mut queue, now));
         }
         assert!(all.len() < 20 + 600 / 60 + 2, "{all:?}");
         let Next::At(Some(at)) = queue.next(start + 599 * second) else { panic!("nothing waits") };
-        assert_eq!(told(&mut queue, at), ["a599"]);
+        assert_eq!(drain(&mut queue, at), ["a599"]);
         assert!(queue.put(event("a", "web", 600), at));
         assert!(matches!(queue.next(at), Next::At(Some(_))));
         queue.end();
-        assert_eq!(told(&mut queue, at), ["a600"], "nothing is held back at the end");
+        assert_eq!(drain(&mut queue, at), ["a600"], "nothing is held back at the end");
         assert_eq!(queue.next(at), Next::End);
     }
 }

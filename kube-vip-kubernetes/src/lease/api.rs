@@ -1,4 +1,4 @@
-//! The Lease on the API server: records to objects and back, and one request at a time.
+//! Reads and writes a Lease, converting between API objects and election records.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,11 +15,10 @@ use super::{
 use crate::client::Access;
 use crate::objects::Lease;
 
-/// Objects that a request may still refer to. A host may follow Leases by the hundred.
-const RECENT: usize = 3;
+/// Metadata versions retained for later writes. Small, because a host may watch hundreds of Leases.
+const MAX_RECENT: usize = 3;
 
-/// A client for Leases alone: what else the agent asks for does not stand in its way, and when to ask
-/// again is the candidate's business.
+/// A dedicated client for Leases, so that other requests cannot delay renewals. The candidate handles retries.
 ///
 /// # Errors
 ///
@@ -34,11 +33,11 @@ pub(super) struct LeaseApi {
     api: Api<Lease>,
     name: LeaseName,
     annotations: BTreeMap<String, String>,
-    /// Where it is the first of several: how many there are.
+    /// The number of shards, if this Lease is the first shard.
     number: Option<u32>,
-    /// The object that it goes with.
+    /// The object whose deletion garbage-collects the Lease.
     owner: Option<OwnerReference>,
-    /// What was seen last: a write keeps the labels and whatever else others have added.
+    /// Recently seen metadata, so that writes preserve labels and annotations added by others.
     recent: VecDeque<ObjectMeta>,
     pub(super) observer: Option<Arc<dyn Observer>>,
 }
@@ -55,12 +54,11 @@ impl LeaseApi {
         Self { api, name, annotations, number, owner, recent: VecDeque::new(), observer: None }
     }
 
-    /// Asks by another client from now on.
-    pub(super) fn ask_by(&mut self, client: Client) {
+    pub(super) fn set_client(&mut self, client: Client) {
         self.api = Api::namespaced(client, &self.name.namespace);
     }
 
-    /// Takes an object in, and says what it says.
+    /// Remembers the object's metadata, and extracts its version and record.
     pub(super) fn see(&mut self, lease: Option<Lease>) -> Sight {
         if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
             observer.observe(&Snapshot::of(lease));
@@ -68,9 +66,9 @@ impl LeaseApi {
         let Some(Lease { metadata, spec }) = lease else { return Sight { lease: None } };
         let version = metadata.resource_version.clone().unwrap_or_default();
         let record = spec.as_ref().map(record).unwrap_or_default();
-        // Most are heard of twice, as the answer and by the watch.
+        // Most versions arrive twice: as a response and through the watch.
         self.recent.retain(|it| it.resource_version != metadata.resource_version);
-        if self.recent.len() == RECENT {
+        if self.recent.len() == MAX_RECENT {
             self.recent.pop_front();
         }
         self.recent.push_back(metadata);
@@ -78,7 +76,7 @@ impl LeaseApi {
     }
 
     /// Prepares a request; what it resolves to goes to [`Self::ended`].
-    pub(super) fn ask(
+    pub(super) fn send(
         &self,
         request: Request,
     ) -> impl Future<Output = kube::Result<Option<Lease>>> + Send + use<> {
@@ -97,7 +95,7 @@ impl LeaseApi {
         }
     }
 
-    /// What a request has come to; an error only where it is none of the usual ones.
+    /// Classifies the result of a request. Conflicts are expected, and are not returned as errors.
     pub(super) fn ended(
         &mut self,
         looked: bool,
@@ -108,7 +106,7 @@ impl LeaseApi {
                 Sight { lease: Some((version, _)) } if !looked => (Answer::Written(version), None),
                 sight => (Answer::Is(sight), None),
             },
-            // Changed, made by another, or deleted meanwhile. A look has no conflicts.
+            // The Lease was changed, created or deleted concurrently. Reads cannot conflict.
             Err(kube::Error::Api(status))
                 if !looked && (status.code == 409 || status.code == 404 && self.was_there()) =>
             {
@@ -118,7 +116,7 @@ impl LeaseApi {
         }
     }
 
-    /// A Lease that cannot be made because its namespace is missing has never been there.
+    /// Whether the Lease has ever been seen. If not, a 404 means that its namespace is missing.
     fn was_there(&self) -> bool {
         !self.recent.is_empty()
     }
@@ -155,7 +153,7 @@ impl LeaseApi {
     }
 }
 
-/// As client-go reads it: what is missing is empty or zero.
+/// Missing fields default to empty or zero, as in client-go.
 pub(super) fn record(spec: &LeaseSpec) -> Record {
     let number = |number: Option<i32>| u32::try_from(number.unwrap_or_default()).unwrap_or(0);
     let time = |time: &Option<MicroTime>| time.as_ref().map_or(0, |time| time.0.as_microsecond());
@@ -198,7 +196,7 @@ mod tests {
         let spec = spec(&written);
         assert_eq!(record(&spec), written);
         let json = serde_json::to_string(&spec).unwrap();
-        // Go refuses a time with other than six digits.
+        // Go requires exactly six fractional digits.
         assert!(json.contains(r#""renewTime":"2023-11-14T22:13:22.000500Z""#), "{json}");
         assert!(json.contains(r#""acquireTime":"2023-11-14T22:13:20.000000Z""#), "{json}");
     }

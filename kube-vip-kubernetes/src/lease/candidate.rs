@@ -1,158 +1,153 @@
-//! One host that stands for one Lease: what it does next, and until when it owns.
+//! The state machine of a candidate for one Lease.
 //!
-//! Pure: every moment and everything that happens is passed in, what is to be done comes out. There
-//! is one request under way at most.
+//! It does no I/O: time and events go in, and actions come out. At most one request is in flight.
 
 use std::time::Duration;
 
 use super::{Record, Timing};
 
-/// A moment, as this host's clocks have it. It must be read before it is passed in.
+/// A reading of this host's clocks, taken before the step that it is passed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
-    /// Since the host's boot: everything is counted by this.
+    /// Time since boot, used for all deadlines.
     pub boot: Duration,
-    /// Microseconds since 1970, for people who read the Lease.
+    /// Microseconds since the Unix epoch, used only for the Lease's timestamps.
     pub wall: i64,
 }
 
-/// What happens to a candidate.
+/// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The moment of [`Candidate::wake`] has come, or any other.
+    /// The [`Candidate::wake`] timer fired. Spurious wakeups are harmless.
     Wake,
-    /// The watch shows what the Lease says, or said not long ago.
+    /// A watch event, which may be stale.
     Heard(Sight),
-    /// The request under way has ended.
+    /// The request in flight completed.
     Answered(Answer),
-    /// Whether this host can own: one that cannot gives the lease back.
+    /// Whether this host is eligible. An ineligible host releases the Lease.
     Fit(bool),
-    /// Whether it lets others come first, where a lease is free.
+    /// Whether this host gives others a head start on a free Lease.
     Waits(bool),
 }
 
-/// What the Lease says.
+/// An observed version of the Lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sight {
-    /// Its `resourceVersion` and what it says of its holder; nothing if there is no such Lease.
+    /// The `resourceVersion` and election record; `None` if the Lease does not exist.
     pub lease: Option<(String, Record)>,
 }
 
-/// How a request has ended.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To a look: this is what there is.
+    /// The result of a read.
     Is(Sight),
-    /// Written, and this is its `resourceVersion` now.
+    /// The write succeeded, with this new `resourceVersion`.
     Written(String),
-    /// Not written: the Lease is not what it was.
+    /// The write failed because the Lease had changed.
     Conflict,
-    /// No answer, or an error. Nobody knows whether it was written, or still will be.
+    /// A timeout or error. A write may have taken effect, or may still do so.
     Lost,
 }
 
-/// What to ask the API server for.
+/// A request to the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// What the Lease says, as the majority of etcd has it.
+    /// A linearizable read of the Lease.
     Look,
-    /// To make it say this.
+    /// Creates or updates the Lease.
     Write {
-        /// Only if this is still its `resourceVersion`; nothing: only if there is no Lease.
+        /// The expected `resourceVersion`; `None` creates the Lease.
         over: Option<String>,
-        /// What it is to say.
         record: Record,
     },
 }
 
-/// Ownership, for a while.
+/// A period of ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Term {
-    /// The Lease's `leaseTransitions`: the number of this tenure.
+    /// The Lease's `leaseTransitions`, which identifies the term.
     pub epoch: u64,
-    /// When it ends, since the host's boot.
+    /// The deadline, as time since boot.
     pub until: Duration,
 }
 
-/// What is to be done; the answer to a request is an [`Event::Answered`].
+/// An output of the state machine. Responses return as [`Event::Answered`].
 pub type Action = crate::Action<Request>;
 
-/// Where a host stands.
+/// A host's role in an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It owns.
     Owner {
-        /// Number of the tenure.
+        /// Identifies the leadership term.
         epoch: u64,
     },
-    /// It does not.
     Follower {
-        /// Whom the Lease names; this host too, once its own time is over.
+        /// The recorded holder, which may be this host after its term has expired.
         holder: Option<String>,
     },
 }
 
-/// One host that stands for one Lease.
+/// This host's state in the election for one Lease.
 #[derive(Clone, Debug)]
 pub struct Candidate {
     name: String,
     timing: Timing,
-    /// Whether kernel programs fall silent by themselves at a term's end.
+    /// Whether the eBPF programs enforce the end of a term.
     fenced: bool,
     fit: bool,
     waits: bool,
     observed: Option<Observed>,
-    /// Writes over what is known that may have been carried out, or still may be.
-    tried: Vec<Tried>,
+    /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
+    tried: Vec<UnconfirmedWrite>,
     pending: Option<Pending>,
-    /// Something heard that does not fit what is known.
-    doubt: Option<Sight>,
+    /// A watch event that contradicts the known state, to be verified by a read.
+    unverified: Option<Sight>,
     term: Option<Term>,
-    /// When to do something next.
+    /// When the next request is due.
     next: Duration,
     /// The time in the record that was written last.
     stamp: i64,
     random: u64,
 }
 
-/// The Lease, as far as it is known here.
+/// The last known state of the Lease.
 #[derive(Clone, Debug)]
 struct Observed {
-    /// Nothing: the Lease is gone. What it said last holds its time all the same.
+    /// `None` if the Lease was deleted. Its last record still applies until it expires.
     version: Option<String>,
     record: Record,
-    /// When it was first seen to say this.
+    /// When this record was first observed.
     since: Duration,
-    /// When it may be taken by another.
+    /// When another candidate may acquire the Lease.
     free: Duration,
-    /// This very process wrote it, or the one before it on this host.
+    /// This process, or its predecessor on this host, wrote the record.
     ours: bool,
 }
 
 #[derive(Clone, Debug)]
-struct Tried {
+struct UnconfirmedWrite {
     record: Record,
     sent: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pending {
-    /// After a conflict a Lease that is unchanged all the same must not be written at once again.
+    /// A read. If it follows a conflict and finds the Lease unchanged, the next write must back off.
     Look {
         after_conflict: bool,
     },
     Write,
 }
 
-/// More unanswered writes than fit into the longest lease; older ones are taken for somebody else's.
-const TRIED: usize = 64;
+/// More unconfirmed writes than fit in the longest lease. Older ones are treated as another host's.
+const MAX_UNCONFIRMED: usize = 64;
 
-/// Whoever waits for others lets a free lease be for so long. They take it within milliseconds.
-const OTHERS_FIRST: Duration = Duration::from_secs(1);
+/// How long a waiting host leaves a free Lease to others, which normally take it within milliseconds.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 impl Candidate {
-    /// One that knows nothing yet. `name` is its `holderIdentity`, which no other host may have;
-    /// `seed` tells its pauses from those of others.
+    /// `name` is the `holderIdentity` and must be unique. `seed` seeds the jitter.
     pub fn new(name: String, timing: Timing, fenced: bool, seed: u64) -> Self {
         Self {
             name,
@@ -163,7 +158,7 @@ impl Candidate {
             observed: None,
             tried: Vec::new(),
             pending: None,
-            doubt: None,
+            unverified: None,
             term: None,
             next: Duration::ZERO,
             stamp: 0,
@@ -171,7 +166,7 @@ impl Candidate {
         }
     }
 
-    /// One that will hear what the Lease says without asking, and looks itself only at that moment.
+    /// Defers the first read to `until`, because a watch is expected to deliver the Lease first.
     #[must_use]
     pub fn told_by(self, until: Duration) -> Self {
         Self { next: until, ..self }
@@ -183,7 +178,7 @@ impl Candidate {
         if self.pending.is_some() { end } else { self.next.min(end) }
     }
 
-    /// Where this host stands at that moment.
+    /// This host's role at `now`.
     pub fn standing(&self, now: Duration) -> Standing {
         if let Some(term) = self.term.filter(|term| now < term.until) {
             return Standing::Owner { epoch: term.epoch };
@@ -192,25 +187,25 @@ impl Candidate {
         Standing::Follower { holder: observed.map(|observed| observed.record.holder.clone()) }
     }
 
-    /// Whether somebody else goes by this host's name: another host, or a second agent on this one.
+    /// Whether another host, or a second agent on this one, uses the same `holderIdentity`.
     pub fn has_namesake(&self) -> bool {
         // A write of this process may take effect long after its request timed out.
         let is_foreign = |it: &Observed| !it.ours && it.record.renewed > self.stamp;
         self.observed.as_ref().is_some_and(|it| is_foreign(it) && it.record.holder == self.name)
     }
 
-    /// Whether this host has given up the lease, as far as anybody can know.
+    /// Whether this host has released the Lease and has no writes outstanding.
     pub fn is_out(&self) -> bool {
         !self.fit && !self.holds() && self.pending.is_none() && self.tried.is_empty()
     }
 
-    /// Takes in what has happened, and says what is to be done about it.
+    /// Handles an event, and returns the actions to execute.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
             Event::Wake => {}
-            Event::Heard(sight) => self.heard(now, sight, &mut actions),
-            Event::Answered(answer) => self.answered(now, answer, &mut actions),
+            Event::Heard(sight) => self.on_watch_event(now, sight, &mut actions),
+            Event::Answered(answer) => self.on_response(now, answer, &mut actions),
             Event::Fit(fit) => {
                 if std::mem::replace(&mut self.fit, fit) != fit {
                     self.next = now.boot;
@@ -227,7 +222,7 @@ impl Candidate {
             }
         }
         if self.term.is_some_and(|term| term.until <= now.boot) {
-            // The kernel knew that before.
+            // No withdrawal is needed: the kernel has already enforced the deadline.
             self.term = None;
         }
         if self.pending.is_none()
@@ -244,14 +239,14 @@ impl Candidate {
         actions
     }
 
-    /// Whether the Lease names this very host, or did until it was deleted and is to do so again.
+    /// Whether this host holds the Lease, or held it until its deletion and should recreate it.
     fn holds(&self) -> bool {
         let ours = |observed: &&Observed| observed.ours && observed.record.holder == self.name;
         let observed = self.observed.as_ref().filter(ours);
         observed.is_some_and(|observed| self.fit || observed.version.is_some())
     }
 
-    fn heard(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
+    fn on_watch_event(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
         if self.is_known(&sight) {
             return;
         }
@@ -260,26 +255,25 @@ impl Candidate {
         let edited = record.is_some_and(|record| self.is_edited(record));
         let old = |it: &Record| it.holder == self.name && it.renewed <= self.stamp;
         if record.is_some_and(|record| !tried && !edited && old(record)) {
-            // This host has written that itself, and something newer since.
+            // A stale watch event for one of this host's earlier writes.
             return;
         }
-        // What the watch shows may be older than what is known. That makes a follower wait for
-        // longer, but it must not depose an owner.
+        // Watch events may be stale. They may delay a follower, but must not depose an owner.
         let adopts = match self.pending {
             None => tried || !self.holds(),
             Some(Pending::Write) => tried,
-            // Its answer may be older still.
+            // The pending read may return an even older version.
             Some(Pending::Look { .. }) => false,
         };
         if adopts {
             self.see(now, sight, actions);
             self.plan(now);
         } else {
-            self.doubt = Some(sight);
+            self.unverified = Some(sight);
         }
     }
 
-    fn answered(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
+    fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
         let Some(pending) = self.pending.take() else { return };
         match answer {
             Answer::Is(sight) => {
@@ -289,7 +283,7 @@ impl Candidate {
                     self.plan(now);
                 }
                 if !self.fit {
-                    // Nobody can wait for what may never come.
+                    // Lost writes may never be confirmed, and must not block shutdown.
                     self.tried.clear();
                 }
             }
@@ -300,9 +294,9 @@ impl Candidate {
                 }
                 self.plan(now);
             }
-            // What came first has been heard of already.
-            Answer::Conflict if !self.holds() && self.doubt.is_some() => {
-                if let Some(sight) = self.doubt.take() {
+            // The watch has already delivered the conflicting write.
+            Answer::Conflict if !self.holds() && self.unverified.is_some() => {
+                if let Some(sight) = self.unverified.take() {
                     self.see(now, sight, actions);
                 }
                 self.plan(now);
@@ -314,12 +308,12 @@ impl Candidate {
             }
             Answer::Lost => self.next = now.boot + self.pause(),
         }
-        if self.doubt.as_ref().is_some_and(|doubt| self.is_known(doubt)) {
-            self.doubt = None;
+        if self.unverified.as_ref().is_some_and(|unverified| self.is_known(unverified)) {
+            self.unverified = None;
         }
     }
 
-    /// Whether this is what the Lease says, but for what somebody has changed by hand.
+    /// Whether `record` is a manual edit of the observed record.
     fn is_edited(&self, record: &Record) -> bool {
         let observed = self.observed.as_ref().map(|observed| &observed.record);
         observed.is_some_and(|observed| record != observed && record.is_edit_of(observed))
@@ -330,7 +324,7 @@ impl Candidate {
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
-    /// Takes in what the Lease says. Whatever shows a write of this host proves that it succeeded.
+    /// Updates the observed state. Seeing one of this host's records confirms that write.
     fn see(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
         if self.is_known(&sight) {
             return;
@@ -339,7 +333,7 @@ impl Candidate {
         self.tried.clear();
         let before = self.observed.take();
         let Some((version, record)) = sight.lease else {
-            // Whoever owns it goes on, and makes it anew as soon as he hears of this.
+            // The Lease was deleted. Its holder keeps its term, and recreates the Lease when it notices.
             let ours = self.term.is_some_and(|term| now.boot < term.until);
             let (record, free) = match before {
                 Some(Observed { record, .. }) => {
@@ -353,24 +347,24 @@ impl Candidate {
         };
         let mut shorter = false;
         let (since, free, ours) = match &before {
-            // Somebody has changed a label.
+            // Only metadata, such as a label, has changed.
             Some(observed) if observed.record == record => {
                 (observed.since, observed.free, observed.ours)
             }
             Some(observed) if record.is_edit_of(&observed.record) => {
                 let own = observed.ours && observed.record.holder == self.name;
                 if own && (record.holder.is_empty() || record.holder == self.name) {
-                    // Nobody else has it, and the others wait.
+                    // No other host holds the Lease, and they all wait after an edit, so it stays ours.
                     shorter = record.duration() < observed.record.duration();
                     (now.boot, now.boot, true)
                 } else {
-                    // The holder may not know of it yet.
+                    // The holder may not have seen the edit yet.
                     let length = observed.record.term().max(record.term());
                     (now.boot, now.boot + length, false)
                 }
             }
             Some(observed) => (now.boot, self.free(now, &record, observed), sent.is_some()),
-            // The process before this one on the same host, which is believed to be gone.
+            // On the first read, a record with our name is from this host's previous agent, presumed dead.
             None => {
                 let free = now.boot + record.term();
                 (now.boot, free, sent.is_some() || record.holder == self.name)
@@ -390,10 +384,10 @@ impl Candidate {
         }
     }
 
-    /// When another may take a lease that says this since now.
+    /// When the Lease becomes available, given that `record` was first observed at `now`.
     fn free(&self, now: Now, record: &Record, before: &Observed) -> Duration {
-        // A client-go that stood still for longer than its lease gives back, when it goes on, what
-        // somebody else holds by then. Whoever that is needs a moment to hear of it.
+        // A client-go process that resumes after a long pause may release another host's Lease. Give that holder time
+        // to notice.
         let doubtful = record.is_released_by_client_go() && !before.ours;
         now.boot + if doubtful { self.timing.retry } else { record.term() }
     }
@@ -415,40 +409,40 @@ impl Candidate {
         }
     }
 
-    /// When to do something next, after the Lease has said something new.
+    /// Schedules the next request after the Lease has changed.
     fn plan(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
         let (free, since) = (observed.free, observed.since);
         self.next = if self.holds() {
-            // At once where an agent has just started, and where the Lease was deleted.
+            // Renew immediately after an agent restart or a deletion of the Lease.
             let owns = self.fit && self.term.is_some() && observed.version.is_some();
             if owns { since + self.timing.retry } else { now.boot }
         } else {
-            // While the watch shows the holder's renewals nobody has to look.
-            let look = now.boot + self.timing.retry.mul_f64(1.2 + self.chance());
-            // The first of many has time to be seen before the others try.
-            let haste = self.timing.retry.mul_f64(self.chance() / 40.0);
-            if self.fit { look.min((free + self.courtesy()).max(now.boot) + haste) } else { look }
+            // Poll only if the watch stops delivering the holder's renewals.
+            let look = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
+            // Jitter lets the other candidates see the first write before they try.
+            let jitter = self.timing.retry.mul_f64(self.next_random() / 40.0);
+            if self.fit { look.min((free + self.head_start()).max(now.boot) + jitter) } else { look }
         };
     }
 
-    /// For how long a lease that is free is left to others.
-    fn courtesy(&self) -> Duration {
-        if self.waits { OTHERS_FIRST } else { Duration::ZERO }
+    /// How long this host leaves a free Lease to others.
+    fn head_start(&self) -> Duration {
+        if self.waits { HEAD_START } else { Duration::ZERO }
     }
 
-    /// Before something that has not worked is tried again.
+    /// The jittered delay before retrying a failed request.
     fn pause(&mut self) -> Duration {
-        self.timing.retry.mul_f64(0.5 + self.chance() / 2.0)
+        self.timing.retry.mul_f64(0.5 + self.next_random() / 2.0)
     }
 
     fn request(&mut self, now: Now) -> Option<Request> {
-        let doubt = self.doubt.take().is_some();
-        if !doubt && now.boot < self.next {
+        let unverified = self.unverified.take().is_some();
+        if !unverified && now.boot < self.next {
             return None;
         }
         let write = match &self.observed {
-            Some(observed) if !doubt => self.write(now, observed),
+            Some(observed) if !unverified => self.write(now, observed),
             _ => None,
         };
         let Some(record) = write else {
@@ -456,22 +450,22 @@ impl Candidate {
             return Some(Request::Look);
         };
         self.stamp = record.renewed;
-        if self.tried.len() == TRIED {
+        if self.tried.len() == MAX_UNCONFIRMED {
             self.tried.remove(0);
         }
-        self.tried.push(Tried { record: record.clone(), sent: now.boot });
+        self.tried.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
         self.pending = Some(Pending::Write);
         let over = self.observed.as_ref().and_then(|observed| observed.version.clone());
         Some(Request::Write { over, record })
     }
 
-    /// What the Lease should say instead, if this host may say so.
+    /// The record that renews, releases or acquires the Lease; `None` if this host must not write.
     fn write(&self, now: Now, observed: &Observed) -> Option<Record> {
-        // client-go tells records apart by whole seconds: one that it takes for the last one extends
-        // nothing in its eyes. So no second is written twice, whatever the clock does.
+        // client-go compares records at one-second resolution, and would miss a renewal within the same second. So
+        // never write the same second twice, even if the clock jumps.
         const SECOND: i64 = 1_000_000;
         let stamp = now.wall.max((self.stamp.div_euclid(SECOND) + 1) * SECOND);
-        // Others round up too, and what says the time that was there before is taken for an edit.
+        // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
         let stamp = stamp + i64::from(stamp == observed.record.renewed);
         match (self.holds(), self.fit) {
             (true, true) => Some(Record {
@@ -480,13 +474,13 @@ impl Candidate {
                 ..observed.record.clone()
             }),
             (true, false) => Some(observed.record.released(stamp)),
-            (false, true) if observed.free + self.courtesy() <= now.boot => Some(Record {
+            (false, true) if observed.free + self.head_start() <= now.boot => Some(Record {
                 holder: self.name.clone(),
                 seconds: self.timing.lease.as_secs() as u32,
                 acquired: stamp,
                 renewed: stamp,
                 transitions: match &observed.version {
-                    // There has never been one.
+                    // The Lease has never existed.
                     None if observed.record == Record::default() => 0,
                     _ => observed.record.next_transitions(),
                 },
@@ -495,8 +489,8 @@ impl Candidate {
         }
     }
 
-    /// From zero to just below one. Splitmix64.
-    fn chance(&mut self) -> f64 {
+    /// A random number in `0.0..1.0`, from splitmix64.
+    fn next_random(&mut self) -> f64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.random;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

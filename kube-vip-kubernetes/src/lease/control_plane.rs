@@ -1,5 +1,4 @@
-//! The virtual IPs of the control plane, written on the Lease that says who owns them: whoever serves Services keeps off
-//! them, also while nobody holds them.
+//! Records the control plane's VIPs on its Lease, so that Service agents avoid them even while they have no owner.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,32 +7,29 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 
 use super::LeaseName;
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::objects::Lease;
 
-/// The annotation with the addresses, with commas between them.
+/// The annotation that lists the VIPs, comma-separated.
 pub(super) const ADDRESSES: &str = "kube-vip.io/control-plane-addresses";
 
-/// The annotation for a Lease that these addresses hang on.
+/// The annotation for the Lease that governs `addresses`.
 pub fn control_plane_annotation(addresses: &[IpAddr]) -> (String, String) {
     let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     (ADDRESSES.to_owned(), texts.join(","))
 }
 
-/// The addresses that Leases of a namespace say to be the control plane's.
-///
-/// # Errors
-/// The API server does not list them.
+/// Lists the control-plane VIPs recorded on the Leases in `namespace`.
 pub async fn control_planes(
     server: &Access,
     namespace: &str,
 ) -> kube::Result<BTreeMap<IpAddr, LeaseName>> {
-    let client = Occasional::new(server.clone()).client().await?;
+    let client = LazyClient::new(server.clone()).client().await?;
     let leases = Api::<Lease>::namespaced(client, namespace).list(&ListParams::default()).await?;
-    Ok(leases.iter().flat_map(said).collect())
+    Ok(leases.iter().flat_map(parse_addresses).collect())
 }
 
-fn said(lease: &Lease) -> impl Iterator<Item = (IpAddr, LeaseName)> + '_ {
+fn parse_addresses(lease: &Lease) -> impl Iterator<Item = (IpAddr, LeaseName)> + '_ {
     let texts = lease.annotations().get(ADDRESSES).into_iter().flat_map(|text| text.split(','));
     let name =
         || LeaseName { namespace: lease.namespace().unwrap_or_default(), name: lease.name_any() };
@@ -49,10 +45,10 @@ mod tests {
     fn what_is_written_is_understood() {
         let all: [IpAddr; 2] = ["10.0.0.100", "fd00::100"].map(|it| it.parse().unwrap());
         let mut lease = Lease::default();
-        assert_eq!(said(&lease).count(), 0);
+        assert_eq!(parse_addresses(&lease).count(), 0);
         lease.metadata.name = Some("plndr-cp-lock".to_owned());
         lease.metadata.annotations = Some([control_plane_annotation(&all)].into());
-        let found: Vec<_> = said(&lease).map(|(address, lease)| (address, lease.name)).collect();
+        let found: Vec<_> = parse_addresses(&lease).map(|(address, lease)| (address, lease.name)).collect();
         assert_eq!(found, all.map(|address| (address, "plndr-cp-lock".to_owned())));
     }
 }

@@ -1,4 +1,4 @@
-//! A candidate with the API server as its server.
+//! Runs the Lease election state machine against the API server.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -17,37 +17,35 @@ use super::api::{self, LeaseApi};
 use super::{Action, Candidate, Event, LeaseName, Many, Now, Observer, Request, Standing, Timing};
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
-use crate::elector::{Elector, Fence, Wish};
+use crate::elector::{Elector, Fence, Control};
 use crate::error::{self, LastError};
 use crate::objects::Lease;
 use crate::relist::{self, Restarts};
 
-/// What a candidate has to know.
+/// The settings of a Lease election.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The way to the API server, which is looked for anew where credentials are refused.
+    /// Used for the watch, and to reload rejected credentials.
     pub server: Access,
-    /// The Lease.
     pub lease: LeaseName,
-    /// Written into it as the holder; no other host may have the same.
+    /// The `holderIdentity`, which must be unique among hosts.
     pub name: String,
-    /// Written on it as well.
+    /// Annotations to write on the Lease.
     pub annotations: BTreeMap<String, String>,
-    /// How long things take.
     pub timing: Timing,
-    /// Whether the fence ends ownership by itself. Where it does not, the holder gives up at the renew
-    /// deadline and uses the time to the lease's end to clear away what it holds.
+    /// Whether the kernel enforces the deadline. If not, the holder steps down at the renew deadline, and removes its
+    /// VIPs before the Lease expires.
     pub fenced: bool,
-    /// Where this is one Lease of many: what they share.
+    /// The shared watch and request limit, if this host competes for many Leases.
     pub many: Option<Many>,
-    /// Where it is the first of [several](super::Several): how many there are.
+    /// The number of [shards](super::Several), if this Lease is the first shard.
     pub number: Option<u32>,
-    /// Name and `uid` of the Service in its namespace that it is for alone: it is deleted with that.
+    /// Name and UID of the Service that owns this Lease, for garbage collection.
     pub service: Option<(Arc<str>, Arc<str>)>,
 }
 
-/// Rights that are missing for so long are missing.
-const SOON: Duration = Duration::from_secs(5);
+/// RBAC denials are logged only after lasting this long.
+const FORBIDDEN_GRACE: Duration = Duration::from_secs(5);
 
 type Changes = Pin<Box<dyn Stream<Item = Result<Option<Lease>, String>> + Send>>;
 
@@ -57,16 +55,16 @@ struct LeaseProtocol {
     api: LeaseApi,
     changes: Changes,
     restarts: Restarts,
-    /// The candidate lets others come first.
+    /// The candidate gives others a head start.
     waits: bool,
     last_error: LastError,
-    /// Since when the API server says that this host has no right to the Lease.
+    /// When the current run of RBAC denials began.
     forbidden: Option<Duration>,
-    /// Why there are no newer credentials, as the log has it already.
-    unrenewed: Option<String>,
+    /// The last logged error from reloading credentials.
+    last_reload_error: Option<String>,
 }
 
-/// Stands for a Lease from now on.
+/// Starts campaigning for a Lease.
 pub fn stand(client: Client, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
     stand_observed(client, settings, fence, None)
 }
@@ -78,18 +76,18 @@ pub fn stand_observed(
     fence: Arc<dyn Fence>,
     observer: Option<Arc<dyn Observer>>,
 ) -> Elector {
-    Elector::start(|wishes, office| async move {
+    Elector::start(|controls, state| async move {
         let (lease, grace) = (settings.lease.to_string(), settings.timing.renew);
         let mut protocol = LeaseProtocol::new(client, settings, fence.now());
         protocol.api.observer = observer;
-        Campaign::new(protocol, lease, fence, office).run(wishes, grace).await;
+        Campaign::new(protocol, lease, fence, state).run(controls, grace).await;
     })
 }
 
 impl Protocol for LeaseProtocol {
     type Event = Event;
     type Request = Request;
-    /// With whether the request was a look.
+    /// The flag is true for a read.
     type Response = (bool, kube::Result<Option<Lease>>);
 
     const WAKE: Event = Event::Wake;
@@ -101,7 +99,7 @@ impl Protocol for LeaseProtocol {
         let actions = self.candidate.step(Now { boot, wall }, event);
         if !had_namesake && self.candidate.has_namesake() {
             let Settings { lease, name, .. } = &self.settings;
-            error!(%lease, "held by another host that is called {name} too; names must differ");
+            error!(%lease, %name, "Lease held by another host with the same name; names must differ");
         }
         actions
     }
@@ -118,9 +116,9 @@ impl Protocol for LeaseProtocol {
         self.candidate.standing(now)
     }
 
-    fn ask(&self, request: Request) -> Option<Pending<Self::Response>> {
+    fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let looks = request == Request::Look;
-        let (answer, length) = (self.api.ask(request), self.settings.timing.request());
+        let (answer, length) = (self.api.send(request), self.settings.timing.request());
         let many = self.settings.many.clone();
         Some(Box::pin(async move {
             let result = timeout(length, async {
@@ -131,31 +129,31 @@ impl Protocol for LeaseProtocol {
                 answer.await
             });
             let result = result.await;
-            let late = |_| kube::Error::Service(format!("no answer within {length:?}").into());
+            let late = |_| kube::Error::Service(format!("request timed out after {length:?}").into());
             (looks, result.map_err(late).and_then(|result| result))
         }))
     }
 
-    async fn answered(&mut self, now: Duration, (looked, result): Self::Response) -> Event {
+    async fn on_response(&mut self, now: Duration, (looked, result): Self::Response) -> Event {
         let (answer, error) = self.api.ended(looked, result);
         if !self.may_be_allowed_soon(now, error.as_ref()) {
             let lease = &self.settings.lease;
             self.last_error.note(
                 error.as_ref().map(error::of_request),
-                |trouble| warn!(%lease, "the API server: {trouble}"),
-                || info!(%lease, "the API server answers again"),
+                |error| warn!(%lease, %error, "API server request failed"),
+                || info!(%lease, "API server is available again"),
             );
         }
-        if error.as_ref().is_some_and(error::is_stranger) {
+        if error.as_ref().is_some_and(error::is_unauthenticated) {
             self.renew_credentials().await;
         }
         Event::Answered(answer)
     }
 
-    fn wished(&mut self, wish: Wish) -> Vec<Event> {
-        let has_changed = std::mem::replace(&mut self.waits, wish.waits()) != self.waits;
+    fn on_control(&mut self, control: Control) -> Vec<Event> {
+        let has_changed = std::mem::replace(&mut self.waits, control.waits()) != self.waits;
         let waits = has_changed.then_some(Event::Waits(self.waits));
-        waits.into_iter().chain([Event::Fit(wish.stands())]).collect()
+        waits.into_iter().chain([Event::Fit(control.is_eligible())]).collect()
     }
 
     async fn watched(&mut self) -> Event {
@@ -185,7 +183,7 @@ impl LeaseProtocol {
         let seed = RandomState::new().build_hasher().finish();
         let changes = changes(&settings);
         let mut candidate = Candidate::new(name, timing, fenced, seed);
-        if settings.many.as_ref().is_some_and(|many| many.tells(&lease)) {
+        if settings.many.as_ref().is_some_and(|many| many.delivers(&lease)) {
             candidate = candidate.told_by(now + timing.retry);
         }
         Self {
@@ -197,11 +195,11 @@ impl LeaseProtocol {
             waits: false,
             last_error: LastError::default(),
             forbidden: None,
-            unrenewed: None,
+            last_reload_error: None,
         }
     }
 
-    /// A token or a certificate may have been replaced before anybody would have read it again.
+    /// Reloads the credentials, which may have been rotated since they were last read.
     async fn renew_credentials(&mut self) {
         let timing = &self.settings.timing;
         let renewed = timeout(timing.request(), async {
@@ -211,33 +209,33 @@ impl LeaseProtocol {
         });
         let why = match renewed.await {
             Ok(Ok(client)) => {
-                self.api.ask_by(client);
+                self.api.set_client(client);
                 None
             }
             Ok(Err(error)) => Some(error),
-            Err(_) => Some(format!("nothing within {:?}", timing.request())),
+            Err(_) => Some(format!("timed out after {:?}", timing.request())),
         };
         if let Some(text) = &why
-            && why != self.unrenewed
+            && why != self.last_reload_error
             && !self.last_error.is(text)
         {
-            warn!("no new credentials for the API server: {text}");
+            warn!(error = %text, "failed to reload API server credentials");
         }
-        self.unrenewed = why;
+        self.last_reload_error = why;
     }
 
-    /// An API server that has just started knows of nobody's rights, and kubeadm's administrator gets his a moment
-    /// later: neither is worth a word.
+    /// Whether an RBAC denial is too recent to log. Brief denials are normal while an API server starts, and until
+    /// kubeadm has granted its admin's permissions.
     fn may_be_allowed_soon(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
         if !error.is_some_and(error::is_forbidden) {
             self.forbidden = None;
             return false;
         }
-        now.saturating_sub(*self.forbidden.get_or_insert(now)) < SOON
+        now.saturating_sub(*self.forbidden.get_or_insert(now)) < FORBIDDEN_GRACE
     }
 }
 
-/// What the Lease says, whenever that changes.
+/// Watches the Lease.
 fn changes(settings: &Settings) -> Changes {
     if let Some(many) = &settings.many {
         return Box::pin(many.follow(&settings.server, &settings.lease).map(Ok));

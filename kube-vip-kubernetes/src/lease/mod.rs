@@ -1,16 +1,9 @@
-//! Election by a `Lease`, as client-go does it, with an end that the kernel can hold to.
+//! Leader election with a `Lease`, compatible with client-go, with a deadline that the kernel can enforce.
 //!
-//! ```text
-//!  record    what a Lease says          candidate   what to do next (pure)
-//!  timing    15, 10 and 2 seconds       elector     its requests and its watch, for `campaign`
-//!  name      which Lease                api         the API server
-//!  several   Leases that addresses       many        what many Leases share
-//!            are spread over
-//!  control_plane   whose virtual IPs a Lease     maker   who has made one
-//!                  stands for
-//! ```
+//! `candidate` is the pure state machine, which `elector` drives through `api`. `shards` spreads addresses over
+//! several Leases, and `shared_watch` serves many Leases with one watch.
 //!
-//! `docs/design.md#lease-and-etcd` says what this promises and why that holds.
+//! See `docs/design.md#lease-and-etcd` for the guarantee and its proof.
 
 mod api;
 mod candidate;

@@ -1,30 +1,26 @@
-//! Which Lease: its name as it is configured, and the rule for its namespace.
+//! Parses Lease names and selects their namespace.
 
 use crate::services::Name;
 
 /// A Lease's namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseName {
-    /// The namespace.
     pub namespace: String,
-    /// The name in it.
     pub name: String,
 }
 
-/// What cannot be the name of a Lease.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} does not name a Lease; write `name` or `namespace/name`")]
+#[error("invalid Lease name {0:?}: expected `name` or `namespace/name`")]
 pub struct NameError(String);
 
 impl LeaseName {
-    /// What a Service's own is called, unless it says otherwise.
+    /// The default name of a per-Service Lease.
     pub fn of_service(service: &Name) -> Self {
         let Name { namespace, name } = service;
         Self { namespace: namespace.to_string(), name: format!("kubevip-{name}") }
     }
 
-    /// The Lease that `name` stands for. `namespace/name` says all; a name alone is in the Pod's own
-    /// namespace (`pod`, from its service account), or else in the one that is configured.
+    /// Parses `namespace/name` or `name`. The namespace defaults to the Pod's (`pod`), then to `configured`.
     ///
     /// # Errors
     ///
@@ -65,7 +61,7 @@ mod tests {
         }
         for name in ["", "/", "a/", "/b", "a/b/c"] {
             let error = LeaseName::new(name, None, "configured").unwrap_err().to_string();
-            assert!(error.starts_with(&format!("{name:?} does not name")), "{error}");
+            assert!(error.starts_with(&format!("invalid Lease name {name:?}")), "{error}");
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Several Leases that addresses are spread over, and how hosts keep from counting them differently: two
-//! that did would own one address by different Leases.
+//! Shards addresses over several Leases. Hosts must agree on the shard count, or two of them could own one address
+//! through different Leases.
 //!
-//! The first is the one that there would be alone, and says how many there are until somebody takes it who
-//! does not. Owners of the others give them back when it says another number, or none.
+//! The first shard has the unsharded Lease's name, and records the count for its holder's term. Holders of other
+//! shards release them when that count differs or is missing.
 //!
-//! Whoever has taken one answers only after a look at all: not while the first says another number, nor
-//! while somebody holds one of another number. Of two hosts that count differently each writes before it
-//! looks, so at least one sees the other.
+//! After acquiring a shard, a host lists all Leases. It serves no address while the first shard records a different
+//! count, or a shard of a different count is held. Each host writes before it lists, so at least one of two
+//! disagreeing hosts sees the other.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,21 +19,20 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::{LeaseName, Many, Record, api};
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::Lease;
 
-/// On the first Lease: how many there are, and the number of the tenure whose holder says so.
+/// The annotation on the first shard: the shard count, and the `leaseTransitions` that it is valid for.
 const KEY: &str = "kube-vip.io/services-leases";
 
-/// What the first Lease is to say besides its holder. Go agents leave annotations as they are, so this
-/// counts for one tenure only.
+/// The shard count annotation. It is valid for one term only, because Go kube-vip preserves annotations.
 pub(super) fn written(number: u32, record: &Record) -> (String, String) {
     (KEY.to_owned(), format!("{number} {}", record.transitions))
 }
 
-/// How many Leases there are, by what the first one says.
-fn said(first: &Lease) -> u32 {
+/// The shard count recorded on the first shard; 1 if it is missing or outdated.
+fn shard_count(first: &Lease) -> u32 {
     let transitions = first.spec.as_ref().map(api::record).unwrap_or_default().transitions;
     let number = || {
         let (number, tenure) = first.annotations().get(KEY)?.split_once(' ')?;
@@ -42,34 +41,33 @@ fn said(first: &Lease) -> u32 {
     number().unwrap_or(1)
 }
 
-/// Which of so many Leases an address hangs on, counted from zero. All hosts have to come to the same, whatever
-/// version they are: this never changes.
+/// The zero-based shard of `address` among `number` shards. All versions must agree, so never change this hash.
 pub fn index_of(address: &IpAddr, number: u32) -> u32 {
     let octets = match address {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };
-    // FNV-1a, and the end of splitmix64: the last byte has reached only the lower bits by then.
+    // FNV-1a mixes the last byte poorly into the upper bits, so add the splitmix64 finalizer.
     let hash = octets.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     });
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    // The upper half as a part of the whole.
+    // Scale the upper 32 bits to `0..number`.
     (((hash >> 32) * u64::from(number)) >> 32) as u32
 }
 
-/// Leases that addresses are spread over.
+/// The Leases that addresses are sharded over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Several {
-    /// The first, which there would be alone.
+    /// The first shard, which has the unsharded Lease's name.
     pub first: LeaseName,
-    /// How many there are, with the first.
+    /// The shard count, including the first.
     pub number: u32,
 }
 
 impl Several {
-    /// One of them, counted from zero.
+    /// The name of the shard with this zero-based index.
     pub fn name(&self, index: u32) -> LeaseName {
         let Self { first: LeaseName { namespace, name }, number } = self;
         let name = match index {
@@ -79,19 +77,18 @@ impl Several {
         LeaseName { namespace: namespace.clone(), name }
     }
 
-    /// All of them.
     pub fn names(&self) -> impl Iterator<Item = LeaseName> {
         (0..self.number).map(|index| self.name(index))
     }
 
-    /// How many Leases hosts have that use one of this name; nothing for the first and for strangers.
+    /// The shard count in a Lease name; `None` for the first shard and unrelated Leases.
     fn number_of(&self, name: &str) -> Option<u32> {
         let (index, number) =
             name.strip_prefix(&self.first.name)?.strip_prefix('-')?.split_once("-of-")?;
         index.parse::<u32>().ok().and(number.parse().ok())
     }
 
-    /// What the first says, now and whenever that changes; nothing until it is known.
+    /// Watches the shard count on the first shard. The value is `None` until the Lease is seen.
     pub fn follow(&self, many: &Many, server: &Access) -> watch::Receiver<Option<Said>> {
         let (sender, receiver) = watch::channel(None);
         let mut heard = Box::pin(many.follow(server, &self.first));
@@ -103,11 +100,11 @@ impl Several {
                 };
                 match lease {
                     None => return,
-                    // One that was deleted is made again by its holder.
+                    // The holder recreates a deleted Lease.
                     Some(None) => {}
                     Some(Some(lease)) => {
                         let new = Some(Said::by(&lease));
-                        sender.send_if_modified(|said| std::mem::replace(said, new.clone()) != new);
+                        sender.send_if_modified(|shard_count| std::mem::replace(shard_count, new.clone()) != new);
                     }
                 }
             }
@@ -116,45 +113,39 @@ impl Several {
     }
 }
 
-/// What the first of several Leases says.
+/// The shard count and holder recorded on the first shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Said {
-    /// How many there are.
     pub number: u32,
-    /// Who says so; empty where it was given back.
+    /// Empty if the Lease was released.
     pub holder: String,
 }
 
 impl Said {
     fn by(first: &Lease) -> Self {
         let record = first.spec.as_ref().map(api::record).unwrap_or_default();
-        Self { number: said(first), holder: record.holder }
+        Self { number: shard_count(first), holder: record.holder }
     }
 }
 
-/// Looks whether anybody owns by Leases of another number.
+/// Detects hosts that hold Leases with a different shard count.
 pub struct Inspector {
     several: Several,
-    server: Occasional,
-    /// No request takes longer.
-    patience: Duration,
-    /// Held ones of other numbers: what they say, and since when.
+    server: LazyClient,
+    request_timeout: Duration,
+    /// Held shards of other counts, each with its record and when that was first seen.
     others: BTreeMap<String, (Record, Instant)>,
 }
 
 impl Inspector {
-    /// One that has seen nothing yet.
-    pub fn new(several: Several, server: Access, patience: Duration) -> Self {
-        Self { several, server: Occasional::new(server), patience, others: BTreeMap::new() }
+    pub fn new(several: Several, server: Access, request_timeout: Duration) -> Self {
+        Self { several, server: LazyClient::new(server), request_timeout, others: BTreeMap::new() }
     }
 
-    /// Who owns by Leases of another number, in words; nothing where nobody does.
-    ///
-    /// # Errors
-    /// The API server does not say.
+    /// Describes a Lease with a conflicting shard count, if there is one.
     pub async fn look(&mut self) -> Result<Option<String>, String> {
-        let looked = timeout(self.patience, self.ask()).await;
-        let looked = looked.map_err(|_| format!("no answer within {:?}", self.patience));
+        let looked = timeout(self.request_timeout, self.check()).await;
+        let looked = looked.map_err(|_| format!("request timed out after {:?}", self.request_timeout));
         let found = looked.and_then(|found| found.map_err(|error| error::of_request(&error)));
         if found.is_err() {
             self.server.renew();
@@ -162,20 +153,20 @@ impl Inspector {
         found
     }
 
-    async fn ask(&mut self) -> kube::Result<Option<String>> {
+    async fn check(&mut self) -> kube::Result<Option<String>> {
         let Several { first, number } = &self.several;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
         if *number == 1 {
-            // Where there have never been several, there is nothing to look for.
+            // Skip the list if sharding has never been used.
             let lease = api.get_opt(&first.name).await?;
             if lease.is_none_or(|lease| !lease.annotations().contains_key(KEY)) {
                 return Ok(None);
             }
         }
         let leases = api.list(&ListParams::default()).await?.items;
-        let (found, over) = self.judge(&leases, Instant::now());
+        let (found, over) = self.evaluate(&leases, Instant::now());
         for mut lease in over {
-            // Nobody has to wait for it again. Whoever has changed it meanwhile is seen next time.
+            // Release the expired shard, so that no host waits for it again. The next check sees any conflict.
             let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
             lease.spec = Some(api::spec(&record.released(record.renewed)));
             let _ = api.replace(&lease.name_any(), &PostParams::default(), &lease).await;
@@ -183,15 +174,15 @@ impl Inspector {
         Ok(found)
     }
 
-    /// Who owns by another number, and Leases of other numbers whose holders have let them run out.
-    fn judge(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
+    /// Returns the first conflict, and the expired shards of other counts.
+    fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
         let (mut found, mut over, mut others) = (None, Vec::new(), BTreeMap::new());
         for lease in leases {
             let name = lease.name_any();
             let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
             let holder = record.holder.clone();
             let number = if name == self.several.first.name {
-                said(lease)
+                shard_count(lease)
             } else {
                 match self.several.number_of(&name) {
                     Some(number) if !holder.is_empty() => number,
@@ -212,7 +203,7 @@ impl Inspector {
                 }
             }
             found.get_or_insert_with(|| {
-                format!("{name} is {holder}'s, which has svc_leases={number}")
+                format!("{name} is held by {holder}, which has svc_leases={number}")
             });
         }
         self.others = others;
@@ -246,7 +237,7 @@ mod tests {
 
     fn judged(number: u32, leases: &[Lease]) -> Option<String> {
         let mut inspector = Inspector::new(several(number), Access::default(), Duration::ZERO);
-        inspector.judge(leases, Instant::now()).0
+        inspector.evaluate(leases, Instant::now()).0
     }
 
     #[test]
@@ -273,10 +264,10 @@ mod tests {
     #[test]
     fn what_the_first_says_counts_for_its_tenure_only() {
         let mut first = lease("lock", "n1", 7, Some(8));
-        assert_eq!(said(&first), 8);
+        assert_eq!(shard_count(&first), 8);
         first.spec.as_mut().unwrap().lease_transitions = Some(8);
-        assert_eq!(said(&first), 1, "a Go agent has taken it, which keeps annotations");
-        assert_eq!(said(&lease("lock", "n1", 7, None)), 1);
+        assert_eq!(shard_count(&first), 1, "a Go agent has taken it, which keeps annotations");
+        assert_eq!(shard_count(&lease("lock", "n1", 7, None)), 1);
     }
 
     #[test]
@@ -284,9 +275,9 @@ mod tests {
         let of = |first| [lease("lock", "n1", 7, first), lease("lock-2-of-3", "n2", 0, None)];
         assert_eq!(judged(3, &of(Some(3))), None);
         let text = |text: &str| Some(text.to_owned());
-        assert_eq!(judged(3, &of(None)), text("lock is n1's, which has svc_leases=1"));
-        assert_eq!(judged(1, &of(None)), text("lock-2-of-3 is n2's, which has svc_leases=3"));
-        assert_eq!(judged(8, &of(Some(8))), text("lock-2-of-3 is n2's, which has svc_leases=3"));
+        assert_eq!(judged(3, &of(None)), text("lock is held by n1, which has svc_leases=1"));
+        assert_eq!(judged(1, &of(None)), text("lock-2-of-3 is held by n2, which has svc_leases=3"));
+        assert_eq!(judged(8, &of(Some(8))), text("lock-2-of-3 is held by n2, which has svc_leases=3"));
         let given_back = [lease("lock", "n1", 7, Some(8)), lease("lock-2-of-3", "", 0, None)];
         assert_eq!(judged(8, &given_back), None);
     }
@@ -296,11 +287,11 @@ mod tests {
         let mut inspector = Inspector::new(several(1), Access::default(), Duration::ZERO);
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let held = [lease("lock-2-of-3", "n2", 0, None)];
-        assert!(inspector.judge(&held, now).0.is_some());
-        assert!(inspector.judge(&held, now + 14 * second).0.is_some());
+        assert!(inspector.evaluate(&held, now).0.is_some());
+        assert!(inspector.evaluate(&held, now + 14 * second).0.is_some());
         let renewed = [lease("lock-2-of-3", "n2", 1, None)];
-        assert!(inspector.judge(&renewed, now + 15 * second).0.is_some(), "it was renewed");
-        let (found, over) = inspector.judge(&renewed, now + 30 * second);
+        assert!(inspector.evaluate(&renewed, now + 15 * second).0.is_some(), "it was renewed");
+        let (found, over) = inspector.evaluate(&renewed, now + 30 * second);
         assert_eq!((found, over.len()), (None, 1));
     }
 }

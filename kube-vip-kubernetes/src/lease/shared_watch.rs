@@ -1,5 +1,5 @@
-//! What a host that stands for many Leases has once, not for each of them: a watch of a namespace, and
-//! connections to write by. Each would cost the API server as much as the Lease itself.
+//! Shares one watch per namespace, and a request limit, among many Lease elections. A watch and connection per Lease
+//! would cost the API server as much as the Lease itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -17,75 +17,74 @@ use crate::client::Access;
 use crate::objects::Lease;
 use crate::relist::{self, Restarts};
 
-/// So many requests are under way at once; each has a connection of its own.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
-/// What many Leases share. Clones are the same.
+/// The watches and request limit shared by Lease elections. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Many {
-    /// Each is watched for as long as anybody follows a Lease there.
+    /// A namespace is watched while any of its Leases has a subscriber.
     namespaces: Arc<Mutex<BTreeMap<String, Weak<Namespace>>>>,
     turns: Arc<Semaphore>,
 }
 
 impl Default for Many {
     fn default() -> Self {
-        Self { namespaces: Arc::default(), turns: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self { namespaces: Arc::default(), turns: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
     }
 }
 
 #[derive(Debug)]
 struct Namespace {
-    followed: Followed,
+    followed: Subscriptions,
     task: JoinHandle<()>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Followed(Arc<Mutex<Leases>>);
+struct Subscriptions(Arc<Mutex<Leases>>);
 
 #[derive(Debug, Default)]
 struct Leases {
-    /// What was heard last of each that is followed; nothing before the first time.
-    heard: BTreeMap<String, watch::Sender<Option<Heard>>>,
-    /// All that there are have been listed.
+    /// The latest version of each subscribed Lease; `None` before its first event.
+    latest: BTreeMap<String, watch::Sender<Option<LeaseUpdate>>>,
+    /// Whether the initial list is complete.
     listed: bool,
 }
 
-/// The Lease; nothing where there is none.
-type Heard = Option<Lease>;
+/// `None` if the Lease does not exist.
+type LeaseUpdate = Option<Lease>;
 
 impl Many {
-    /// Waits for a turn to ask the API server, and has it until the permit is dropped.
+    /// Waits for a permit to send an API request.
     pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        // It is never closed.
+        // The semaphore is never closed.
         Arc::clone(&self.turns).acquire_owned().await.ok()
     }
 
-    /// What that Lease says from now on, whenever it changes.
+    /// Subscribes to changes of a Lease.
     pub(super) fn follow(
         &self,
         server: &Access,
         lease: &LeaseName,
-    ) -> impl Stream<Item = Heard> + Send + use<> {
+    ) -> impl Stream<Item = LeaseUpdate> + Send + use<> {
         let namespace = self.namespace(server, &lease.namespace);
-        let heard = namespace.followed.follow(&lease.name);
-        unfold((heard, namespace), async |(mut heard, namespace)| {
+        let latest = namespace.followed.follow(&lease.name);
+        unfold((latest, namespace), async |(mut latest, namespace)| {
             loop {
-                // Whoever follows keeps the sender.
-                heard.changed().await.ok()?;
-                let now = heard.borrow_and_update().clone();
+                // The sender lives as long as it has a subscriber.
+                latest.changed().await.ok()?;
+                let now = latest.borrow_and_update().clone();
                 if let Some(now) = now {
-                    return Some((now, (heard, namespace)));
+                    return Some((now, (latest, namespace)));
                 }
             }
         })
     }
 
-    /// Whether who follows that Lease already need not ask what it says now.
-    pub(super) fn tells(&self, lease: &LeaseName) -> bool {
+    /// Whether the watch delivers the Lease's current state, so that a subscriber need not read it.
+    pub(super) fn delivers(&self, lease: &LeaseName) -> bool {
         let all = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
         let namespace = all.get(&lease.namespace).and_then(Weak::upgrade);
-        namespace.is_some_and(|namespace| namespace.followed.tells(&lease.name))
+        namespace.is_some_and(|namespace| namespace.followed.delivers(&lease.name))
     }
 
     fn namespace(&self, server: &Access, name: &str) -> Arc<Namespace> {
@@ -94,7 +93,7 @@ impl Many {
             return known;
         }
         all.retain(|_, namespace| namespace.strong_count() > 0);
-        let followed = Followed::default();
+        let followed = Subscriptions::default();
         let task = tokio::spawn(listen(server.clone(), name.to_owned(), followed.clone()));
         let namespace = Arc::new(Namespace { followed, task });
         all.insert(name.to_owned(), Arc::downgrade(&namespace));
@@ -108,7 +107,7 @@ impl Drop for Namespace {
     }
 }
 
-async fn listen(server: Access, namespace: String, followed: Followed) {
+async fn listen(server: Access, namespace: String, followed: Subscriptions) {
     let named = namespace.clone();
     let events = relist::watch(server, move |client| {
         watcher(Api::<Lease>::namespaced(client, &namespace), watcher::Config::default())
@@ -118,59 +117,59 @@ async fn listen(server: Access, namespace: String, followed: Followed) {
     let mut restarts = Restarts::default();
     while let Some(event) = events.next().await {
         match event {
-            Ok(event) => followed.take_in(&mut listed, event),
+            Ok(event) => followed.apply(&mut listed, event),
             Err(error) => restarts.note(format_args!("Leases in {named}"), &error),
         }
     }
 }
 
-impl Followed {
+impl Subscriptions {
     fn lock(&self) -> MutexGuard<'_, Leases> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn follow(&self, name: &str) -> watch::Receiver<Option<Heard>> {
-        let mut follower = self.lock().heard.entry(name.to_owned()).or_default().subscribe();
+    fn follow(&self, name: &str) -> watch::Receiver<Option<LeaseUpdate>> {
+        let mut follower = self.lock().latest.entry(name.to_owned()).or_default().subscribe();
         if follower.borrow().is_some() {
             follower.mark_changed();
         }
         follower
     }
 
-    /// Whether what a Lease says now is or will be told. Not to who follows it after all have been listed, as
-    /// with that of a new Service: only what others follow is kept.
-    fn tells(&self, name: &str) -> bool {
+    /// Whether the watch delivers the Lease's current state. Only subscribed Leases are cached, so this is false for
+    /// one first subscribed after the initial list, such as a new Service's.
+    fn delivers(&self, name: &str) -> bool {
         let leases = self.lock();
-        !leases.listed || leases.heard.get(name).is_some_and(|heard| heard.borrow().is_some())
+        !leases.listed || leases.latest.get(name).is_some_and(|latest| latest.borrow().is_some())
     }
 
-    /// `listed` are those of a list that has begun.
-    fn take_in(&self, listed: &mut BTreeSet<String>, event: Event<Lease>) {
+    /// Applies a watch event. `listed` collects the names in the list in progress.
+    fn apply(&self, listed: &mut BTreeSet<String>, event: Event<Lease>) {
         match event {
             Event::Init => listed.clear(),
             Event::InitApply(lease) => {
                 listed.insert(lease.name_any());
-                self.tell(&lease.name_any(), Some(lease));
+                self.publish(&lease.name_any(), Some(lease));
             }
             Event::InitDone => {
                 let missing: Vec<_> = {
                     let mut leases = self.lock();
                     leases.listed = true;
-                    leases.heard.keys().filter(|name| !listed.contains(*name)).cloned().collect()
+                    leases.latest.keys().filter(|name| !listed.contains(*name)).cloned().collect()
                 };
-                missing.iter().for_each(|name| self.tell(name, None));
+                missing.iter().for_each(|name| self.publish(name, None));
                 listed.clear();
             }
-            Event::Apply(lease) => self.tell(&lease.name_any(), Some(lease)),
-            Event::Delete(lease) => self.tell(&lease.name_any(), None),
+            Event::Apply(lease) => self.publish(&lease.name_any(), Some(lease)),
+            Event::Delete(lease) => self.publish(&lease.name_any(), None),
         }
     }
 
-    /// Who follows it hears of it; a Lease that nobody follows any more is forgotten.
-    fn tell(&self, name: &str, heard: Heard) {
+    /// Notifies the Lease's subscribers, or drops its entry if there are none.
+    fn publish(&self, name: &str, latest: LeaseUpdate) {
         let mut leases = self.lock();
-        if leases.heard.get(name).is_some_and(|told| told.send(Some(heard)).is_err()) {
-            leases.heard.remove(name);
+        if leases.latest.get(name).is_some_and(|sender| sender.send(Some(latest)).is_err()) {
+            leases.latest.remove(name);
         }
     }
 }
@@ -186,53 +185,53 @@ mod tests {
         lease
     }
 
-    /// The version that was heard; `-` where there is no such Lease, nothing where nothing was heard.
-    fn heard(follower: &mut watch::Receiver<Option<Heard>>) -> Option<String> {
+    /// The received version: `-` if the Lease does not exist, `None` if there was no update.
+    fn latest(follower: &mut watch::Receiver<Option<LeaseUpdate>>) -> Option<String> {
         if !follower.has_changed().unwrap() {
             return None;
         }
-        let heard = follower.borrow_and_update().clone().unwrap();
-        Some(heard.map_or_else(|| "-".to_owned(), |it| it.resource_version().unwrap()))
+        let latest = follower.borrow_and_update().clone().unwrap();
+        Some(latest.map_or_else(|| "-".to_owned(), |it| it.resource_version().unwrap()))
     }
 
     #[test]
     fn each_follower_hears_of_its_own_lease() {
-        let (followed, mut listed) = (Followed::default(), BTreeSet::new());
+        let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
         let (mut a, mut b) = (followed.follow("a"), followed.follow("b"));
-        let mut take = |event| followed.take_in(&mut listed, event);
+        let mut take = |event| followed.apply(&mut listed, event);
         take(Event::Init);
         take(Event::InitApply(lease("a", "1")));
         take(Event::InitApply(lease("other", "1")));
-        assert_eq!([&mut a, &mut b].map(heard), [Some("1".to_owned()), None]);
+        assert_eq!([&mut a, &mut b].map(latest), [Some("1".to_owned()), None]);
         take(Event::InitDone);
-        assert_eq!([&mut a, &mut b].map(heard), [None, Some("-".to_owned())], "it is not there");
+        assert_eq!([&mut a, &mut b].map(latest), [None, Some("-".to_owned())], "it is not there");
         take(Event::Apply(lease("b", "2")));
         take(Event::Delete(lease("a", "1")));
-        assert_eq!([&mut a, &mut b].map(heard), [Some("-".to_owned()), Some("2".to_owned())]);
+        assert_eq!([&mut a, &mut b].map(latest), [Some("-".to_owned()), Some("2".to_owned())]);
     }
 
     #[test]
     fn who_follows_late_hears_what_is_kept_and_has_to_ask_for_the_rest() {
-        let (followed, mut listed) = (Followed::default(), BTreeSet::new());
+        let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
         let mut early = followed.follow("a");
-        assert_eq!((heard(&mut early), followed.tells("a")), (None, true), "it will be told");
-        followed.take_in(&mut listed, Event::Init);
-        followed.take_in(&mut listed, Event::InitApply(lease("a", "1")));
-        followed.take_in(&mut listed, Event::InitDone);
-        assert_eq!(heard(&mut followed.follow("a")), Some("1".to_owned()));
-        assert_eq!(heard(&mut followed.follow("b")), None);
-        assert_eq!(["a", "b"].map(|name| followed.tells(name)), [true, false]);
+        assert_eq!((latest(&mut early), followed.delivers("a")), (None, true), "the list is pending");
+        followed.apply(&mut listed, Event::Init);
+        followed.apply(&mut listed, Event::InitApply(lease("a", "1")));
+        followed.apply(&mut listed, Event::InitDone);
+        assert_eq!(latest(&mut followed.follow("a")), Some("1".to_owned()));
+        assert_eq!(latest(&mut followed.follow("b")), None);
+        assert_eq!(["a", "b"].map(|name| followed.delivers(name)), [true, false]);
     }
 
     #[test]
     fn what_nobody_follows_is_not_kept() {
-        let followed = Followed::default();
+        let followed = Subscriptions::default();
         drop(followed.follow("a"));
         let again = followed.follow("a");
-        followed.tell("a", None);
-        assert_eq!(followed.lock().heard.len(), 1, "somebody else follows it still");
+        followed.publish("a", None);
+        assert_eq!(followed.lock().latest.len(), 1, "one subscriber remains");
         drop(again);
-        followed.tell("a", None);
-        assert_eq!(followed.lock().heard.len(), 0);
+        followed.publish("a", None);
+        assert_eq!(followed.lock().latest.len(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! What a Lease object shows besides its election record: its identity, and which kind of agent wrote it.
+//! Lease metadata beyond the election record: the object's identity, and which kind of agent wrote it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +20,6 @@ const VERIFIED: &str = "kube-vip.io/verified-addresses";
 pub struct Snapshot {
     /// The first 32 bits of its UID, which distinguish it from a deleted Lease of the same name.
     pub uid: String,
-    /// The election record.
     pub record: Record,
     /// The time since `renewTime`, if the writer's wall clock agrees with ours.
     pub age: Duration,

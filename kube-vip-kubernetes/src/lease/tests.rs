@@ -1,4 +1,4 @@
-//! What a candidate does at each turn.
+//! Tests of the Lease candidate state machine.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn look() -> Vec<Action> {
     vec![Action::Ask(Request::Look)]
 }
 
-/// The write that is asked for, and nothing else.
+/// Asserts that the only action is a write, and returns it.
 #[track_caller]
 fn written(actions: &[Action]) -> (Option<&str>, &Record) {
     match actions {
@@ -41,7 +41,7 @@ fn written(actions: &[Action]) -> (Option<&str>, &Record) {
     }
 }
 
-/// One that has just taken a lease that nobody held.
+/// A candidate that has just acquired a free Lease.
 fn owner() -> (Candidate, Record) {
     let mut it = candidate();
     assert_eq!(it.step(at(0.0), Event::Wake), look());
@@ -70,12 +70,12 @@ fn who_is_told_does_not_ask() {
     let mut it = candidate().told_by(at(2.0).boot);
     assert_eq!((it.step(at(0.0), Event::Wake), it.wake()), (vec![], at(2.0).boot));
     let mut alone = it.clone();
-    assert_eq!(alone.step(at(2.0), Event::Wake), look(), "nobody has said anything");
+    assert_eq!(alone.step(at(2.0), Event::Wake), look(), "no watch event arrived");
 
     it.step(at(0.1), Event::Heard(Sight { lease: None }));
     let actions = it.step(at(0.2), Event::Wake);
-    assert_eq!(written(&actions).0, None, "it makes one");
-    // Another host was faster, and is known by the time this one hears that it was late.
+    assert_eq!(written(&actions).0, None, "creates the Lease");
+    // Another host wins, and its watch event arrives before the conflict response.
     it.step(at(0.3), Event::Heard(sight(1, &held_by("n2"))));
     assert_eq!(it.step(at(0.4), Event::Answered(Answer::Conflict)), []);
     let holder = Some("n2".to_owned());
@@ -98,7 +98,7 @@ fn waits_as_long_as_the_record_says_from_when_it_was_seen() {
     let record = Record { seconds: 40, ..held_by("n2") };
     it.step(at(0.0), Event::Wake);
     it.step(at(0.1), Event::Answered(Answer::Is(sight(1, &record))));
-    // A label is no renewal.
+    // A label change is not a renewal.
     it.step(at(30.0), Event::Heard(sight(2, &record)));
     for second in 31..40 {
         match &it.step(at(second.into()), Event::Wake)[..] {
@@ -130,7 +130,7 @@ fn a_lease_that_was_given_back_at_the_time_of_its_taking_is_held_all_the_same() 
     let mut it = candidate();
     it.step(at(0.0), Event::Wake);
     it.step(at(0.1), Event::Answered(Answer::Is(Sight { lease: None })));
-    // Another one was faster, and has given it back since: both write the next whole second.
+    // Another host won and has since released the Lease. Both round up to the same second.
     let first = written(&it.step(at(0.2), Event::Wake)).1.renewed;
     let next = (first / 1_000_000 + 1) * 1_000_000;
     it.step(at(0.3), Event::Answered(Answer::Conflict));
@@ -153,7 +153,7 @@ fn one_that_waits_lets_others_come_first() {
     let mut hasty = it.clone();
     let actions = it.step(at(2.1), Event::Wake);
     assert_eq!(written(&actions).1.transitions, 4, "nobody else has taken it");
-    // Or it waits no more.
+    // A candidate that stops waiting acquires the Lease sooner.
     let actions = hasty.step(at(1.95), Event::Waits(false));
     let actions = if actions.is_empty() { hasty.step(at(2.0), Event::Wake) } else { actions };
     written(&actions);
@@ -237,7 +237,7 @@ fn its_own_delayed_write_is_not_a_namesake() {
     assert!(!it.has_namesake());
 }
 
-/// As `kubectl edit` leaves it: nobody has written a new time.
+/// Simulates `kubectl edit`, which leaves `renewTime` unchanged.
 #[test]
 fn an_owner_puts_right_what_was_edited_under_it() {
     for (edited, silent) in [

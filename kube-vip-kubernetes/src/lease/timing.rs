@@ -1,25 +1,23 @@
-//! The three lengths of time of an election by Lease.
+//! The timing parameters of a Lease election.
 
 use std::time::Duration;
 
 pub use kube_vip_base::TimingError;
 
-/// No clock runs more than this many percent faster or slower than true time.
+/// The maximum clock drift that is assumed.
 const DRIFT_PERCENT: u32 = 1;
 
-/// client-go draws a candidate's pauses from one to this many tenths more than its retry period.
+/// client-go's `JitterFactor` of 1.2, in tenths.
 const JITTER_TENTHS: u32 = 12;
 
-/// Lengths of time, with client-go's names and defaults.
+/// Election timings, with client-go's names and defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// `leaseDuration`: how long others wait after the last renewal that they have seen. A Lease
-    /// counts in whole seconds; what is over them is cut off.
+    /// `leaseDuration`: how long other candidates wait after the last renewal that they saw. Truncated to seconds.
     pub lease: Duration,
-    /// `renewDeadline`: a holder that nothing else stops at the end of its lease gives up so long
-    /// after its last renewal.
+    /// `renewDeadline`: an unfenced holder steps down this long after its last renewal.
     pub renew: Duration,
-    /// `retryPeriod`: between two renewals.
+    /// `retryPeriod`: the interval between renewals.
     pub retry: Duration,
 }
 
@@ -34,55 +32,51 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// No lease lasts for longer: whoever loses one that does is missed for as long.
+    /// The maximum lease duration, which bounds the outage after the owner fails.
     pub const LONGEST: Duration = Duration::from_secs(600);
 
-    /// Checks the lengths against each other, as client-go does.
-    ///
-    /// # Errors
-    ///
-    /// The first that does not work, with the bound it breaks.
+    /// Validates the timings against each other, as client-go does.
     pub fn checked(self) -> Result<Self, TimingError> {
         let refuse = |setting, value, problem| Err(TimingError { setting, value, problem });
         let Self { lease, renew, retry } = self;
         if retry.is_zero() {
-            let problem = "would ask the API server without a pause; take a second or more";
+            let problem = "would poll the API server continuously; use at least 1s";
             return refuse("retryPeriod", retry, problem.to_owned());
         }
         if renew <= retry * JITTER_TENTHS / 10 {
             let problem = format!(
-                "leaves no time for a second try; take more than 1.2 times the retryPeriod of \
-                 {retry:?}"
+                "leaves no time for a retry; use more than 1.2 times the retryPeriod of {retry:?}"
             );
             return refuse("renewDeadline", renew, problem);
         }
         if lease < Duration::from_secs(1) {
-            let problem = "is not a second; a Lease counts in whole ones".to_owned();
+            let problem = "must be at least 1s; a Lease stores whole seconds".to_owned();
             return refuse("leaseDuration", lease, problem);
         }
         if lease > Self::LONGEST {
             let problem = format!(
-                "is how long nobody answers after an owner is lost; take {:?} at most",
+                "would delay failover too long; use at most {:?}",
                 Self::LONGEST
             );
             return refuse("leaseDuration", lease, problem);
         }
         if lease <= renew {
             let problem = format!(
-                "is over before the holder gives up; take more than the renewDeadline of {renew:?}"
+                "expires before the holder steps down; use more than the renewDeadline of \
+                 {renew:?}"
             );
             return refuse("leaseDuration", lease, problem);
         }
         Ok(self)
     }
 
-    /// How long a request may take: as in client-go's own clients, so that there is time for another.
+    /// The request timeout. As in client-go, it leaves time for one retry.
     pub fn request(&self) -> Duration {
         self.renew / 2
     }
 
-    /// How long a holder may go by a renewal, counted from before it was sent. Others wait the whole
-    /// duration from when they see it, by a clock that may be as fast as the holder's is slow.
+    /// How long a holder may rely on a renewal, counted from before it was sent. Allows for a slow clock on the
+    /// holder and a fast one on its successor.
     pub(crate) fn usable(duration: Duration) -> Duration {
         duration * (100 - DRIFT_PERCENT) / (100 + DRIFT_PERCENT)
     }
@@ -99,13 +93,13 @@ mod tests {
         let timing = Timing::default();
         assert_eq!(timing.checked(), Ok(timing));
         let cases = [
-            (Timing { retry: Duration::ZERO, ..timing }, "retryPeriod: 0ns would ask"),
+            (Timing { retry: Duration::ZERO, ..timing }, "retryPeriod: 0ns would poll"),
             (Timing { renew: SECOND * 2, ..timing }, "renewDeadline: 2s leaves no time"),
-            (Timing { lease: SECOND * 10, ..timing }, "leaseDuration: 10s is over before"),
-            (Timing { lease: SECOND * 601, ..timing }, "leaseDuration: 601s is how long nobody"),
+            (Timing { lease: SECOND * 10, ..timing }, "leaseDuration: 10s expires before"),
+            (Timing { lease: SECOND * 601, ..timing }, "leaseDuration: 601s would delay failover"),
             (
                 Timing { lease: SECOND / 2, renew: SECOND / 4, retry: SECOND / 10 },
-                "leaseDuration: 500ms is not a second",
+                "leaseDuration: 500ms must be at least 1s",
             ),
         ];
         for (timing, begins) in cases {

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{Api, ApiError};
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::lease::{LeaseName, Snapshot};
 use crate::objects::Lease;
@@ -22,7 +22,7 @@ const CONCURRENCY: usize = 8;
 
 /// The registry and the Leases on an API server.
 pub struct RegistryApi {
-    server: Occasional,
+    server: LazyClient,
     name: LeaseName,
     timeout: Duration,
     /// From the last read; its `resourceVersion` and UID are the preconditions of a write.
@@ -32,7 +32,7 @@ pub struct RegistryApi {
 impl RegistryApi {
     /// Sends no request yet.
     pub fn new(server: Access, name: LeaseName, timeout: Duration) -> Self {
-        Self { server: Occasional::new(server), name, timeout, metadata: None }
+        Self { server: LazyClient::new(server), name, timeout, metadata: None }
     }
 
     async fn leases(&mut self) -> Result<kube::Api<Lease>, ApiError> {
@@ -45,7 +45,7 @@ impl RegistryApi {
     /// Reconnects after a failure, with fresh credentials.
     fn check<T>(&mut self, result: Result<T, ApiError>) -> Result<T, ApiError> {
         if let Err(ApiError::Failed(error)) = &result {
-            debug!("a request for the address registry failed: {error}");
+            debug!(%error, "address registry request failed");
             self.server.renew();
         }
         result

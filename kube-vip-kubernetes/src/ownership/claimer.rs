@@ -1,4 +1,4 @@
-//! Records this node's claims in the registry: read it, check the claims in the way, and write with compare-and-swap.
+//! Records this node's claims in the registry: reads it, checks conflicting claims, and writes with compare-and-swap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -228,7 +228,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Ok(T::default())
     }
 
-    /// Releases this agent's entries, which `claims` replace, and those in the way whose tenure has ended.
+    /// Releases this agent's entries, which `claims` replace, and conflicting entries whose tenure has ended.
     async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
         let held: BTreeMap<_, _> = claims.iter().map(|it| (&it.lease, &it.tenure.uid)).collect();
         let (wanted, mut in_the_way) = (addresses(claims), Vec::new());

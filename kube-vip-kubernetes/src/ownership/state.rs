@@ -33,10 +33,10 @@ pub trait Kernel {
 /// Which other agent holds a Lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Holder {
-    /// None is known to.
+    /// No other holder is known.
     #[default]
     None,
-    /// One that uses the registry.
+    /// An agent that uses the registry.
     Peer,
     /// Go kube-vip, or a release without the registry.
     Legacy,
@@ -51,7 +51,7 @@ pub(super) struct Tenure {
     pub(super) term: Term,
 }
 
-/// What this node wants recorded for one Lease.
+/// The addresses that this node wants recorded under one Lease.
 pub(super) struct Claim {
     pub(super) lease: LeaseName,
     pub(super) tenure: Tenure,
@@ -125,7 +125,6 @@ impl<K> Shared<K> {
         })))
     }
 
-    /// Exclusive access.
     pub fn lock(&self) -> MutexGuard<'_, Ownership<K>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -401,6 +400,6 @@ impl<K: Kernel> Ownership<K> {
 
 fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
-        error!("failed to update the fence: {error}");
+        error!(%error, "failed to update the fence");
     }
 }

@@ -1,8 +1,7 @@
-//! The one host that gives addresses out: the holder of the Lease that the Go program's cloud provider stands
-//! for too.
+//! Runs address allocation on one host: the holder of the Lease that Go kube-vip's cloud provider also uses.
 //!
-//! Whoever comes to hold it lists everything anew, and so knows what others have written. What it writes
-//! itself counts from then on, though the watch shows it later.
+//! A new holder relists everything, so it sees its predecessors' writes. Its own writes count as allocated even
+//! before the watch shows them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,53 +19,50 @@ use tracing::{info, warn};
 
 use super::allocation::{Allocation, allocate};
 use super::config_map::Pools;
-use super::fence::Gate;
-use super::problem::Told;
-use super::service::{Says, Service};
-use crate::client::Occasional;
+use super::fence::AllocatorFence;
+use super::problem::ProblemReporter;
+use super::service::{AddressFields, Service};
+use crate::client::LazyClient;
 use crate::error::{self, LastError};
 use crate::events::Events;
 use crate::lease::{self, Standing};
 use crate::nodes::Nodes;
-use crate::rate_limit::{Allowances, Rate};
+use crate::rate_limit::{RateLimiter, Rate};
 use crate::services::Name;
-use crate::write_conflict::Contests;
+use crate::write_conflict::ConflictReporter;
 use crate::{cache, objects};
 
-/// After a try that has come to nothing.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often one Service may be written, however often others undo it.
-const RATE: Rate = Rate { at_once: 10, one_more: Duration::from_secs(10) };
+/// The write rate limit per Service, in case another controller keeps reverting the address.
+const RATE: Rate = Rate { burst: 10, refill: Duration::from_secs(10) };
 
-/// So many Services are written at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// What has changed is put together in at most one part in this many of the time.
-const SHARE: u32 = 10;
+/// Each allocation pass is followed by a pause of this many times its duration, to bound CPU use.
+const PAUSE_FACTOR: u32 = 10;
 
-/// Says whether Services of a class, or of none, get addresses.
+/// Decides whether Services with a given `loadBalancerClass` get pool addresses.
 pub type Serves = dyn Fn(Option<&str>) -> bool + Send + Sync;
 
-/// What an allocator has to know.
+/// The allocator's settings.
 pub struct Settings {
-    /// How this host stands for the Lease.
     pub election: lease::Settings,
-    /// Its Node, which tells of what goes wrong.
+    /// This node's name, used as the reporting instance of events.
     pub node: String,
     /// The ConfigMap with the pools.
     pub config_map: Name,
-    /// Whose addresses no Service gets.
+    /// The cluster's Nodes, whose addresses are never allocated.
     pub nodes: watch::Receiver<Option<Nodes>>,
-    /// Says which further ones none gets.
+    /// Returns further addresses that are never allocated.
     pub reserved: Box<dyn Fn() -> Vec<IpAddr> + Send + Sync>,
-    /// Who gets any.
+    /// Selects the Services that get addresses.
     pub serves: Box<Serves>,
     /// Time since the host's boot.
     pub clock: fn() -> Duration,
 }
 
-/// This host as one that gives addresses out, or would.
+/// A handle to the task that campaigns for the allocator Lease, and allocates while it holds it.
 #[derive(Debug)]
 pub struct Allocator {
     end: watch::Sender<()>,
@@ -74,24 +70,23 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// Stands from now on.
     pub fn start(client: Client, settings: Settings) -> Self {
         let (end, ended) = watch::channel(());
         Self { end, task: tokio::spawn(run(client, settings, ended)) }
     }
 
-    /// Gives the Lease back once all that was begun is written, and ends; after `patience` in any case.
-    pub async fn stop(self, patience: Duration) {
+    /// Finishes the writes in flight and releases the Lease, waiting at most `time_limit`.
+    pub async fn stop(self, time_limit: Duration) {
         let Self { end, mut task } = self;
         drop(end);
-        if timeout(patience, &mut task).await.is_err() {
+        if timeout(time_limit, &mut task).await.is_err() {
             task.abort();
         }
     }
 }
 
 async fn run(client: Client, settings: Settings, mut ended: watch::Receiver<()>) {
-    let gate = Arc::new(Gate::new(settings.clock));
+    let gate = Arc::new(AllocatorFence::new(settings.clock));
     let fence = Arc::clone(&gate);
     let elector = lease::stand(client, settings.election.clone(), fence);
     let events = Events::start(settings.election.server.clone(), &settings.node);
@@ -99,7 +94,7 @@ async fn run(client: Client, settings: Settings, mut ended: watch::Receiver<()>)
     loop {
         let now = standing.borrow_and_update().clone();
         if let Standing::Owner { epoch } = now {
-            let tenure = Tenure::begin(epoch, &gate, &events, &settings);
+            let tenure = Leader::begin(epoch, &gate, &events, &settings);
             tenure.run(standing.clone(), ended.clone()).await;
         }
         tokio::select! {
@@ -110,51 +105,51 @@ async fn run(client: Client, settings: Settings, mut ended: watch::Receiver<()>)
     elector.stop().await;
 }
 
-/// The time from when this host got the Lease until it is another's, or nobody's.
-struct Tenure<'a> {
+/// The allocator's state during one leadership term.
+struct Leader<'a> {
     epoch: u64,
-    gate: &'a Gate,
+    gate: &'a AllocatorFence,
     settings: &'a Settings,
-    server: Occasional,
+    server: LazyClient,
     services: watch::Receiver<Option<BTreeMap<Name, Service>>>,
     pools: watch::Receiver<Option<BTreeMap<String, Pools>>>,
     nodes: watch::Receiver<Option<Nodes>>,
-    /// What was written, or may have been, until the watch shows it.
-    tried: BTreeMap<Name, Tried>,
-    allowances: Allowances<Name>,
-    contests: Contests,
-    told: Told<'a>,
+    /// Attempted writes that the watch has not shown yet.
+    tried: BTreeMap<Name, UnconfirmedWrite>,
+    limiter: RateLimiter<Name>,
+    conflicts: ConflictReporter,
+    reporter: ProblemReporter<'a>,
     last_error: LastError,
 }
 
-struct Tried {
-    /// The version that it was written over: while the watch shows this one, it shows nothing newer.
+struct UnconfirmedWrite {
+    /// The `resourceVersion` that the write was based on. The write is pending while the watch shows this version.
     over: Option<String>,
-    says: Says,
+    assignment: AddressFields,
     at: Instant,
 }
 
-/// What a Service is to say.
+/// A pending update of a Service.
 struct Due {
     name: Name,
-    /// If it is still the one that was looked at.
+    /// The `resourceVersion` precondition.
     version: Option<String>,
-    says: Says,
+    assignment: AddressFields,
 }
 
-impl<'a> Tenure<'a> {
-    fn begin(epoch: u64, gate: &'a Gate, events: &'a Events, settings: &'a Settings) -> Self {
+impl<'a> Leader<'a> {
+    fn begin(epoch: u64, gate: &'a AllocatorFence, events: &'a Events, settings: &'a Settings) -> Self {
         let server = &settings.election.server;
         let Name { namespace, name } = settings.config_map.clone();
         let config_map = move |client| Api::namespaced(client, &namespace);
-        // The right to list may be for this one alone.
+        // RBAC may allow listing only this ConfigMap.
         let named = Config::default().fields(&format!("metadata.name={name}"));
         let services = "Services that need addresses";
         Self {
             epoch,
             gate,
             settings,
-            server: Occasional::new(server.clone()),
+            server: LazyClient::new(server.clone()),
             services: cache::follow::<Service, _>(
                 server.clone(),
                 services,
@@ -164,14 +159,14 @@ impl<'a> Tenure<'a> {
             pools: cache::follow::<Pools, _>(server.clone(), "address pools", config_map, named),
             nodes: settings.nodes.clone(),
             tried: BTreeMap::new(),
-            allowances: Allowances::new(RATE),
-            contests: Contests::start(server.clone(), &settings.node, "the address a pool gave it"),
-            told: Told::new(events, &settings.config_map),
+            limiter: RateLimiter::new(RATE),
+            conflicts: ConflictReporter::start(server.clone(), &settings.node, "its pool address"),
+            reporter: ProblemReporter::new(events, &settings.config_map),
             last_error: LastError::default(),
         }
     }
 
-    /// Gives out addresses until this host's standing changes, or it is to end.
+    /// Allocates until this host's election state changes, or until shutdown.
     async fn run(
         mut self,
         mut standing: watch::Receiver<Standing>,
@@ -179,35 +174,35 @@ impl<'a> Tenure<'a> {
     ) {
         loop {
             let begun = Instant::now();
-            let (mut due, all_told) = self.look();
+            let (mut due, all_reported) = self.plan();
             let (all, now) = (due.len(), Instant::now());
-            let is_contested = |due: &Due| self.allowances.next(&due.name, now) > now;
+            let is_contested = |due: &Due| self.limiter.next(&due.name, now) > now;
             let contested = due.extract_if(.., |due| is_contested(due)).map(|due| due.name);
             let contested: Vec<_> = contested.collect();
-            self.tell(&contested).await;
-            let pause = begun.elapsed() * SHARE;
-            for some in due.chunks(AT_ONCE) {
+            self.report(&contested).await;
+            let pause = begun.elapsed() * PAUSE_FACTOR;
+            for some in due.chunks(MAX_CONCURRENT_WRITES) {
                 if standing.has_changed().unwrap_or(true) || ended.has_changed().is_err() {
                     return;
                 }
                 self.write(some).await;
             }
-            let is_done = all == 0 && self.tried.is_empty() && all_told;
+            let is_done = all == 0 && self.tried.is_empty() && all_reported;
             tokio::select! {
                 _ = standing.changed() => return,
                 _ = ended.changed() => return,
                 Ok(()) = self.services.changed() => {}
                 Ok(()) = self.pools.changed() => {}
                 Ok(()) = self.nodes.changed() => {}
-                () = sleep(RETRY), if !is_done => {}
+                () = sleep(RETRY_INTERVAL), if !is_done => {}
             }
-            // The first of many changes is taken up at once, the others together.
+            // The first change of a burst is handled immediately, and the rest in a batch.
             sleep(pause).await;
         }
     }
 
-    /// What there is to write, and whether all problems are told.
-    fn look(&mut self) -> (Vec<Due>, bool) {
+    /// Runs an allocation pass. Returns the updates to write, and whether all problems were reported.
+    fn plan(&mut self) -> (Vec<Due>, bool) {
         let (services, pools) = (self.services.borrow_and_update(), self.pools.borrow_and_update());
         let nodes = self.nodes.borrow_and_update();
         let (Some(services), Some(pools), Some(nodes)) = (&*services, &*pools, &*nodes) else {
@@ -217,7 +212,7 @@ impl<'a> Tenure<'a> {
         self.tried.retain(|name, tried| version(name) == Some(&tried.over));
         let written = self.tried.iter().filter_map(|(name, tried)| {
             let service = services.get(name)?.clone();
-            Some((name, Service { says: tried.says.clone(), ..service }))
+            Some((name, Service { assignment: tried.assignment.clone(), ..service }))
         });
         let written: BTreeMap<&Name, Service> = written.collect();
         let now = services.iter().map(|(name, it)| (name, written.get(name).unwrap_or(it)));
@@ -229,22 +224,22 @@ impl<'a> Tenure<'a> {
         let pools = pools.values().next().unwrap_or(&none);
         let Allocation { wanted, problems } = allocate(now, pools, is_ours, reserved);
 
-        let again = self.tried.iter().filter(|(_, tried)| tried.at.elapsed() >= RETRY);
-        let again = again.map(|(name, tried)| (name.clone(), tried.says.clone()));
+        let again = self.tried.iter().filter(|(_, tried)| tried.at.elapsed() >= RETRY_INTERVAL);
+        let again = again.map(|(name, tried)| (name.clone(), tried.assignment.clone()));
         let due = wanted
             .into_iter()
             .chain(again)
-            .filter_map(|(name, says)| Some(Due { version: version(&name)?.clone(), name, says }));
+            .filter_map(|(name, assignment)| Some(Due { version: version(&name)?.clone(), name, assignment }));
         let due = due.collect();
         let problems = problems.into_iter().filter_map(|(name, problem)| {
             let uid = Arc::clone(&services.get(&name)?.uid);
             Some((name, (uid, problem)))
         });
-        (due, self.told.tell(problems.collect()))
+        (due, self.reporter.report(problems.collect()))
     }
 
-    /// Tells of those that others change back each time.
-    async fn tell(&mut self, contested: &[Name]) {
+    /// Reports Services whose address another controller keeps reverting.
+    async fn report(&mut self, contested: &[Name]) {
         if contested.is_empty() {
             return;
         }
@@ -252,7 +247,7 @@ impl<'a> Tenure<'a> {
         let contested = contested.iter().filter_map(|name| Some((name.clone(), uid(name)?)));
         let contested = contested.collect();
         if let Ok(client) = self.server.client().await {
-            self.contests.tell(&client, &contested).await;
+            self.conflicts.report(&client, &contested).await;
         }
     }
 
@@ -266,19 +261,19 @@ impl<'a> Tenure<'a> {
             return;
         }
         let at = Instant::now();
-        self.tried.extend(due.iter().map(|Due { name, version, says }| {
-            (name.clone(), Tried { over: version.clone(), says: says.clone(), at })
+        self.tried.extend(due.iter().map(|Due { name, version, assignment }| {
+            (name.clone(), UnconfirmedWrite { over: version.clone(), assignment: assignment.clone(), at })
         }));
         let writes = due.iter().map(|due| timeout(length, write(client.clone(), due)));
-        for (Due { name, says, .. }, result) in due.iter().zip(join_all(writes).await) {
-            let late = |_| kube::Error::Service(format!("no answer within {length:?}").into());
+        for (Due { name, assignment, .. }, result) in due.iter().zip(join_all(writes).await) {
+            let late = |_| kube::Error::Service(format!("request timed out after {length:?}").into());
             let result = match result.map_err(late).and_then(|result| result) {
-                // It has changed or gone meanwhile: the watch shows what there is to do.
+                // The Service was changed or deleted concurrently; the watch triggers another pass.
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
                 result => result.map(|()| {
-                    self.allowances.take(name, at);
-                    let has = says.addresses.as_deref().unwrap_or("no address");
-                    info!("Service {name} has {has}");
+                    self.limiter.take(name, at);
+                    let addresses = assignment.addresses.as_deref().unwrap_or("none");
+                    info!(service = %name, %addresses, "updated Service addresses");
                 }),
             };
             if result.is_err() {
@@ -289,18 +284,18 @@ impl<'a> Tenure<'a> {
     }
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
-        let trouble = result.err().map(|error| error::of_request(&error));
+        let error = result.err().map(|error| error::of_request(&error));
         self.last_error.note(
-            trouble,
-            |trouble| warn!("the address of Service {name} is not written: {trouble}"),
-            || info!("addresses of Services are written again"),
+            error,
+            |error| warn!(service = %name, %error, "failed to update Service addresses"),
+            || info!("resumed updating Service addresses"),
         );
     }
 }
 
-/// Changes the object if it is still what was looked at.
+/// Patches the Service, unless it has changed since it was read.
 async fn write(client: Client, due: &Due) -> kube::Result<()> {
     let api: Api<objects::Service> = Api::namespaced(client, &due.name.namespace);
-    let patch = Patch::Merge(due.says.patch(due.version.as_deref()));
+    let patch = Patch::Merge(due.assignment.patch(due.version.as_deref()));
     api.patch(&due.name.name, &PatchParams::default(), &patch).await.map(drop)
 }

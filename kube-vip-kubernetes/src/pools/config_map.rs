@@ -1,4 +1,4 @@
-//! What the ConfigMap says: which pool is whose.
+//! Parses the pool ConfigMap, and selects each namespace's pool.
 
 use std::collections::BTreeMap;
 
@@ -6,16 +6,16 @@ use kube::ResourceExt as _;
 
 use super::pool::Pool;
 use super::problem::Problem;
-use crate::cache::Kept;
+use crate::cache::Cached;
 use crate::objects::ConfigMap;
 
-/// Stands for all namespaces that have no key of their own.
+/// The key suffix that applies to namespaces without their own key.
 const ALL: &str = "global";
 
 /// The pools of all namespaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pools {
-    /// By key; what is wrong with those that cannot be read.
+    /// Each pool or its parse error, by ConfigMap key.
     pools: BTreeMap<String, Result<Pool, String>>,
     texts: BTreeMap<String, String>,
 }
@@ -30,8 +30,8 @@ impl Pools {
         Self { pools, texts }
     }
 
-    /// The pool of a namespace, with its key. A network for all comes before a range of its own, as in the
-    /// Go program.
+    /// The pool of a namespace, with its key. As in Go kube-vip, `cidr-global` takes precedence over
+    /// `range-NAMESPACE`.
     pub(super) fn of(&self, namespace: &str) -> Result<(&str, &Pool), Problem> {
         let keys = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
         match keys.into_iter().find_map(|key| self.pools.get_key_value(&key)) {
@@ -43,17 +43,17 @@ impl Pools {
         }
     }
 
-    /// Whether Services of a namespace have addresses together with others.
+    /// Whether the namespace's Services may share addresses.
     pub(super) fn shares(&self, namespace: &str) -> bool {
         self.text("allow-share", namespace).is_some_and(is_true)
     }
 
-    /// The interface for addresses of a namespace, where one is said.
+    /// The interface configured for the namespace's addresses, if any.
     pub(super) fn interface(&self, namespace: &str) -> Option<&str> {
         self.text("interface", namespace)
     }
 
-    /// The highest address is given out first.
+    /// Whether allocation starts at the highest address.
     pub(super) fn descends(&self) -> bool {
         self.texts.get("search-order").is_some_and(|text| text.trim() == "desc")
     }
@@ -73,7 +73,7 @@ fn is_true(text: &str) -> bool {
     matches!(text.trim(), "1" | "t" | "T" | "true" | "TRUE" | "True")
 }
 
-impl Kept for Pools {
+impl Cached for Pools {
     type Object = ConfigMap;
     type Name = String;
 

@@ -1,5 +1,4 @@
-//! What keeps a host from giving addresses out past its time: the fence of an election whose owner holds
-//! nothing in the kernel.
+//! A user-space fence that stops the allocator from writing after its term has expired.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,20 +7,20 @@ use std::time::Duration;
 use crate::Fence;
 use crate::lease::Term;
 
-/// Open for as long as this host's term lasts.
+/// Holds the allocator's current term.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct AllocatorFence {
     /// Time since the host's boot.
     clock: fn() -> Duration,
     term: Mutex<Option<Term>>,
 }
 
-impl Gate {
+impl AllocatorFence {
     pub(super) fn new(clock: fn() -> Duration) -> Self {
         Self { clock, term: Mutex::new(None) }
     }
 
-    /// Whether something that takes `length` is over before this tenure is.
+    /// Whether an operation that takes `length` would finish before the term `epoch` expires.
     pub(super) fn has_time(&self, epoch: u64, length: Duration) -> bool {
         let end = (self.clock)() + length;
         self.lock().is_some_and(|term| term.epoch == epoch && end < term.until)
@@ -32,7 +31,7 @@ impl Gate {
     }
 }
 
-impl Fence for Gate {
+impl Fence for AllocatorFence {
     fn now(&self) -> Duration {
         (self.clock)()
     }
@@ -56,7 +55,7 @@ mod tests {
 
     #[test]
     fn nothing_begins_that_could_end_after_the_term() {
-        let gate = Gate::new(|| SECOND * 100);
+        let gate = AllocatorFence::new(|| SECOND * 100);
         assert!(!gate.has_time(1, SECOND));
         gate.offer(Term { epoch: 1, until: SECOND * 105 }).unwrap();
         assert_eq!([4, 5].map(|length| gate.has_time(1, SECOND * length)), [true, false]);

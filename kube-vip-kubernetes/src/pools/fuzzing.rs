@@ -1,11 +1,11 @@
-//! What a ConfigMap says of addresses that may be given out.
+//! The fuzzing entry point for address pool definitions.
 
 use super::pool::{Family, Pool};
 
-/// So many addresses are looked at, from either end.
-const SOME: usize = 300;
+/// Addresses checked from each end of a pool.
+const SAMPLE_SIZE: usize = 300;
 
-/// The text of a pool.
+/// Parses `bytes` as a pool, and checks its invariants.
 pub fn pool(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     for skips_ends in [false, true] {
@@ -17,8 +17,8 @@ pub fn pool(bytes: &[u8]) {
             }
         };
         for family in [Family::V4, Family::V6] {
-            let first: Vec<_> = pool.addresses(family).take(SOME).collect();
-            let last: Vec<_> = pool.addresses(family).rev().take(SOME).collect();
+            let first: Vec<_> = pool.addresses(family).take(SAMPLE_SIZE).collect();
+            let last: Vec<_> = pool.addresses(family).rev().take(SAMPLE_SIZE).collect();
             assert!(first.is_sorted_by(|a, b| a < b) && last.is_sorted_by(|a, b| a > b));
             let mut all = first.iter().chain(&last);
             assert!(all.all(|it| pool.contains(*it) && Family::of(*it) == family));

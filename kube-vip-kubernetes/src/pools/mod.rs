@@ -1,14 +1,7 @@
-//! Addresses for Services out of pools, as the Go program's cloud provider gives them.
+//! Allocates Service addresses from pools, compatibly with Go kube-vip's cloud provider.
 //!
-//! ```text
-//!  pool         the words that name addresses      service      what is read of a Service, and written
-//!  config_map   which pool is whose                problem      why one gets no address
-//!
-//!  allocation   what is given to whom (pure)       allocator    the one host that does it
-//!                                                  gate         keeps it from going on past its time
-//!  networks     which addresses nobody gets, and those that a namespace may have
-//!  rights       what an agent may not know
-//! ```
+//! `config_map` and `pool` parse the pools, `allocation` assigns addresses (pure), and `allocator` writes the result
+//! from the elected host. `networks` watches the reserved and the per-namespace allowed networks.
 
 mod allocation;
 mod allocator;

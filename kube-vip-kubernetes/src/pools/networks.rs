@@ -1,5 +1,5 @@
-//! Networks that an administrator sets apart: those of Services' own addresses within the cluster, and those that the
-//! Services of a namespace may have addresses of.
+//! Watches the networks that restrict Service addresses: the cluster IP ranges, and each namespace's allowed
+//! networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,36 +15,34 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::cache::{self, Kept};
-use crate::client::{Access, Occasional};
+use crate::cache::{self, Cached};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::Service;
 use crate::services::Name;
 
-/// The annotation of a Namespace that names networks, with commas between them.
+/// The Namespace annotation that lists the allowed networks, comma-separated.
 pub const ALLOWED: &str = "kube-vip.io/allowed-networks";
 
-/// After a first look that came to nothing; it doubles with each that is refused.
-const FIRST: Duration = Duration::from_secs(1);
+/// First retry delay. It doubles after each denied request.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The longest time between two looks.
-const LAST: Duration = Duration::from_secs(300);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
-/// Networks of Services' own addresses. Where the API has no such objects, each of these addresses.
+/// The cluster IP ranges, or the individual cluster IPs if the API has no `ServiceCIDR` objects.
 pub type ServiceNetworks = BTreeMap<Name, Networks>;
 
-/// Some networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Networks(pub Vec<IpNet>);
 
-/// The annotation's text, by the name of the Namespace, where there is one.
+/// The [`ALLOWED`] annotations, by Namespace name.
 pub type Namespaces = BTreeMap<String, Allowed>;
 
-/// The annotation's text.
+/// The value of an [`ALLOWED`] annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Allowed(pub Box<str>);
 
-impl Kept for Networks {
+impl Cached for Networks {
     type Object = ServiceCIDR;
     type Name = Name;
 
@@ -58,11 +56,11 @@ impl Kept for Networks {
     }
 }
 
-/// The addresses of one Service within the cluster.
+/// The cluster IPs of one Service.
 #[derive(PartialEq)]
-struct Own(Networks);
+struct ClusterIps(Networks);
 
-impl Kept for Own {
+impl Cached for ClusterIps {
     type Object = Service;
     type Name = Name;
 
@@ -72,14 +70,14 @@ impl Kept for Own {
 
     fn read(object: &Service) -> Option<Self> {
         let texts = object.spec.cluster_ips.iter();
-        // `None` stands for none.
+        // Skips the `None` of a headless Service.
         let all: Vec<IpNet> =
             texts.filter_map(|it| Some(it.parse::<IpAddr>().ok()?.into())).collect();
         (!all.is_empty()).then_some(Self(Networks(all)))
     }
 }
 
-impl Kept for Allowed {
+impl Cached for Allowed {
     type Object = Namespace;
     type Name = String;
 
@@ -92,8 +90,7 @@ impl Kept for Allowed {
     }
 }
 
-/// Follows the networks of Services' own addresses. They are objects since Kubernetes 1.33; before that each address
-/// that a Service has is one.
+/// Watches `ServiceCIDR` objects (Kubernetes 1.33 and later), or else the cluster IPs of all Services.
 pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<ServiceNetworks>> {
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
@@ -109,22 +106,22 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
         sender.send_replace(Some(ServiceNetworks::new()));
         tokio::select! {
             () = sender.closed() => return,
-            _ = readable::<Own>(&server, Api::all, false) => {}
+            _ = readable::<ClusterIps>(&server, Api::all, false) => {}
         }
-        let followed = follow_all::<Own>(server, "Services' own addresses");
-        let networks = |own: &BTreeMap<Name, Own>| {
-            own.iter().map(|(name, Own(networks))| (name.clone(), networks.clone())).collect()
+        let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
+        let networks = |own: &BTreeMap<Name, ClusterIps>| {
+            own.iter().map(|(name, ClusterIps(networks))| (name.clone(), networks.clone())).collect()
         };
         pass_on(followed, &sender, networks).await;
     });
     receiver
 }
 
-/// Follows the Namespaces that have the annotation. There are none where this agent may not read them.
+/// Watches the Namespaces that have the [`ALLOWED`] annotation. Empty while RBAC denies listing them.
 pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> {
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
-        let mut pause = FIRST;
+        let mut pause = MIN_BACKOFF;
         loop {
             let found = tokio::select! {
                 () = sender.closed() => return,
@@ -134,27 +131,27 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
                 break;
             }
             if sender.borrow().is_none() {
-                info!("{ALLOWED} on Namespaces does not count: this agent may not read them");
+                info!("ignoring {ALLOWED}: no RBAC permission to list Namespaces");
                 sender.send_replace(Some(Namespaces::new()));
             }
             sleep(pause).await;
-            pause = (pause * 2).min(LAST);
+            pause = (pause * 2).min(MAX_BACKOFF);
         }
         pass_on(follow_all::<Allowed>(server, "Namespaces"), &sender, Clone::clone).await;
     });
     receiver
 }
 
-type Followed<K> = watch::Receiver<Option<BTreeMap<<K as Kept>::Name, K>>>;
+type Followed<K> = watch::Receiver<Option<BTreeMap<<K as Cached>::Name, K>>>;
 
-fn follow_all<K: Kept>(server: Access, what: &'static str) -> Followed<K>
+fn follow_all<K: Cached>(server: Access, what: &'static str) -> Followed<K>
 where
     K::Object: kube::Resource<DynamicType = ()>,
 {
     cache::follow::<K, BTreeMap<K::Name, K>>(server, what, Api::all, Config::default())
 }
 
-/// Tells what is followed until nobody listens.
+/// Maps and forwards updates until all receivers are dropped.
 async fn pass_on<T, U>(
     mut followed: watch::Receiver<Option<T>>,
     sender: &watch::Sender<Option<U>>,
@@ -170,14 +167,13 @@ async fn pass_on<T, U>(
     }
 }
 
-/// Waits until such objects can be listed. Says no where the API has none or this agent no right to them, if
-/// somebody `gives_up` then; otherwise they may come, or the right to them.
-async fn readable<K: Kept>(
+/// Waits until the resource can be listed. With `gives_up`, returns false if it is unknown or forbidden.
+async fn readable<K: Cached>(
     server: &Access,
     api: fn(Client) -> Api<K::Object>,
     gives_up: bool,
 ) -> bool {
-    let (mut server, mut pause) = (Occasional::new(server.clone()), FIRST);
+    let (mut server, mut pause) = (LazyClient::new(server.clone()), MIN_BACKOFF);
     loop {
         let list = match server.client().await {
             Ok(client) => api(client).list(&ListParams::default().limit(1)).await.map(drop),
@@ -190,9 +186,11 @@ async fn readable<K: Kept>(
                 if gives_up {
                     return false;
                 }
-                pause = (pause * 2).min(LAST);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
-            Err(error) => tracing::debug!("no list yet: {}", error::of_request(&error)),
+            Err(error) => {
+                tracing::debug!(error = %error::of_request(&error), "list request failed; retrying");
+            }
         }
         sleep(pause).await;
     }
@@ -222,7 +220,7 @@ mod tests {
         assert_eq!(shown(networks), "10.96.0.0/16 fd00:10:96::/112");
         let own = |all: Value| {
             let object = json!({ "spec": { "clusterIPs": all } });
-            Own::read(&serde_json::from_value(object).unwrap()).map(|Own(networks)| shown(networks))
+            ClusterIps::read(&serde_json::from_value(object).unwrap()).map(|ClusterIps(networks)| shown(networks))
         };
         assert_eq!(own(json!(["10.96.0.10", "fd96::a"])).unwrap(), "10.96.0.10/32 fd96::a/128");
         assert_eq!((own(json!(["None"])), own(json!(null))), (None, None));

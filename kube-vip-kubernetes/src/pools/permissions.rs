@@ -1,4 +1,4 @@
-//! What an agent may not know, for want of rights.
+//! Detects missing RBAC permissions.
 
 use std::time::Duration;
 
@@ -7,15 +7,14 @@ use kube::Api;
 use kube::api::ListParams;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error;
 
-/// Between two looks.
-const AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until the API server has refused for so long to list Nodes. Rights for one namespace cannot grant it.
+/// Returns once listing Nodes has been forbidden for `long`, as it is with a namespaced Role.
 pub async fn without_nodes(server: &Access, long: Duration) {
-    let (mut server, mut since) = (Occasional::new(server.clone()), None);
+    let (mut server, mut since) = (LazyClient::new(server.clone()), None);
     loop {
         let found = match server.client().await {
             Ok(client) => {
@@ -25,7 +24,7 @@ pub async fn without_nodes(server: &Access, long: Duration) {
         };
         server.renew();
         match found {
-            // Whoever follows them gets them too.
+            // The Node watch is permitted too.
             Ok(()) => return std::future::pending().await,
             Err(error) if error::is_forbidden(&error) => {
                 if since.get_or_insert_with(Instant::now).elapsed() >= long {
@@ -34,6 +33,6 @@ pub async fn without_nodes(server: &Access, long: Duration) {
             }
             Err(_) => since = None,
         }
-        sleep(AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

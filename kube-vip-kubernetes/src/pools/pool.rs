@@ -1,12 +1,12 @@
-//! The addresses of a pool, and the words that name them.
+//! Parses an address pool, and iterates over its addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 
-/// As much of a text as a message has room for.
-const SHOWN: usize = 60;
+/// Characters of invalid input that an error message quotes.
+const MAX_QUOTED_CHARS: usize = 60;
 
 /// An IP version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,7 @@ impl Family {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// As Kubernetes calls it.
+    /// Parses an `ipFamilies` value.
     pub(super) fn read(word: &str) -> Option<Self> {
         match word {
             "IPv4" => Some(Self::V4),
@@ -39,19 +39,19 @@ impl fmt::Display for Family {
     }
 }
 
-/// The first and the last of addresses of one IP version.
+/// An inclusive range of addresses of one IP family.
 type Range = (IpAddr, IpAddr);
 
-/// Addresses to be given out.
+/// A set of allocatable addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pool {
-    /// In their order, each address in one at most.
+    /// Sorted and disjoint.
     ranges: Vec<Range>,
 }
 
 impl Pool {
-    /// Reads networks, ranges and single addresses with commas between them. `skips_ends`: without the first
-    /// and the last address of IPv4 networks.
+    /// Parses comma-separated CIDRs, ranges and addresses. `skips_ends` excludes the first and last address of IPv4
+    /// CIDRs.
     pub(super) fn read(text: &str, skips_ends: bool) -> Result<Self, String> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
         let mut ranges =
@@ -67,11 +67,11 @@ impl Pool {
         Ok(Self { ranges: apart })
     }
 
-    /// Whether this address may be given out.
+    /// Whether `address` can be allocated from this pool.
     pub(super) fn contains(&self, address: IpAddr) -> bool {
         let mut ranges = self.ranges.iter();
         ranges.any(|(first, last)| (*first..=*last).contains(&address))
-            && (address.is_unspecified() || !is_kept_back(address))
+            && (address.is_unspecified() || !is_reserved(address))
     }
 
     /// `0.0.0.0` or `::`, if the pool leaves that IP version to DHCP.
@@ -82,7 +82,7 @@ impl Pool {
             .find(|it| it.is_unspecified() && Family::of(*it) == family)
     }
 
-    /// All that may be given out, the lowest first.
+    /// The allocatable addresses, in ascending order.
     pub(super) fn addresses(&self, family: Family) -> impl DoubleEndedIterator<Item = IpAddr> {
         let ranges = self.ranges.iter().filter_map(move |range| match (*range, family) {
             ((IpAddr::V4(first), IpAddr::V4(last)), Family::V4) => {
@@ -93,15 +93,16 @@ impl Pool {
             }
             _ => None,
         });
-        ranges.flatten().filter(|address| !is_kept_back(*address))
+        ranges.flatten().filter(|address| !is_reserved(*address))
     }
 }
 
 fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
-    let shown: String = word.chars().take(SHOWN).collect();
+    let shown: String = word.chars().take(MAX_QUOTED_CHARS).collect();
     let unreadable = || {
         format!(
-            "{shown:?} is neither a network, like 10.0.0.0/24, nor a range, like 10.0.0.10-10.0.0.20"
+            "invalid entry {shown:?}: expected a CIDR like 10.0.0.0/24 or a range like \
+             10.0.0.10-10.0.0.20"
         )
     };
     let (first, last) = if word.contains('/') {
@@ -125,14 +126,14 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
         return Err(format!("{shown:?} ends before it begins"));
     }
     match [first, last].into_iter().find(|end| is_special(*end)) {
-        Some(end) => Err(format!("{shown:?} has {end}, which no Service can have")),
+        Some(end) => Err(format!("{shown:?} contains {end}, which is not a valid Service address")),
         None => Ok((first, last)),
     }
 }
 
-/// Whether an address is never given out, whatever pool it is in: networks of 256 addresses and their
-/// broadcasts, as the Go program has it, and the anycast address of an IPv6 link's routers (RFC 4291 §2.6.1).
-fn is_kept_back(address: IpAddr) -> bool {
+/// Whether an address is never allocated: IPv4 addresses ending in .0 or .255, as in Go kube-vip, and the IPv6
+/// subnet-router anycast address (RFC 4291 §2.6.1).
+fn is_reserved(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => matches!(v4.octets()[3], 0 | 255),
         IpAddr::V6(v6) => v6.to_bits() & u128::from(u64::MAX) == 0,
@@ -151,7 +152,7 @@ fn is_special(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    /// Those that are given out, at most ten of each IP version.
+    /// The first ten allocatable addresses of each IP family.
     fn shown(text: &str, skips_ends: bool) -> String {
         let pool = Pool::read(text, skips_ends).unwrap_or_else(|error| panic!("{text}: {error}"));
         let of = |family| pool.addresses(family).take(10).map(|it| it.to_string());
@@ -188,11 +189,11 @@ mod tests {
     #[test]
     fn what_is_no_pool_is_named_with_the_way_out() {
         for (text, expected) in [
-            ("10.0.0.0/24,10.0.1/24", "\"10.0.1/24\" is neither a network, like 10.0.0.0/24, nor"),
-            ("10.0.0.1-", "\"10.0.0.1-\" is neither"),
+            ("10.0.0.0/24,10.0.1/24", "invalid entry \"10.0.1/24\": expected a CIDR like"),
+            ("10.0.0.1-", "invalid entry \"10.0.0.1-\""),
             ("10.0.0.9-10.0.0.1", "\"10.0.0.9-10.0.0.1\" ends before it begins"),
             ("10.0.0.9-fd00::1", "\"10.0.0.9-fd00::1\" ends before it begins"),
-            ("224.0.0.0/24", "\"224.0.0.0/24\" has 224.0.0.0, which no Service can have"),
+            ("224.0.0.0/24", "\"224.0.0.0/24\" contains 224.0.0.0, which is not a valid"),
         ] {
             let error = Pool::read(text, false).unwrap_err();
             assert!(error.starts_with(expected), "{error}");

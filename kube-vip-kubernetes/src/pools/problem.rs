@@ -1,4 +1,4 @@
-//! Why a Service gets no address, the way out, and who was told.
+//! Allocation failures, and their reporting as events and log lines.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,40 +13,35 @@ use crate::services::Name;
 /// Why a Service gets no address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum Problem {
-    /// Nothing says which addresses its namespace has.
-    #[error("no address pool for namespace {0}; write one as cidr-{0}, or as cidr-global for all")]
+    /// No pool applies to this namespace.
+    #[error("no address pool for namespace {0}; add the key cidr-{0} or cidr-global")]
     Missing(String),
-    /// What says so is wrong.
+    /// The pool's definition is invalid.
     #[error("address pool {key}: {what}")]
     Unreadable {
-        /// The pool.
         key: String,
-        /// What is wrong with it.
+        /// The parse error.
         what: String,
     },
     /// All addresses are taken.
-    #[error("address pool {key} has no free {family} address; add some to it, or delete Services")]
+    #[error("address pool {key} has no free {family} address; extend it, or delete Services")]
     Exhausted {
-        /// The pool.
         key: String,
-        /// The IP version.
         family: Family,
     },
-    /// The pools have changed since an address was given.
+    /// An allocated address has been removed from its pool.
     #[error(
-        "{address} is not in address pool {key} any more, and stays; take the annotation \
-         kube-vip.io/loadbalancerIPs and loadBalancerIP out for another one"
+        "{address} is not in address pool {key} any more, but stays in use; to get a new \
+         address, remove the annotation kube-vip.io/loadbalancerIPs and spec.loadBalancerIP"
     )]
     Outside {
-        /// The pool.
         key: String,
-        /// The address.
         address: IpAddr,
     },
 }
 
 impl Problem {
-    /// One word for programs.
+    /// The event reason.
     fn reason(&self) -> &'static str {
         match self {
             Self::Missing(_) => "AddressPoolMissing",
@@ -57,23 +52,23 @@ impl Problem {
     }
 }
 
-/// Tells each Service's problem once, by an event there, and the log.
-pub(super) struct Told<'a> {
+/// Reports each Service's problem once, as an event and in the log.
+pub(super) struct ProblemReporter<'a> {
     events: &'a Events,
     config_map: &'a Name,
-    /// Each with the Service's `uid`.
+    /// The reported problems, each with its Service's UID.
     known: BTreeMap<Name, (Arc<str>, Problem)>,
 }
 
-impl<'a> Told<'a> {
+impl<'a> ProblemReporter<'a> {
     pub(super) fn new(events: &'a Events, config_map: &'a Name) -> Self {
         Self { events, config_map, known: BTreeMap::new() }
     }
 
-    /// Tells those that are new of all problems that there are. False where some have to wait.
-    pub(super) fn tell(&mut self, problems: BTreeMap<Name, (Arc<str>, Problem)>) -> bool {
+    /// Reports those of the current `problems` that are new. Returns false if the event queue was full.
+    pub(super) fn report(&mut self, problems: BTreeMap<Name, (Arc<str>, Problem)>) -> bool {
         self.known.retain(|name, known| problems.get(name) == Some(known));
-        let mut is_whole = true;
+        let mut all_reported = true;
         let mut new: BTreeMap<Problem, Vec<Name>> = BTreeMap::new();
         for (name, (uid, problem)) in problems {
             if self.known.contains_key(&name) {
@@ -87,20 +82,16 @@ impl<'a> Told<'a> {
                 note: format!("{problem} (ConfigMap {})", self.config_map),
             };
             if !self.events.tell(event) {
-                is_whole = false;
+                all_reported = false;
                 break;
             }
             new.entry(problem.clone()).or_default().push(name.clone());
             self.known.insert(name, (uid, problem));
         }
         for (problem, names) in new {
-            let others = match names.len() {
-                1 => String::new(),
-                all => format!(" and {} others", all - 1),
-            };
-            let (first, config_map) = (&names[0], self.config_map);
-            warn!("addresses: Service {first}{others}: {problem} (ConfigMap {config_map})");
+            let (service, services, config_map) = (&names[0], names.len(), self.config_map);
+            warn!(%service, services, %config_map, error = %problem, "address allocation failed");
         }
-        is_whole
+        all_reported
     }
 }

@@ -1,4 +1,4 @@
-//! A Service as far as its address is concerned.
+//! The Service fields that address allocation reads and writes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,77 +9,73 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use super::pool::Family;
-use crate::cache::Kept;
+use crate::cache::Cached;
 use crate::objects::Service as Object;
 use crate::services::{Name, boolean};
 
-/// The annotation with its addresses.
+/// The annotation with the Service's addresses.
 const ADDRESSES: &str = "kube-vip.io/loadbalancerIPs";
-/// The annotation with those that a pool has given, which tells them from what people write later.
+/// The annotation that repeats allocated addresses, to distinguish them from a user's later edits.
 const FROM_POOL: &str = "kube-vip.io/from-pool";
-/// The annotation with the interface that they are for.
+/// The annotation with the interface for the addresses.
 const INTERFACE: &str = "kube-vip.io/serviceInterface";
-/// The label of Services whose address kube-vip sees to.
+/// The label of Services whose address kube-vip manages.
 const LABEL: &str = "implementation";
 const OURS: &str = "kube-vip";
-/// The label that the first versions of the Go program had instead.
+/// The label used by early versions of Go kube-vip.
 const OLD_LABEL: &str = "ipam-address";
-/// The Go program asks by this to be told of a Service's end. Nobody else would let it go.
+/// The finalizer added by Go kube-vip's cloud provider. No other controller would remove it.
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
-/// What is read of a Service.
+/// The allocator's cached view of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Service {
-    /// Tells it from an earlier one of its name.
+    /// Distinguishes the Service from a deleted one of the same name.
     pub(super) uid: Arc<str>,
-    /// Another one after each write of the object.
+    /// The `resourceVersion`.
     pub(super) version: Option<String>,
-    /// When its object was made.
     pub(super) created: Option<Time>,
-    /// It is of type LoadBalancer, and not about to be deleted.
+    /// The Service is of type LoadBalancer, and is not being deleted.
     pub(super) stays: bool,
-    /// An annotation says that it is none of kube-vip's.
+    /// The annotation `kube-vip.io/ignore` is true.
     pub(super) ignored: bool,
     /// Its `loadBalancerClass`.
     pub(super) class: Option<String>,
-    /// The numbers of its ports.
     pub(super) ports: BTreeSet<u16>,
-    /// The IP versions that it is of, the first one first.
+    /// `spec.ipFamilies`, primary first.
     pub(super) families: Vec<Family>,
-    /// It must have an address of each of them.
+    /// `ipFamilyPolicy` is `RequireDualStack`.
     pub(super) needs_all: bool,
-    /// Where its status tells clients to find it.
-    pub(super) told: Vec<IpAddr>,
-    /// What is written too.
-    pub(super) says: Says,
+    /// The addresses in `status.loadBalancer.ingress`.
+    pub(super) ingress_ips: Vec<IpAddr>,
+    pub(super) assignment: AddressFields,
 }
 
-/// What is read of a Service and written to it.
+/// The Service fields that the allocator writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Says {
-    /// Its addresses, by the annotation.
+pub(super) struct AddressFields {
+    /// The [`ADDRESSES`] annotation.
     pub(super) addresses: Option<String>,
     /// Its `loadBalancerIP`.
     pub(super) address: Option<String>,
-    /// What the addresses were when they were written here last.
+    /// The addresses that the allocator wrote last.
     pub(super) from_pool: Option<String>,
-    /// The interface that they are for.
+    /// The [`INTERFACE`] annotation.
     pub(super) interface: Option<String>,
-    /// Who sees to its address.
+    /// The value of the `implementation` label.
     pub(super) label: Option<String>,
-    /// Who wants to be asked before it is deleted.
     pub(super) finalizers: Vec<String>,
 }
 
-impl Says {
-    /// The addresses that are its own. Names are nobody's to give out.
+impl AddressFields {
+    /// The IP addresses that the Service specifies; DNS names are skipped.
     pub(super) fn own(&self) -> impl Iterator<Item = IpAddr> {
         let texts = self.addresses.as_ref().or(self.address.as_ref()).into_iter();
         texts.flat_map(|text| text.split(',')).filter_map(|word| word.trim().parse().ok())
     }
 
-    /// The addresses that were written here, where nobody has written others since. The Go program's provider left no
-    /// word of it, but wrote the first one in two places.
+    /// The allocated addresses, unless a user has changed them. Go's cloud provider sets no [`FROM_POOL`], and is
+    /// recognized by its label and a matching `loadBalancerIP`.
     pub(super) fn written(&self) -> Option<&str> {
         let addresses = self.addresses.as_deref()?;
         let is_ours = match &self.from_pool {
@@ -91,22 +87,22 @@ impl Says {
         is_ours.then_some(addresses)
     }
 
-    /// The same where somebody has changed `loadBalancerIP` since: that is what counts.
+    /// If a user has changed `loadBalancerIP` since the allocation, returns a copy that adopts that address.
     pub(super) fn moved(&self) -> Option<Self> {
-        let (written, wish) = (self.written()?, self.address.as_deref()?);
-        (first(written) != Some(wish)).then(|| Self {
-            addresses: Some(wish.to_owned()),
-            from_pool: Some(wish.to_owned()),
+        let (written, requested) = (self.written()?, self.address.as_deref()?);
+        (first(written) != Some(requested)).then(|| Self {
+            addresses: Some(requested.to_owned()),
+            from_pool: Some(requested.to_owned()),
             ..self.clone()
         })
     }
 
-    /// The same, with the label.
+    /// Returns a copy with the `implementation` label set.
     pub(super) fn labelled(&self) -> Self {
         Self { label: Some(OURS.to_owned()), ..self.clone() }
     }
 
-    /// The same with the addresses that it has been given.
+    /// Returns a copy with the allocated `addresses`.
     pub(super) fn given(&self, addresses: &[IpAddr], interface: Option<&str>) -> Self {
         let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         Self {
@@ -118,7 +114,7 @@ impl Says {
         }
     }
 
-    /// The same without the Go program's wish to be asked, where there is one.
+    /// Returns a copy without Go's finalizer; `None` if there is nothing to remove.
     pub(super) fn released(&self) -> Option<Self> {
         let mut released = self.clone();
         released.finalizers.retain(|it| it != FINALIZER);
@@ -126,7 +122,7 @@ impl Says {
         (is_ours && released != *self).then_some(released)
     }
 
-    /// Has the API server write it, if the object is still what was read.
+    /// A merge patch that applies only if the `resourceVersion` is still `version`.
     pub(super) fn patch(&self, version: Option<&str>) -> Value {
         json!({
             "metadata": {
@@ -149,7 +145,7 @@ fn first(addresses: &str) -> Option<&str> {
     addresses.split(',').next().map(str::trim)
 }
 
-impl Kept for Service {
+impl Cached for Service {
     type Object = Object;
     type Name = Name;
 
@@ -157,12 +153,12 @@ impl Kept for Service {
         Name::of(object)
     }
 
-    /// One of another type keeps the addresses it was given, in case it changes back.
+    /// A Service changed to another type keeps its allocated addresses, in case it changes back.
     fn read(object: &Object) -> Option<Self> {
         let Object { metadata, spec, status } = object;
         let text = |text: Option<&String>| text.filter(|text| !text.trim().is_empty()).cloned();
         let annotation = |key: &str| text(object.annotations().get(key));
-        let says = Says {
+        let assignment = AddressFields {
             addresses: annotation(ADDRESSES),
             address: text(spec.load_balancer_ip.as_ref()),
             from_pool: annotation(FROM_POOL),
@@ -171,16 +167,16 @@ impl Kept for Service {
             finalizers: object.finalizers().to_vec(),
         };
         let balances = spec.kind == "LoadBalancer";
-        if !balances && says.label.as_deref() != Some(OURS) {
+        if !balances && assignment.label.as_deref() != Some(OURS) {
             return None;
         }
         let mut families: Vec<Family> =
             spec.ip_families.iter().filter_map(|it| Family::read(it)).collect();
         if families.is_empty() {
-            // What there was before there were two.
+            // Services from before dual-stack support have no `ipFamilies`.
             families.push(Family::V4);
         }
-        let told =
+        let ingress_ips =
             status.load_balancer.ingress.iter().filter_map(|it| it.ip.as_ref()?.parse().ok());
         Some(Self {
             uid: object.uid().unwrap_or_default().into(),
@@ -192,8 +188,8 @@ impl Kept for Service {
             ports: spec.ports.iter().filter_map(|it| u16::try_from(it.port?).ok()).collect(),
             families,
             needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
-            told: told.collect(),
-            says,
+            ingress_ips: ingress_ips.collect(),
+            assignment,
         })
     }
 }

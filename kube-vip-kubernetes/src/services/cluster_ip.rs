@@ -1,4 +1,4 @@
-//! The API server's own Service.
+//! Looks up the API server's cluster IP.
 
 use std::net::SocketAddr;
 
@@ -9,8 +9,8 @@ use crate::client::Access;
 
 const PATH: &str = "/api/v1/namespaces/default/services/kubernetes";
 
-/// Cluster IP and port of the Service `default/kubernetes`. Nothing while the API server cannot be reached;
-/// `Some(None)` where it has no such Service, or refuses to show it.
+/// The cluster IP and port of the Service `default/kubernetes`. `None` if the API server is unreachable; `Some(None)`
+/// if the Service is missing or forbidden.
 pub async fn api_cluster_ip(server: &Access) -> Option<Option<SocketAddr>> {
     let client = server.client(server.look().await.ok()?).ok()?;
     match client.request::<Value>(Request::get(PATH).body(Vec::new()).ok()?).await {

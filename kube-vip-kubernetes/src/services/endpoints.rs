@@ -1,4 +1,4 @@
-//! An EndpointSlice: some of those who serve a Service, all of one IP version.
+//! Converts an EndpointSlice into backends.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -11,42 +11,38 @@ use super::{Port, exactly};
 use crate::Symbol;
 use crate::objects::{self, EndpointConditions, EndpointSlice};
 
-/// Some of those who serve a Service.
+/// The cached form of an EndpointSlice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slice {
-    /// Its name, in its Service's namespace.
     pub name: Box<str>,
-    /// Where they listen for the Service's ports, by name and protocol.
+    /// The target ports, sorted by name and protocol.
     pub ports: Vec<Port>,
-    /// They, by address, as they listen for the first of these ports. Whoever has no others to add shares this list:
-    /// there may be thousands.
+    /// The backends of the first port, sorted by address. Shared with readers, since there may be thousands.
     pub backends: Arc<[Backend]>,
-    /// Why this is not all that the object says.
+    /// Why part of the object was dropped, if any was.
     pub lacks: Option<Lack>,
 }
 
-/// Why an object is not kept as a whole.
+/// Why a slice is not fully cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lack {
-    /// Its Service asks for no more; a digest of the ports that it asks for, and nothing where there is no Service of type
-    /// LoadBalancer.
+    /// The Service does not use the dropped ports. Holds a digest of its ports, or `None` if there is no Service of
+    /// type LoadBalancer.
     Unasked(Option<u64>),
-    /// Its namespace, or its Service, has too much of this kind.
+    /// The limit per namespace or per Service was reached.
     Room,
-    /// It cannot be understood, for this reason.
+    /// The slice is invalid, for this reason.
     Sense(Box<str>),
 }
 
 /// A server behind a load balancer; its identity is address and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backend {
-    /// Where it listens.
     pub address: IpAddr,
-    /// Where it listens.
     pub port: u16,
-    /// Its share relative to the others'; 0 takes no new connections.
+    /// The relative share of new connections; 0 gets none.
     pub weight: u16,
-    /// Id of the host it runs on, where its address is none of that host's own.
+    /// The ID of the host that runs the backend, if `address` is not one of that host's own.
     pub node: Option<Symbol>,
 }
 
@@ -59,12 +55,12 @@ impl Slice {
         }
     }
 
-    /// Whether anybody in it serves.
+    /// Whether the slice has a port and a backend.
     pub fn serves(&self) -> bool {
         !self.ports.is_empty() && !self.backends.is_empty()
     }
 
-    /// Whether it is for a Service's port.
+    /// Whether the slice covers this Service port.
     pub fn has(&self, port: &Port) -> bool {
         self.find(port).is_some()
     }
@@ -74,7 +70,7 @@ impl Slice {
         self.ports.get(place)
     }
 
-    /// Who serves a Service's port.
+    /// The backends of a Service port.
     pub fn of(&self, port: &Port) -> Option<Arc<[Backend]>> {
         let port = self.find(port)?.port;
         if self.backends.first().is_none_or(|it| it.port == port) {
@@ -83,17 +79,17 @@ impl Slice {
         Some(at(port, &self.backends))
     }
 
-    /// What it costs to know it.
+    /// The slice's size, as counted against the namespace limit.
     pub(super) fn amount(&self) -> usize {
         self.ports.len() + self.backends.len()
     }
 
-    /// Its name alone.
+    /// A placeholder that keeps only the name.
     pub(super) fn without(&self, lacks: Lack) -> Self {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
-    /// Keeps what is for these ports. Says whether that is all.
+    /// Drops the ports that are not in `asked`. Returns true if none was dropped.
     pub(super) fn keep(&mut self, asked: &[Port]) -> bool {
         let asked: HashSet<_> = asked.iter().map(key).collect();
         if self.ports.iter().all(|it| asked.contains(&key(it))) {
@@ -109,7 +105,7 @@ impl Slice {
     }
 }
 
-/// What tells the ports of a Service from each other.
+/// Identifies a port within a Service.
 fn key(port: &Port) -> (&str, &'static str) {
     (&port.name, port.protocol.as_str())
 }
@@ -118,12 +114,12 @@ fn at(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
     backends.iter().map(|it| Backend { port, ..*it }).collect()
 }
 
-/// The ports, and who listens there.
+/// Parses the slice's ports and backends.
 fn serving(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
-    // A slice may say that its endpoints listen at any port, which is no Service's.
+    // A port without a number means "all ports", which matches no Service port.
     let ports = object.ports.iter().flatten().filter(|it| it.port.is_some());
     let port = |it: &objects::Port| {
-        Port::read(it).ok_or_else(|| format!("{} is no port", it.port.unwrap_or(0)))
+        Port::read(it).ok_or_else(|| format!("invalid port {}", it.port.unwrap_or(0)))
     };
     let mut ports = ports.map(port).collect::<Result<Vec<Port>, String>>()?;
     ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
@@ -132,28 +128,27 @@ fn serving(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String
     let endpoints = object.endpoints.iter().flatten();
     let endpoints = endpoints.filter_map(|it| endpoint(it, first, namespace).transpose());
     let mut endpoints = endpoints.collect::<Result<Vec<Backend>, String>>()?;
-    // Of one that is there twice, the entry counts that takes new connections.
+    // For a duplicate address, prefer the ready entry.
     endpoints.sort_by_key(|it| (it.address, Reverse(it.weight)));
     endpoints.dedup_by_key(|it| it.address);
     Ok((exactly(ports.into_iter()), endpoints.into()))
 }
 
-/// One who serves, wherever it listens; one that ends serves those it has. Several addresses of one endpoint are
-/// interchangeable, and the first one is to be used (k8s.io/api/discovery/v1, `Endpoint.Addresses`). What says
-/// nothing of its condition is ready.
+/// Converts an endpoint; one that is terminating but still serving gets weight 0. Only the first address is used
+/// (k8s.io/api/discovery/v1, `Endpoint.Addresses`). A missing condition means ready.
 fn endpoint(
     object: &objects::Endpoint,
     port: u16,
     namespace: &str,
 ) -> Result<Option<Backend>, String> {
     let Some(text) = object.addresses.first() else { return Ok(None) };
-    let address: IpAddr = text.parse().map_err(|_| format!("{text:?} is no IP address"))?;
+    let address: IpAddr = text.parse().map_err(|_| format!("invalid IP address {text:?}"))?;
     let EndpointConditions { ready, serving, terminating } = object.conditions;
     let ready = ready.unwrap_or(true);
     let drains = !ready && serving.unwrap_or(ready) && terminating.unwrap_or(false);
-    // A Node that is not known yet is one that nobody has to tell from none.
+    // Over the interning quota, an unknown Node name is treated as no Node.
     let node = object.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
-    // An IPv4 address may be written as one of IPv6.
+    // Unwrap IPv4-mapped IPv6 addresses.
     let address = address.to_canonical();
     let backend = Backend { address, port, weight: u16::from(ready), node };
     Ok((ready || drains).then_some(backend))
@@ -200,7 +195,7 @@ mod tests {
             (conditions(false, true, true), Some(0)),
             (conditions(false, false, true), None),
             (conditions(false, false, false), None),
-            // Whoever publishes addresses that are not ready says that they are.
+            // With `publishNotReadyAddresses`, terminating endpoints are marked ready.
             (conditions(true, true, true), Some(1)),
         ] {
             let ports = json!([{ "name": "", "port": 8080, "protocol": "TCP" }, { "name": "any" }]);
@@ -237,13 +232,13 @@ mod tests {
             |number: i64| json!([{ "name": "a", "port": 80 }, { "name": "b", "port": number }]);
         for number in [i64::from(i32::MIN), -1, 0, 65_536, 70_000, i64::from(i32::MAX)] {
             let slice = read(&ports(number), &pod);
-            let why = Lack::Sense(format!("{number} is no port").into());
+            let why = Lack::Sense(format!("invalid port {number}").into());
             assert_eq!((slice.lacks, slice.ports.len()), (Some(why), 0));
         }
         assert_eq!(read(&ports(65_535), &pod).lacks, None);
         for address in ["", "010.1.1.2", "web.example", "10.1.1.2/32"] {
             let slice = read(&ports(81), &[pod[0].clone(), (address, json!({}))]);
-            let why = Lack::Sense(format!("{address:?} is no IP address").into());
+            let why = Lack::Sense(format!("invalid IP address {address:?}").into());
             assert_eq!((slice.serves(), slice.lacks), (false, Some(why)));
         }
         assert!(!read(&json!(null), &pod).serves());

@@ -1,4 +1,4 @@
-//! The cluster as the API tells of it, object by object.
+//! Builds the cluster caches from JSON objects, for fuzzing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,18 +9,16 @@ use serde_json::from_slice;
 
 use super::slices::{self, Labelled};
 use super::{Name, Service, Services, Slices};
-use crate::cache::{Kept, Shelf};
+use crate::cache::{Cached, Cache};
 use crate::nodes::{Node, Nodes};
 use crate::objects::EndpointSlice;
 
-/// What has been heard.
+/// The caches that the objects are applied to.
 #[derive(Default)]
 pub struct Cluster {
-    /// All nodes.
     pub nodes: Nodes,
     /// Services of type LoadBalancer.
     pub services: Services,
-    /// Who serves them.
     pub slices: Slices,
 }
 
@@ -30,13 +28,13 @@ struct Kind {
 }
 
 impl Cluster {
-    /// Takes up an object as it is now. Says whether anything has changed.
+    /// Applies a JSON object, and returns whether a cache changed.
     pub fn hear(&mut self, object: &[u8]) -> bool {
         match from_slice(object).map(|Kind { kind }| kind).as_deref() {
             Ok("Node") => set::<Node, _>(&mut self.nodes, read(object)),
             Ok("Service") => {
                 let service =
-                    read(object).filter(|it| Service::read(it).is_none_or(|it| is_whole(&it)));
+                    read(object).filter(|it| Service::read(it).is_none_or(|it| is_valid(&it)));
                 set::<Arc<Service>, _>(&mut self.services, service)
             }
             Ok("EndpointSlice") => {
@@ -54,15 +52,15 @@ impl Cluster {
     }
 }
 
-/// The API server lets no Service through without ports, or with one that is there twice.
-fn is_whole(service: &Service) -> bool {
+/// Mirrors API validation: a Service needs at least one port, and no duplicates.
+fn is_valid(service: &Service) -> bool {
     let names: BTreeSet<_> = service.ports.iter().map(|it| &it.name).collect();
     let ports: BTreeSet<_> = service.ports.iter().map(|it| (it.protocol, it.port)).collect();
     let count = service.ports.len();
     count > 0 && names.len() == count && ports.len() == count
 }
 
-/// An object whose names the API server would let through.
+/// Decodes an object; `None` if its names would fail API validation.
 fn read<O: kube::Resource + DeserializeOwned>(object: &[u8]) -> Option<O> {
     let object: O = from_slice(object).ok()?;
     if !object.annotations().keys().all(|key| key.bytes().all(|byte| byte.is_ascii_graphic())) {
@@ -77,6 +75,6 @@ fn read<O: kube::Resource + DeserializeOwned>(object: &[u8]) -> Option<O> {
     has_names.then_some(object)
 }
 
-fn set<K: Kept, S: Shelf<K>>(shelf: &mut S, object: Option<K::Object>) -> bool {
+fn set<K: Cached, S: Cache<K>>(shelf: &mut S, object: Option<K::Object>) -> bool {
     object.is_some_and(|object| shelf.set(K::name(&object), K::read(&object)))
 }

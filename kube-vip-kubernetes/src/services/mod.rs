@@ -1,13 +1,4 @@
-//! Services of type LoadBalancer and who serves them, as far as an agent has to know, and what it tells
-//! of them.
-//!
-//! ```text
-//!  service     a Service               endpoints   an EndpointSlice
-//!  slices      all of them, by the Service that they are of
-//!  asked       follows those that Services ask for
-//!  cluster_ip  the address of the API server's own
-//!  statuses    writes the addresses into the status of Services that this host owns
-//! ```
+//! Watches Services of type LoadBalancer and their EndpointSlices, and writes their statuses.
 
 mod cluster_ip;
 mod endpoints;
@@ -22,7 +13,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
-/// When an object was made, to the second.
+/// A Kubernetes timestamp, with one-second resolution.
 pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, Resource, ResourceExt};
@@ -38,12 +29,10 @@ pub use self::statuses::{Statuses, Wanted};
 use crate::client::Access;
 use crate::{CowMap, cache};
 
-/// An object's namespace and name. Many parts of an agent know it by that, and share the text.
+/// An object's namespace and name. Clones share the strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
-    /// Its namespace.
     pub namespace: Arc<str>,
-    /// Its name in there.
     pub name: Arc<str>,
 }
 
@@ -54,7 +43,7 @@ impl Name {
     }
 }
 
-/// The text of a namespace, which objects share that are read one after the other.
+/// Shares one namespace string among consecutively decoded objects.
 fn shared(namespace: &str) -> Arc<str> {
     thread_local!(static LAST: RefCell<Arc<str>> = RefCell::new("".into()));
     LAST.with_borrow_mut(|last| {
@@ -71,7 +60,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// All of them, in no more memory than they need: a collected list has room for four at least.
+/// Collects without spare capacity; `collect` alone may reserve at least four elements.
 fn exactly<T>(all: impl Iterator<Item = T>) -> Vec<T> {
     let mut all: Vec<T> = all.collect();
     all.shrink_to_fit();
@@ -81,7 +70,7 @@ fn exactly<T>(all: impl Iterator<Item = T>) -> Vec<T> {
 /// Services of type LoadBalancer by name.
 pub type Services = CowMap<Name, Arc<Service>>;
 
-/// Follows the Services of a namespace, or of all. Nothing is known until the API server has listed them.
+/// Watches the Services of one or all namespaces. The value is `None` before the first list.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {
     cache::follow::<Arc<Service>, _>(server, "Services", api(namespace), Config::default())
 }

@@ -1,4 +1,4 @@
-//! A Service of type LoadBalancer.
+//! The cached form of a Service of type LoadBalancer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use kube::ResourceExt as _;
 
 use super::{Name, exactly};
 use crate::Symbol;
-use crate::cache::Kept;
+use crate::cache::Cached;
 use crate::objects::{self, LoadBalancerIngress, Service as Object};
 
-/// What all annotations that concern an agent begin with.
+/// The prefix of all kube-vip annotations.
 const PREFIX: &str = "kube-vip.io/";
 
-/// How the names go on of those that mean something here.
+/// The recognized annotations, without the prefix.
 const ANNOTATIONS: [&str; 34] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
@@ -53,14 +53,14 @@ const ANNOTATIONS: [&str; 34] = [
     "vipHost",
 ];
 
-/// Those that agents write, this program's and the Go program's.
+/// Annotations that Rust or Go kube-vip write, and that are therefore not reported as unknown.
 const WRITTEN: [&str; 4] =
     ["active-endpoint", "active-endpoint-ipv6", "egress-nftables-table", "from-pool"];
 
-/// So many others of a Service are told of.
-const UNKNOWN: usize = 4;
+/// The maximum number of unknown annotations reported per Service.
+const MAX_UNKNOWN: usize = 4;
 
-/// What Go's `strconv.ParseBool` makes of a text.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub fn boolean(text: &str) -> Option<bool> {
     match text.trim() {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -72,27 +72,25 @@ pub fn boolean(text: &str) -> Option<bool> {
 /// A Service of type LoadBalancer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
-    /// Tells it from an earlier one of its name.
+    /// Distinguishes the Service from a deleted one of the same name.
     pub uid: Arc<str>,
-    /// When its object was made.
     pub created: Option<Time>,
     /// Annotations for kube-vip.
     pub annotations: Annotations,
-    /// Names of others for kube-vip that mean nothing here.
+    /// The names of unrecognized `kube-vip.io/` annotations.
     pub unknown: Box<[Box<str>]>,
     /// Its `loadBalancerClass`.
     pub class: Option<String>,
     /// Its `loadBalancerIP`.
     pub address: Option<String>,
-    /// Where clients are told to find it.
+    /// `status.loadBalancer.ingress`.
     pub ingress: Vec<Ingress>,
     /// Its `externalTrafficPolicy`.
     pub policy: Symbol,
-    /// A client stays with its backend for so long; nothing where each connection is led by itself.
+    /// The `ClientIP` session affinity timeout; `None` without affinity.
     pub client_affinity: Option<Duration>,
-    /// Its `loadBalancerSourceRanges`: the networks whose clients may use it, if it names any.
+    /// `loadBalancerSourceRanges`: the allowed client networks. Empty allows all.
     pub source_ranges: Vec<String>,
-    /// Its ports.
     pub ports: Vec<Port>,
     /// Its `ipFamilies`.
     pub families: Families,
@@ -110,9 +108,7 @@ impl Service {
 /// A set of IP versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Families {
-    /// It has IPv4.
     pub ipv4: bool,
-    /// It has IPv6.
     pub ipv6: bool,
 }
 
@@ -130,23 +126,23 @@ impl Families {
     }
 }
 
-/// Annotations that mean something here, by name. Most Services have one or two, and there may be thousands of Services.
+/// A Service's recognized annotations. A `Vec` saves memory, since most Services have only one or two.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Annotations(Vec<(&'static str, Box<str>)>);
 
 impl Annotations {
-    /// What one of them says.
+    /// The value of the annotation `name`, given without its prefix.
     pub fn get(&self, name: &str) -> Option<&str> {
-        debug_assert!(ANNOTATIONS.contains(&name), "{name} is not kept");
+        debug_assert!(ANNOTATIONS.contains(&name), "{name} is not a recognized annotation");
         self.0.iter().find(|(known, _)| *known == name).map(|(_, text)| &**text)
     }
 
-    /// Whether one of them says yes.
+    /// Whether a boolean annotation is true.
     pub fn is_on(&self, name: &str) -> bool {
         self.get(name).and_then(boolean).unwrap_or(false)
     }
 
-    /// All names that there are.
+    /// All recognized names, without the prefix.
     pub const NAMES: &[&str] = &ANNOTATIONS;
 }
 
@@ -156,7 +152,7 @@ impl<const N: usize> From<[(&str, &str); N]> for Annotations {
     }
 }
 
-/// What is added takes the place of others of its name.
+/// A new value replaces an earlier one of the same name.
 impl<'a> Extend<(&'a str, &'a str)> for Annotations {
     fn extend<I: IntoIterator<Item = (&'a str, &'a str)>>(&mut self, more: I) {
         for (name, text) in more {
@@ -176,44 +172,41 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Annotations {
     }
 }
 
-/// A port of a Service, or where endpoints listen for it.
+/// A Service port, or its target port in an EndpointSlice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Port {
-    /// Its name; empty where there is only one.
+    /// May be empty if the Service has only one port.
     pub name: Box<str>,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: Symbol,
-    /// Its number.
     pub port: u16,
 }
 
 /// An entry of a Service's status.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ingress {
-    /// An address or a DNS name, in its usual spelling.
+    /// An IP address in canonical form, or a DNS name.
     pub place: Box<str>,
-    /// What is open there, where it says so.
     pub ports: Vec<IngressPort>,
 }
 
 /// A port in a Service's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IngressPort {
-    /// Its number.
     pub port: u16,
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: Symbol,
 }
 
 impl Ingress {
-    /// The address, where it is one.
+    /// `None` for a DNS name.
     pub fn address(&self) -> Option<IpAddr> {
         self.place.parse().ok()
     }
 
     fn read(entry: &LoadBalancerIngress) -> Option<Self> {
         let place = entry.ip.as_ref().or(entry.hostname.as_ref())?;
-        // There are several ways to write an IPv6 address.
+        // Normalize IPv6 addresses, so that they compare as strings.
         let place = place.parse::<IpAddr>().map_or_else(|_| place.clone(), |ip| ip.to_string());
         let place = place.into();
         let ports = entry.ports.iter().filter_map(Port::read);
@@ -223,10 +216,10 @@ impl Ingress {
 }
 
 impl Port {
-    /// Nothing where it has no number, or none that a port has. It is TCP's where nothing is said.
+    /// `None` if the port number is missing or out of range. The protocol defaults to TCP.
     pub(super) fn read(port: &objects::Port) -> Option<Self> {
         let number = u16::try_from(port.port?).ok().filter(|it| *it > 0)?;
-        // The API server lets three of them through, but for what a status says.
+        // The API server does not validate the protocol in a status, so intern it as untrusted.
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         Some(Self {
             name: port.name.as_deref().unwrap_or_default().into(),
@@ -236,7 +229,7 @@ impl Port {
     }
 }
 
-impl Kept for Service {
+impl Cached for Service {
     type Object = Object;
     type Name = Name;
 
@@ -267,7 +260,7 @@ impl Kept for Service {
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
             annotations: annotations().collect(),
-            unknown: unknown.take(UNKNOWN).map(Into::into).collect(),
+            unknown: unknown.take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
             ingress: exactly(status.load_balancer.ingress.iter().filter_map(Ingress::read)),
@@ -280,11 +273,11 @@ impl Kept for Service {
     }
 }
 
-/// Three hours unless the Service says something else, as the API server has it.
+/// The session affinity timeout, with the API server's default of three hours.
 fn client_affinity(spec: &objects::ServiceSpec) -> Option<Duration> {
-    const USUAL: u64 = 10800;
+    const DEFAULT_SECONDS: u64 = 10800;
     let seconds = spec.session_affinity_config.client_ip.timeout_seconds;
-    let seconds = seconds.and_then(|seconds| seconds.try_into().ok()).unwrap_or(USUAL);
+    let seconds = seconds.and_then(|seconds| seconds.try_into().ok()).unwrap_or(DEFAULT_SECONDS);
     let stays = spec.session_affinity.as_deref() == Some("ClientIP");
     stays.then(|| Duration::from_secs(seconds))
 }

@@ -1,7 +1,7 @@
-//! Follows the slices that Services ask for.
+//! Watches EndpointSlices, caching only the parts that LoadBalancer Services use.
 //!
-//! Mostly a Service is there before its slices are. Where it comes later, or asks for more ports, its slices are listed
-//! once more: what the watch tells then of the time before is followed by all that has happened since.
+//! A Service usually exists before its slices. If it appears later or gains ports, its slices are listed again. The
+//! watch may then deliver older versions, but always follows them with the newer ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -18,35 +18,33 @@ use tracing::debug;
 
 use super::slices::{self, Labelled, SERVICE};
 use super::{Name, Services, Slices, api};
-use crate::cache::{self, Keeper, SMALL_PAGE};
-use crate::client::{Access, Occasional};
+use crate::cache::{self, Reflector, SMALL_PAGE_SIZE};
+use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::EndpointSlice;
-use crate::rate_limit::{Allowances, Rate};
+use crate::rate_limit::{RateLimiter, Rate};
 
-/// So many Services' slices are listed at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// After a try that has failed.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where there was no room for slices, they are asked for again after this time.
-const ROOM: Duration = Duration::from_secs(60);
+/// The interval for retrying slices that exceeded a cache limit.
+const CAPACITY_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// To compare thousands of Services takes at most one part in this many of the time.
-const SHARE: u32 = 10;
+/// Each comparison of Services and slices is followed by a pause of this many times its duration.
+const PAUSE_FACTOR: u32 = 10;
 
-/// How often one Service may have its slices listed.
-const RATE: Rate = Rate { at_once: 5, one_more: Duration::from_secs(10) };
+/// The relist rate limit per Service.
+const RATE: Rate = Rate { burst: 5, refill: Duration::from_secs(10) };
 
-/// Follows the slices of a namespace, or of all, as far as these Services ask for them.
+/// Watches the slices of `services`, in one or all namespaces.
 pub fn follow_slices(
     server: Access,
     namespace: Option<&str>,
     services: watch::Receiver<Option<Services>>,
 ) -> watch::Receiver<Option<Slices>> {
-    let (keeper, receiver) = Keeper::new("EndpointSlices");
-    tokio::spawn(run(server, namespace.map(str::to_owned), services, keeper));
+    let (reflector, receiver) = Reflector::new("EndpointSlices");
+    tokio::spawn(run(server, namespace.map(str::to_owned), services, reflector));
     receiver
 }
 
@@ -54,27 +52,27 @@ async fn run(
     server: Access,
     namespace: Option<String>,
     mut services: watch::Receiver<Option<Services>>,
-    mut keeper: Keeper<Slices>,
+    mut reflector: Reflector<Slices>,
 ) {
-    // Before that nobody knows what can be left out.
+    // Slices can only be filtered once the Services are known.
     tokio::select! {
-        () = keeper.known.closed() => return,
+        () = reflector.known.closed() => return,
         known = services.wait_for(Option::is_some) => if known.is_err() { return },
     }
     let events = cache::events(server.clone(), api(namespace.as_deref()), Config::default());
-    let (mut events, mut server) = (pin!(events), Occasional::new(server));
-    let (mut due, mut allowances) = (BTreeMap::new(), Allowances::new(RATE));
-    let (mut room, mut rested) = (interval(ROOM), Instant::now());
+    let (mut events, mut server) = (pin!(events), LazyClient::new(server));
+    let (mut due, mut limiter) = (BTreeMap::new(), RateLimiter::new(RATE));
+    let (mut room, mut rested) = (interval(CAPACITY_RETRY_INTERVAL), Instant::now());
     let mut compared = None;
     loop {
-        let rests = !keeper.is_listing();
+        let rests = !reflector.is_listing();
         let compares = rests && Instant::now() >= rested;
         let next: Option<Instant> = due.values().min().copied().filter(|_| rests);
         let retry = tokio::select! {
-            () = keeper.known.closed() => return,
+            () = reflector.known.closed() => return,
             event = events.next() => match event {
                 Some(event) => {
-                    keeper.hear::<Labelled>(event.map(|it| asked(it, &services)));
+                    reflector.handle::<Labelled>(event.map(|it| with_service(it, &services)));
                     continue;
                 }
                 None => return,
@@ -87,16 +85,16 @@ async fn run(
             _ = room.tick(), if rests => true,
             () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
                 for slice in list(&mut server, &mut due).await {
-                    keeper.hear::<Labelled>(Ok(asked(Event::Apply(slice), &services)));
+                    reflector.handle::<Labelled>(Ok(with_service(Event::Apply(slice), &services)));
                 }
                 continue;
             }
         };
         let (begun, mut lacking) = (Instant::now(), Vec::new());
         {
-            // In this order, as everybody who looks at both.
+            // Lock order: Services before slices.
             let services = services.borrow_and_update();
-            keeper.known.send_if_modified(|known| {
+            reflector.known.send_if_modified(|known| {
                 if let (Some(known), Some(services)) = (known, &*services) {
                     let changed = compared.take().filter(|_| !retry);
                     lacking = match changed.and_then(|it| changed_since(&it, services, known)) {
@@ -109,16 +107,16 @@ async fn run(
             });
         }
         let now = Instant::now();
-        rested = now + (now - begun) * SHARE;
+        rested = now + (now - begun) * PAUSE_FACTOR;
         let new = lacking.into_iter().filter(|name| !due.contains_key(name)).collect::<Vec<_>>();
         due.extend(new.into_iter().map(|name| {
-            let at = allowances.take(&name, now);
+            let at = limiter.take(&name, now);
             (name, at)
         }));
     }
 }
 
-/// The Services that have changed since a comparison, or whose slices have; nothing where that cannot be told.
+/// The Services that changed, or whose slices did, since the last comparison. `None` if the change log is too short.
 fn changed_since(
     (before, changes): &(Services, u64),
     services: &Services,
@@ -128,8 +126,8 @@ fn changed_since(
     Some(changed.collect::<BTreeSet<_>>().into_iter().cloned().collect())
 }
 
-/// Says which Service a slice is of.
-fn asked(
+/// Attaches the slice's Service to a watch event.
+fn with_service(
     mut event: Event<EndpointSlice>,
     services: &watch::Receiver<Option<Services>>,
 ) -> Event<EndpointSlice> {
@@ -143,19 +141,19 @@ fn asked(
 }
 
 /// Lists the slices of some of the Services that are due.
-async fn list(server: &mut Occasional, due: &mut BTreeMap<Name, Instant>) -> Vec<EndpointSlice> {
+async fn list(server: &mut LazyClient, due: &mut BTreeMap<Name, Instant>) -> Vec<EndpointSlice> {
     let now = Instant::now();
     let names = due.iter().filter(|(_, at)| **at <= now).map(|(name, _)| name.clone());
-    let names: Vec<Name> = names.take(AT_ONCE).collect();
+    let names: Vec<Name> = names.take(MAX_CONCURRENT_REQUESTS).collect();
     let found = match server.client().await {
         Ok(client) => join_all(names.iter().map(|name| of(client.clone(), name))).await,
         Err(error) => vec![Err(error)],
     };
     for found in &found {
         if let Err(error) = found {
-            debug!("slices are not listed: {}", error::of_request(error));
+            debug!(error = %error::of_request(error), "failed to list EndpointSlices");
             server.renew();
-            due.extend(names.iter().map(|name| (name.clone(), now + RETRY)));
+            due.extend(names.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
             return Vec::new();
         }
     }
@@ -166,7 +164,7 @@ async fn list(server: &mut Occasional, due: &mut BTreeMap<Name, Instant>) -> Vec
 async fn of(client: Client, service: &Name) -> kube::Result<Vec<EndpointSlice>> {
     let api: Api<EndpointSlice> = Api::namespaced(client, &service.namespace);
     let label = format!("{SERVICE}={}", service.name);
-    let mut page = ListParams::default().labels(&label).limit(SMALL_PAGE);
+    let mut page = ListParams::default().labels(&label).limit(SMALL_PAGE_SIZE);
     let mut all = Vec::new();
     loop {
         let list = api.list(&page).await?;

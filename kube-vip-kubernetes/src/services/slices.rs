@@ -1,8 +1,7 @@
-//! EndpointSlices by the Service that they are of, and whose have changed lately: Pods come and go all the time, and
-//! whoever follows them should not have to look at all the others.
+//! Indexes EndpointSlices by Service, with a change log so that readers can handle Pod churn incrementally.
 //!
-//! Anybody may write slices in a namespace of theirs, so no more of them is kept than Services of type LoadBalancer ask
-//! for, and not without bound. Of the others there is the name, so that they can be asked for once they matter.
+//! Tenants can create arbitrary slices, so the cache is bounded, and holds only what LoadBalancer Services use. Other
+//! slices are cached by name only, to be relisted when needed.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -13,35 +12,34 @@ use kube::ResourceExt as _;
 
 use super::endpoints::Lack;
 use super::{Name, Port, Service, Services, Slice};
-use crate::cache::{Kept, Shelf};
+use crate::cache::{Cached, Cache};
 use crate::objects::EndpointSlice;
 
-/// The label that says whose slice it is.
+/// The label that names a slice's Service.
 pub(super) const SERVICE: &str = "kubernetes.io/service-name";
 
-/// So many changes are remembered.
-const REMEMBERED: usize = 256;
+const CHANGE_LOG_LENGTH: usize = 256;
 
-/// So many endpoints and ports are kept of one namespace: ten thousand Services of a hundred Pods.
-const OF_NAMESPACE: usize = 1 << 20;
+/// The limit on cached endpoints and ports per namespace: about 10,000 Services with 100 Pods each.
+const MAX_NAMESPACE_ENTRIES: usize = 1 << 20;
 
-/// So many slices of one Service. Kubernetes puts a hundred Pods into each.
-const OF_SERVICE: usize = 1024;
+/// Kubernetes puts up to 100 endpoints in each slice.
+const MAX_SLICES_PER_SERVICE: usize = 1024;
 
-/// EndpointSlices by the Service that they are of.
+/// EndpointSlices indexed by Service.
 #[derive(Clone, Debug, Default)]
 pub struct Slices {
     all: BTreeMap<Name, Vec<Arc<Slice>>>,
-    /// The Service of each slice that is not named after it, as Kubernetes' own are.
+    /// The Service of each slice whose name does not follow Kubernetes' `SERVICE-SUFFIX` pattern.
     misnamed: BTreeMap<Name, Name>,
-    /// How much is kept of each namespace.
+    /// The number of cached endpoints and ports per namespace.
     amounts: HashMap<Arc<str>, usize>,
-    /// Whose have changed last, the newest at the end.
+    /// The Services whose slices changed recently, newest last.
     recent: VecDeque<Name>,
     changes: u64,
 }
 
-/// A slice, the name of its Service, and that itself where it is of type LoadBalancer.
+/// A slice with its Service's name, and the Service itself if it is of type LoadBalancer.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Labelled {
     name: Arc<str>,
@@ -49,7 +47,7 @@ pub(crate) struct Labelled {
     slice: Slice,
 }
 
-impl Kept for Labelled {
+impl Cached for Labelled {
     type Object = EndpointSlice;
     type Name = Name;
 
@@ -59,43 +57,41 @@ impl Kept for Labelled {
 
     fn read(object: &EndpointSlice) -> Option<Self> {
         let name = service(object)?.into();
-        // Names are nobody's addresses.
+        // FQDN slices contain no IP addresses.
         let is_meant = object.address_type.as_deref() != Some("FQDN");
         let service = object.service.clone();
         is_meant.then(|| Self { name, service, slice: Slice::read(object) })
     }
 }
 
-/// The name of the Service that it is of.
+/// The name of the slice's Service.
 pub(super) fn service(object: &EndpointSlice) -> Option<&str> {
     object.labels().get(SERVICE).map(String::as_str)
 }
 
 impl Slices {
-    /// Those of a Service.
+    /// The slices of a Service.
     pub fn of(&self, service: &Name) -> &[Arc<Slice>] {
         self.all.get(service).map_or(&[], Vec::as_slice)
     }
 
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Slice>> {
         self.all.values().flatten()
     }
 
-    /// How many changes there were so far.
+    /// The change counter, for [`Self::changed_since`].
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The Services whose slices are others since there were only so many changes. Nothing where that was too long
-    /// ago to tell.
+    /// The Services whose slices changed since the counter was `changes`. `None` if the change log is too short.
     pub fn changed_since(&self, changes: u64) -> Option<impl Iterator<Item = &Name>> {
         let missed = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
         let known = self.recent.len().checked_sub(missed)?;
         Some(self.recent.range(known..))
     }
 
-    /// Adds a slice, or puts it in the place of another one of its name.
+    /// Adds a slice, or replaces the one of the same name.
     pub fn add(&mut self, service: Name, slice: Slice) {
         let amount = self.amounts.entry(Arc::clone(&service.namespace)).or_default();
         *amount += slice.amount();
@@ -110,7 +106,7 @@ impl Slices {
                     let name = Name { name: (*slice.name).into(), ..service.clone() };
                     self.misnamed.insert(name, service.clone());
                 }
-                // Most Services have one.
+                // Most Services have a single slice.
                 slices.reserve_exact(1);
                 slices.push(Arc::new(slice));
             }
@@ -118,7 +114,7 @@ impl Slices {
         self.note(service);
     }
 
-    /// Takes a slice out, whosever it is.
+    /// Removes a slice by name, and returns whether it existed.
     pub fn remove(&mut self, namespace: &str, name: &str) -> bool {
         let is_it = |slice: &Arc<Slice>| *slice.name == *name;
         let near = |name: &str| Name { namespace: namespace.into(), name: name.into() };
@@ -149,13 +145,13 @@ impl Slices {
 
     fn note(&mut self, service: Name) {
         self.changes += 1;
-        if self.recent.len() == REMEMBERED {
+        if self.recent.len() == CHANGE_LOG_LENGTH {
             self.recent.pop_front();
         }
         self.recent.push_back(service);
     }
 
-    /// As much of a slice as is to be kept.
+    /// Trims a slice to its Service's ports, and applies the cache limits.
     fn part(&self, service: &Name, asks: Option<&Service>, mut slice: Slice) -> Slice {
         let Some(asks) = asks else { return slice.without(Lack::Unasked(None)) };
         if slice.lacks.is_none() && !slice.keep(&asks.ports) {
@@ -166,18 +162,18 @@ impl Slices {
         let others = others.iter().filter(|it| it.lacks != Some(Lack::Room)).count();
         let amount = self.amounts.get(&service.namespace).copied().unwrap_or_default()
             - before.iter().map(|it| it.amount()).sum::<usize>();
-        let fits = amount + slice.amount() <= OF_NAMESPACE && others < OF_SERVICE;
+        let fits = amount + slice.amount() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
         if fits { slice } else { slice.without(Lack::Room) }
     }
 
-    /// Lets go of what no Service asks for any more. Returns the Services that ask for more than there is, and with
-    /// `retry` those for whose slices there was no room and may be now.
+    /// Frees unused slices, and returns the Services whose slices must be relisted. `retry` includes slices that
+    /// exceeded a limit and may fit now.
     pub(super) fn lacking(&mut self, services: &Services, retry: bool) -> Vec<Name> {
         let all: Vec<Name> = self.all.keys().cloned().collect();
         self.lacking_of(&all, services, retry)
     }
 
-    /// The same for some Services.
+    /// Like [`Self::lacking`], for the Services in `names` only.
     pub(super) fn lacking_of(
         &mut self,
         names: &[Name],
@@ -193,7 +189,7 @@ impl Slices {
             let amount = || self.amounts.get(&name.namespace).copied().unwrap_or_default();
             let lacks = |slice: &Arc<Slice>| match &slice.lacks {
                 Some(Lack::Unasked(then)) => *then != Some(digest(&service.ports)),
-                Some(Lack::Room) => retry && amount() < OF_NAMESPACE / 2,
+                Some(Lack::Room) => retry && amount() < MAX_NAMESPACE_ENTRIES / 2,
                 Some(Lack::Sense(_)) | None => false,
             };
             lacking.extend(slices.iter().any(lacks).then(|| name.clone()));
@@ -210,7 +206,7 @@ impl Slices {
     }
 }
 
-/// The names of the Services that Kubernetes would give a slice of this name.
+/// The Service names from which Kubernetes could have generated this slice name.
 fn named_after(slice: &str) -> impl Iterator<Item = &str> {
     slice.rmatch_indices('-').map(|(end, _)| &slice[..end]).chain([slice])
 }
@@ -223,21 +219,21 @@ fn digest(ports: &[Port]) -> u64 {
     hasher.finish()
 }
 
-impl Shelf<Labelled> for Slices {
-    fn add(&mut self, Name { namespace, .. }: Name, kept: Labelled) {
-        let service = Name { namespace, name: kept.name };
-        let part = self.part(&service, kept.service.as_deref(), kept.slice);
+impl Cache<Labelled> for Slices {
+    fn add(&mut self, Name { namespace, .. }: Name, cached: Labelled) {
+        let service = Name { namespace, name: cached.name };
+        let part = self.part(&service, cached.service.as_deref(), cached.slice);
         self.add(service, part);
     }
 
-    fn set(&mut self, Name { namespace, name }: Name, kept: Option<Labelled>) -> bool {
-        let Some(kept) = kept else { return self.remove(&namespace, &name) };
-        let service = Name { namespace, name: kept.name };
-        let slice = self.part(&service, kept.service.as_deref(), kept.slice);
+    fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
+        let Some(cached) = cached else { return self.remove(&namespace, &name) };
+        let service = Name { namespace, name: cached.name };
+        let slice = self.part(&service, cached.service.as_deref(), cached.slice);
         match self.of(&service).iter().find(|it| it.name == slice.name) {
             Some(known) if **known == slice => return false,
             Some(_) => {}
-            // It may have been another Service's.
+            // The slice may have moved from another Service.
             None => drop(self.remove(&service.namespace, &name)),
         }
         self.add(service, slice);
@@ -248,9 +244,9 @@ impl Shelf<Labelled> for Slices {
         self.all = std::mem::take(&mut self.all).into_iter().collect();
     }
 
-    fn succeed(&mut self, before: Self) -> bool {
+    fn supersede(&mut self, before: Self) -> bool {
         let changed = self.all != before.all;
-        // From these nobody can tell what has changed since then.
+        // The change log does not span a relist.
         self.recent.clear();
         self.changes = before.changes + u64::from(changed);
         changed
@@ -286,9 +282,9 @@ mod tests {
     #[test]
     fn whose_slices_have_changed_is_known_for_a_while() {
         let mut slices = Slices::default();
-        let mut set = |(name, kept)| {
+        let mut set = |(name, cached)| {
             let before = slices.changes();
-            let is_new = slices.set(name, kept);
+            let is_new = slices.set(name, cached);
             let changed = changed(&slices, before).unwrap().join(" ");
             assert_eq!(is_new, !changed.is_empty());
             changed
@@ -303,7 +299,7 @@ mod tests {
         assert_eq!((slices.of(&of("a")).len(), slices.of(&of("b")).len()), (0, 1));
         assert_eq!(changed(&slices, 0).unwrap().len(), 6);
         assert_eq!(changed(&slices, 99), None);
-        for number in 0..REMEMBERED {
+        for number in 0..CHANGE_LOG_LENGTH {
             slices.set(of("2"), labelled("b", "2", number + 3).1);
         }
         assert_eq!(changed(&slices, 0), None, "that is too long ago");
@@ -313,15 +309,15 @@ mod tests {
     fn a_new_list_says_whether_anything_has_changed_but_not_what() {
         let list = |ports| {
             let mut slices = Slices::default();
-            let (name, kept) = labelled("a", "1", ports);
-            Shelf::add(&mut slices, name, kept.unwrap());
+            let (name, cached) = labelled("a", "1", ports);
+            Cache::add(&mut slices, name, cached.unwrap());
             slices
         };
         let (first, mut same, mut other) = (list(1), list(1), list(2));
         let seen = first.changes();
-        assert!(!same.succeed(first));
+        assert!(!same.supersede(first));
         assert_eq!(changed(&same, seen), Some(Vec::new()));
-        assert!(other.succeed(same));
+        assert!(other.supersede(same));
         assert_eq!(changed(&other, seen), None);
         assert_eq!(changed(&other, other.changes()), Some(Vec::new()));
     }
@@ -340,22 +336,22 @@ mod tests {
         let mut slices = Slices::default();
         let set = |slices: &mut Slices, services: &Services| {
             for service in ["a", "b"] {
-                let (name, kept) = labelled(service, service, 3);
+                let (name, cached) = labelled(service, service, 3);
                 let service = services.get(&of(service)).cloned();
-                slices.set(name, kept.map(|kept| Labelled { service, ..kept }));
+                slices.set(name, cached.map(|cached| Labelled { service, ..cached }));
             }
         };
-        let kept = |slices: &Slices| ["a", "b"].map(|it| slices.of(&of(it))[0].ports.len());
+        let cached = |slices: &Slices| ["a", "b"].map(|it| slices.of(&of(it))[0].ports.len());
         let one = asking(&[("a", &["0"])]);
         set(&mut slices, &one);
-        assert_eq!((kept(&slices), slices.lacking(&one, false)), ([1, 0], Vec::new()));
-        // The one asks for another port, and the other for any.
+        assert_eq!((cached(&slices), slices.lacking(&one, false)), ([1, 0], Vec::new()));
+        // Service `a` gains a port, and Service `b` is created.
         let two = asking(&[("a", &["0", "2"]), ("b", &["1"])]);
         assert_eq!(slices.lacking(&two, false), ["a", "b"].map(of));
         set(&mut slices, &two);
-        assert_eq!((kept(&slices), slices.lacking(&two, false)), ([2, 1], Vec::new()));
+        assert_eq!((cached(&slices), slices.lacking(&two, false)), ([2, 1], Vec::new()));
         let three = asking(&[("a", &["0", "2"])]);
-        assert_eq!((slices.lacking(&three, false), kept(&slices)), (Vec::new(), [2, 0]));
+        assert_eq!((slices.lacking(&three, false), cached(&slices)), (Vec::new(), [2, 0]));
         assert_eq!(slices.amounts.values().sum::<usize>(), 2);
         assert!(slices.remove("shop", "a") && slices.remove("shop", "b"));
         assert!(slices.amounts.is_empty());
@@ -371,23 +367,23 @@ mod tests {
             weight: 1,
             node: None,
         };
-        let backends: Arc<[Backend]> = (0..OF_NAMESPACE as u32 / 2).map(backend).collect();
+        let backends: Arc<[Backend]> = (0..MAX_NAMESPACE_ENTRIES as u32 / 2).map(backend).collect();
         let mut set = |service: &str, name: &str, size: usize| {
-            let (_, mut kept) = labelled(service, name, 1);
-            kept.as_mut().unwrap().slice.backends = backends[..size].into();
-            slices.set(of(name), kept);
+            let (_, mut cached) = labelled(service, name, 1);
+            cached.as_mut().unwrap().slice.backends = backends[..size].into();
+            slices.set(of(name), cached);
             let lacks = slices.of(&of(service)).iter().filter(|it| it.lacks == Some(Lack::Room));
             (lacks.count(), slices.lacking(&services, true).len())
         };
-        let half = OF_NAMESPACE / 2;
+        let half = MAX_NAMESPACE_ENTRIES / 2;
         assert_eq!(set("a", "1", half - 1), (0, 0));
         assert_eq!(set("a", "2", half), (1, 0), "one more is one too many");
         assert_eq!(set("b", "3", half - 1), (0, 0), "a smaller one has room");
         assert_eq!(set("b", "3", 1), (0, 0));
         assert_eq!(set("a", "1", 1), (1, 1), "there may be room again");
-        for number in 0..2 * OF_SERVICE {
+        for number in 0..2 * MAX_SLICES_PER_SERVICE {
             set("b", &format!("b{number}"), 1);
         }
-        assert_eq!(["b0", "b2000"].map(|it| set("b", it, 1).0), [OF_SERVICE + 1; 2]);
+        assert_eq!(["b0", "b2000"].map(|it| set("b", it, 1).0), [MAX_SLICES_PER_SERVICE + 1; 2]);
     }
 }

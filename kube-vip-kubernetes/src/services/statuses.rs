@@ -1,7 +1,7 @@
-//! Writes into Services where clients find them, and which host answers there.
+//! Writes each Service's load balancer status and owner annotation.
 //!
-//! Whoever owns a Service's address does it, and takes back what is not true any more. What is there already is
-//! not written again, so that a cluster at rest hears nothing of this.
+//! The owner of the Service's address does this, and removes stale entries. Values that already match are not
+//! rewritten, so an idle cluster sees no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,40 +17,38 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::{Ingress, IngressPort, Name, Service, Services};
-use crate::client::{Access, Occasional};
+use crate::client::{Access, LazyClient};
 use crate::error::{self, LastError};
-use crate::objects::Whole;
-use crate::rate_limit::{Allowances, Rate};
-use crate::write_conflict::Contests;
+use crate::objects::FullService;
+use crate::rate_limit::{RateLimiter, Rate};
+use crate::write_conflict::ConflictReporter;
 use crate::{CowMap, Symbol};
 
-/// Services that were written too often, and the `uid` of each.
+/// The Services that hit the write rate limit, with their UIDs.
 type Contested = BTreeMap<Name, Arc<str>>;
 
 /// The annotation that names the owner.
 const HOST: &str = "vipHost";
 
-/// After a try that has failed, and before what was written is written again.
-const RETRY: Duration = Duration::from_secs(5);
+/// The delay before repeating a write that failed, or that the watch has not shown.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often one Service may be written, whoever changes it or what it is to say.
-const RATE: Rate = Rate { at_once: 10, one_more: Duration::from_secs(10) };
+/// The write rate limit per Service.
+const RATE: Rate = Rate { burst: 10, refill: Duration::from_secs(10) };
 
-/// So many are written at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Where more than these are due, ownership moves, and the Leases for it come first for so long.
-const SETTLES: Duration = Duration::from_secs(2);
+/// More than [`MAX_CONCURRENT_WRITES`] pending writes indicate a failover. They wait this long, so that Lease writes go first.
+const FAILOVER_DELAY: Duration = Duration::from_secs(2);
 
-/// What a Service should say. There may be thousands, so it is put into words when it is asked for.
+/// The desired status of a Service. It is rendered on demand, since there may be thousands.
 pub trait Wanted: Clone + Eq + Send + Sync + 'static {
-    /// Which Service.
     fn name(&self) -> &Name;
 
-    /// The node that answers for its addresses; where none does, the last one stays named.
+    /// The node that owns the Service's addresses. `None` leaves the annotation unchanged.
     fn host(&self) -> Option<Symbol>;
 
-    /// Where clients find it.
+    /// The desired `status.loadBalancer.ingress`.
     fn ingress(&self) -> Vec<Ingress>;
     /// Further annotations, without their prefix. `None` removes one.
     fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
@@ -58,7 +56,7 @@ pub trait Wanted: Clone + Eq + Send + Sync + 'static {
     }
 }
 
-/// The statuses of Services, kept as they should be.
+/// A handle to the task that reconciles Service statuses.
 #[derive(Debug)]
 pub struct Statuses<W> {
     wanted: watch::Sender<CowMap<Name, W>>,
@@ -66,25 +64,25 @@ pub struct Statuses<W> {
 }
 
 impl<W: Wanted> Statuses<W> {
-    /// `services` is what they say now; this node tells of those that others change back.
+    /// Starts the task. `services` supplies the current state, and `node` is the reporting instance of events.
     pub fn start(server: Access, node: &str, services: watch::Receiver<Option<Services>>) -> Self {
-        let (wanted, asked) = watch::channel(CowMap::default());
-        let contests = Contests::start(server.clone(), node, "its status");
-        let server = Occasional::new(server);
-        let (tried, allowances) = (BTreeMap::new(), Allowances::new(RATE));
+        let (wanted, updates) = watch::channel(CowMap::default());
+        let conflicts = ConflictReporter::start(server.clone(), node, "its status");
+        let server = LazyClient::new(server);
+        let (tried, limiter) = (BTreeMap::new(), RateLimiter::new(RATE));
         let writer = Writer {
             server,
             services,
             compared: Compared::default(),
             tried,
-            allowances,
-            contests,
+            limiter,
+            conflicts,
             last_error: LastError::default(),
         };
-        Self { wanted, task: tokio::spawn(writer.run(asked)) }
+        Self { wanted, task: tokio::spawn(writer.run(updates)) }
     }
 
-    /// What the Services that this host answers for, or did, should say; others are not touched.
+    /// Sets the desired statuses of the Services that this host owns or owned. Other Services are not touched.
     pub fn set(&self, wanted: &CowMap<Name, W>) {
         self.wanted.send_if_modified(|old| {
             let changed = old != wanted;
@@ -101,17 +99,17 @@ impl<W> Drop for Statuses<W> {
 }
 
 struct Writer<W> {
-    server: Occasional,
+    server: LazyClient,
     services: watch::Receiver<Option<Services>>,
     compared: Compared<W>,
-    /// What was tried last for a Service that does not say it yet, and when.
+    /// The last attempted write and its time, for each Service that does not match yet.
     tried: BTreeMap<Name, (W, Instant)>,
-    allowances: Allowances<Name>,
-    contests: Contests,
+    limiter: RateLimiter<Name>,
+    conflicts: ConflictReporter,
     last_error: LastError,
 }
 
-/// The last comparison of what Services should say with what they say.
+/// The last comparison of desired and actual statuses.
 struct Compared<W> {
     wanted: CowMap<Name, W>,
     services: Services,
@@ -130,7 +128,7 @@ impl<W: Wanted> Compared<W> {
         let changed = self.wanted.changes(wanted).map(|it| it.key);
         for name in changed.chain(self.services.changes(&services).map(|it| it.key)) {
             match wanted.get(name).zip(services.get(name)) {
-                Some((wanted, service)) if !says(service, wanted) => {
+                Some((wanted, service)) if !is_up_to_date(service, wanted) => {
                     self.wrong.insert(name.clone())
                 }
                 _ => self.wrong.remove(name),
@@ -141,48 +139,47 @@ impl<W: Wanted> Compared<W> {
 }
 
 impl<W: Wanted> Writer<W> {
-    async fn run(mut self, mut asked: watch::Receiver<CowMap<Name, W>>) {
+    async fn run(mut self, mut updates: watch::Receiver<CowMap<Name, W>>) {
         let mut many_since = None;
         loop {
-            let (due, later, contested) = self.due(&asked.borrow_and_update());
-            self.tell(contested).await;
-            if due.len() <= AT_ONCE {
+            let (due, later, contested) = self.due(&updates.borrow_and_update());
+            self.report(contested).await;
+            if due.len() <= MAX_CONCURRENT_WRITES {
                 many_since = None;
             } else {
-                // It would keep the old version of each Service that is written now.
+                // Drop the snapshot, which would keep the old version of every updated Service in memory.
                 self.compared = Compared::default();
-                let settled = *many_since.get_or_insert_with(Instant::now) + SETTLES;
+                let settled = *many_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
                 if Instant::now() < settled {
                     sleep_until(settled).await;
                     continue;
                 }
             }
-            for some in due.chunks(AT_ONCE) {
+            for some in due.chunks(MAX_CONCURRENT_WRITES) {
                 self.write(some).await;
-                if asked.has_changed().unwrap_or(true) {
-                    // Somebody else may answer there now.
+                if updates.has_changed().unwrap_or(true) {
+                    // Ownership may have moved to another host.
                     break;
                 }
             }
             if due.len() > 1 {
-                // Each was written over a connection of its own, which none of the next ones needs.
+                // Close the connections opened for the concurrent writes.
                 self.server.renew();
             }
             let now = Instant::now();
             let tried = self.tried.iter();
             let again =
-                tried.map(|(name, (_, at))| self.allowances.next(name, now).max(*at + RETRY));
+                tried.map(|(name, (_, at))| self.limiter.next(name, now).max(*at + RETRY_INTERVAL));
             let again = again.chain(later).min();
             tokio::select! {
-                changed = asked.changed() => if changed.is_err() { return },
+                changed = updates.changed() => if changed.is_err() { return },
                 Ok(()) = self.services.changed() => {}
                 () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
             }
         }
     }
 
-    /// What does not say what it should, and was not told so a moment ago or too often; and when the first of those
-    /// may be told, and which those are.
+    /// Returns the writes that are due, the time of the next rate-limited one, and the rate-limited Services.
     fn due(&mut self, wanted: &CowMap<Name, W>) -> (Vec<W>, Option<Instant>, Contested) {
         let services = self.services.borrow_and_update().clone();
         self.compared.update(wanted, services.unwrap_or_default());
@@ -193,30 +190,30 @@ impl<W: Wanted> Writer<W> {
         let mut contested = Contested::new();
         for wanted in wrong.iter().filter_map(|name| wanted.get(name)) {
             let name = wanted.name();
-            let next = self.allowances.next(name, now);
+            let next = self.limiter.next(name, now);
             if next > now {
                 later = later.into_iter().chain([next]).min();
                 let service = services.get(name);
                 contested.extend(service.map(|it| (name.clone(), Arc::clone(&it.uid))));
-            } else if self.tried.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY) {
+            } else if self.tried.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY_INTERVAL) {
                 due.push(wanted.clone());
             }
         }
         (due, later, contested)
     }
 
-    async fn tell(&mut self, contested: Contested) {
+    async fn report(&mut self, contested: Contested) {
         if contested.is_empty() {
             return;
         }
-        // Whoever is asked for it is asked for the Service itself a moment later.
+        // A client error is logged by the next write instead.
         if let Ok(client) = self.server.client().await {
-            self.contests.tell(&client, &contested).await;
+            self.conflicts.report(&client, &contested).await;
         }
     }
 
     async fn write(&mut self, due: &[W]) {
-        // What fails before a question is asked is tried again as well.
+        // Record the attempt first, so that a failure to create the client is retried too.
         let now = Instant::now();
         self.tried.extend(due.iter().map(|it| (it.name().clone(), (it.clone(), now))));
         let client = match self.server.client().await {
@@ -226,12 +223,12 @@ impl<W: Wanted> Writer<W> {
         let writes = due.iter().map(|wanted| write(client.clone(), wanted));
         for (wanted, result) in due.iter().zip(join_all(writes).await) {
             let result = match result {
-                // It has changed or gone meanwhile: the watch shows what there is to do.
+                // The Service was changed or deleted concurrently; the watch triggers another pass.
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
                 result => result,
             };
             match &result {
-                Ok(()) => drop(self.allowances.take(wanted.name(), now)),
+                Ok(()) => drop(self.limiter.take(wanted.name(), now)),
                 Err(_) => self.server.renew(),
             }
             self.log(wanted.name(), result);
@@ -239,17 +236,17 @@ impl<W: Wanted> Writer<W> {
     }
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
-        let trouble = result.err().map(|error| error::of_request(&error));
+        let error = result.err().map(|error| error::of_request(&error));
         self.last_error.note(
-            trouble,
-            |trouble| warn!("the status of Service {name} is not written: {trouble}"),
-            || info!("the statuses of Services are written again"),
+            error,
+            |error| warn!(service = %name, %error, "failed to update Service status"),
+            || info!("resumed updating Service statuses"),
         );
     }
 }
 
-/// Whether a Service says what it should.
-fn says(service: &Service, wanted: &impl Wanted) -> bool {
+/// Whether the Service has the desired status and annotations.
+fn is_up_to_date(service: &Service, wanted: &impl Wanted) -> bool {
     annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref())
         && service.ingress == wanted.ingress()
 }
@@ -259,7 +256,7 @@ fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Opti
 }
 
 /// Returns whether an annotation has changed.
-fn annotate(object: &mut Whole, wanted: &impl Wanted) -> bool {
+fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
     let all = object.metadata.annotations.get_or_insert_default();
     annotations(wanted).fold(false, |is_changed, (name, value)| {
         let key = format!("kube-vip.io/{name}");
@@ -269,18 +266,17 @@ fn annotate(object: &mut Whole, wanted: &impl Wanted) -> bool {
     })
 }
 
-/// Replaces the object, as the rights allow that the Go program has: they have no `patch`. It keeps all that
-/// is in it, known here or not.
+/// Uses `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
 async fn write(client: Client, wanted: &impl Wanted) -> kube::Result<()> {
     let name = wanted.name();
-    let api: Api<Whole> = Api::namespaced(client, &name.namespace);
+    let api: Api<FullService> = Api::namespaced(client, &name.namespace);
     let mut object = api.get(&name.name).await?;
     annotate(&mut object, wanted);
     let ingress: Vec<Value> = wanted.ingress().iter().map(entry).collect();
     let status = object.data.entry("status").or_insert_with(|| json!({}));
     status["loadBalancer"] = json!({ "ingress": ingress });
-    // Who writes a Service's status writes its annotations too (k8s.io/kubernetes,
-    // pkg/registry/core/service/strategy.go, `serviceStatusStrategy`); a server may think otherwise.
+    // A status update also writes annotations (k8s.io/kubernetes, pkg/registry/core/service/strategy.go,
+    // `serviceStatusStrategy`). Fall back to a regular update if the server ignores them.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
     if annotate(&mut object, wanted) {
         api.replace(&name.name, &PostParams::default(), &object).await?;

@@ -1,5 +1,4 @@
-//! A model of client-go's `leaderelection`, as of 0.36, with `ReleaseOnCancel`: the same steps in the
-//! same order, what looks wrong included.
+//! A step-by-step model of client-go 0.36's `leaderelection` with `ReleaseOnCancel`, including its apparent bugs.
 
 use std::time::Duration;
 
@@ -7,7 +6,7 @@ use kube_vip_kubernetes::lease::{Answer, Now, Record, Request, Sight, Timing};
 
 use crate::rng::Rng;
 
-/// An elector, and the process around it that starts another one when it has ended.
+/// A client-go elector in a process that restarts when the election ends.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientGo {
     name: String,
@@ -16,14 +15,14 @@ pub(crate) struct ClientGo {
     phase: Phase,
     /// When the pause ends.
     next: Duration,
-    /// In `renew`: when the present attempt to renew has failed.
+    /// The renew deadline, while leading.
     deadline: Option<Duration>,
     started: Now,
     observed: Record,
     observed_at: Duration,
-    /// The last record as JSON has it.
+    /// The last record, at the one-second resolution of its JSON form.
     raw: Option<Record>,
-    /// The write under way.
+    /// The write in flight.
     written: Record,
     version: Option<String>,
 }
@@ -31,7 +30,7 @@ pub(crate) struct ClientGo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Pause,
-    /// The leader's update without a look.
+    /// The leader's optimistic update, without a prior read.
     Fast,
     Get,
     Write,
@@ -89,7 +88,7 @@ impl ClientGo {
         Some(Request::Look)
     }
 
-    /// The context is cancelled: what it leads it gives back, and another elector begins.
+    /// Cancels the context: a leader releases the Lease and restarts.
     pub(crate) fn cancel(&mut self, now: Now) -> Option<Request> {
         if !self.leads() {
             return None;
@@ -136,7 +135,7 @@ impl ClientGo {
             }
             (Phase::Get | Phase::Write, _) => self.done(now, false),
             (Phase::ReleaseGet, Answer::Is(Sight { lease: Some((version, record)) }))
-                // It asks what it has observed itself, not what it has just been told.
+                // client-go checks its cached record, not the one that it has just read.
                 if self.is_leader() =>
             {
                 self.version = Some(version.clone());
@@ -161,7 +160,7 @@ impl ClientGo {
         let retry = self.timing.retry;
         self.next = now.boot + retry;
         if succeeded {
-            // The first renewal follows at once, the others after a pause; each may take as long.
+            // The first renewal is immediate, later ones wait for the retry period. Each gets the full deadline.
             let pause = if self.leads() { retry } else { Duration::ZERO };
             self.next = now.boot + pause;
             self.deadline = Some(self.next + self.timing.renew);

@@ -1,4 +1,4 @@
-//! A host's clocks: one that drifts, one that is stepped.
+//! A simulated host's drifting boot clock and steppable wall clock.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::rng::Rng;
 pub(crate) const MS: u64 = 1_000_000;
 pub(crate) const SECOND: u64 = 1000 * MS;
 
-/// Moments of the simulation are nanoseconds of true time.
+/// Converts simulation time, in nanoseconds, to a host's clock readings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// What the host had counted when the simulation began.
+    /// The host's uptime at the start of the simulation.
     offset: u64,
-    /// How many nanoseconds it counts in a thousand of true time.
+    /// Host nanoseconds per 1,000 true nanoseconds.
     rate: u64,
-    /// Microseconds between the simulation's beginning and 1970, as this host believes.
+    /// The host's wall clock at the start of the simulation, in Unix microseconds.
     pub(crate) wall: i64,
 }
 
@@ -39,7 +39,7 @@ impl Clock {
         Now { boot: Duration::from_nanos(self.boot(time)), wall }
     }
 
-    /// When this clock shows that, or just after.
+    /// The simulation time at which the boot clock has just reached `boot`.
     pub(crate) fn time(&self, boot: Duration) -> u64 {
         let counted =
             u64::try_from(boot.as_nanos()).unwrap_or(u64::MAX).saturating_sub(self.offset);

@@ -1,8 +1,6 @@
-//! The candidate of `kube_vip_kubernetes::lease` under random faults, in virtual time, against others
-//! of its kind and a model of client-go.
+//! Simulates Lease candidates competing with each other and with a model of client-go, under random faults.
 //!
-//! `KUBE_VIP_SIM_SCHEDULES` says how many schedules (10,000), `KUBE_VIP_SIM_SEED` runs the schedule
-//! of one seed and prints what happens.
+//! `KUBE_VIP_SIM_SCHEDULES` sets the number of schedules (10,000); `KUBE_VIP_SIM_SEED` traces one of them.
 
 mod client_go;
 mod clock;
@@ -17,8 +15,8 @@ use clock::{MS, SECOND};
 use rng::Rng;
 use world::{Fault, Mutation, World};
 
-/// After the last fault somebody owns again within this: a lease, what a client-go that has just
-/// failed needs to see it, and a pause of client-go's.
+/// The recovery time after the last fault: a lease duration, plus the time that a restarted client-go needs to
+/// observe its expiry, plus a retry period.
 const BOUND: u64 = 40 * SECOND;
 
 fn number(variable: &str) -> Option<u64> {
@@ -53,14 +51,14 @@ fn schedule(seed: u64, mutation: Option<Mutation>, trace: bool) -> (World, Resul
         world.fault(at, fault(&mut rng, ours + client_go));
         at += rng.between(10 * MS, 20 * SECOND);
     }
-    let result = judge(&mut world, end);
+    let result = check_recovery(&mut world, end);
     (world, result)
 }
 
-fn judge(world: &mut World, end: u64) -> Result<(), String> {
+fn check_recovery(world: &mut World, end: u64) -> Result<(), String> {
     world.run(end)?;
     world.heal();
-    // The longest time a host is down or gives way.
+    // 40 s is the longest fault.
     let settled = end + 40 * SECOND + BOUND;
     world.run(settled)?;
     for step in 1..=200 {
@@ -96,11 +94,11 @@ fn one_owner_at_every_instant_and_one_again_after_the_faults() {
         changes += world.changes;
         wronged += world.wronged;
     }
-    println!("{changes} changes of hands; client-go gave back another's lease {wronged} times");
+    println!("{changes} holder changes; client-go released another host's Lease {wronged} times");
     assert!(u64::from(changes) > schedules);
 }
 
-/// Those who know the record that was deleted wait for whoever may go by it still.
+/// Candidates that saw the deleted record wait for it to expire.
 #[test]
 fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
     for seed in 1..=1000 {
@@ -113,12 +111,12 @@ fn a_lease_that_is_deleted_while_its_owner_is_cut_off_has_no_second_one() {
             world.fault(at, Fault::Cut { host, length });
             world.fault(at + rng.between(0, 20 * SECOND), Fault::Delete);
         }
-        let result = judge(&mut world, 620 * SECOND);
+        let result = check_recovery(&mut world, 620 * SECOND);
         result.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }
 
-/// client-go gives back what it has lost while it stood still.
+/// After a long pause, client-go releases a Lease that it has already lost.
 #[test]
 fn nobody_goes_by_a_release_of_what_another_holds() {
     let mut wronged = 0;
@@ -130,12 +128,12 @@ fn nobody_goes_by_a_release_of_what_another_holds() {
             let at = round * 80 * SECOND;
             let length = rng.between(15 * SECOND, 22 * SECOND);
             world.fault(at, Fault::Freeze { host: 3, length });
-            // So that client-go gets it again.
+            // Let client-go acquire the Lease again.
             for host in 0..3 {
                 world.fault(at + 50 * SECOND, Fault::Release { host, length: 10 * SECOND });
             }
         }
-        let result = judge(&mut world, 820 * SECOND);
+        let result = check_recovery(&mut world, 820 * SECOND);
         result.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         wronged += world.wronged;
     }

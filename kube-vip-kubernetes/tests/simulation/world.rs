@@ -18,24 +18,24 @@ pub(crate) const TIMING: Timing = Timing {
 };
 
 /// A slow message takes up to this long.
-const LATEST: u64 = 8 * SECOND;
+const MAX_DELAY: u64 = 8 * SECOND;
 
-/// Something broken on purpose.
+/// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
-    /// The kernel answers until it is told otherwise.
+    /// The kernel answers past the deadline.
     DeadlineIgnored,
     /// A term counts from the answer to a renewal.
     CountsFromTheAnswer,
-    /// All renewals within a minute say the same second.
+    /// All renewals within a minute carry the same second.
     TimeStandsStill,
-    /// The kernel is not told of an end before its time.
+    /// Withdrawals do not reach the kernel.
     WithdrawalForgotten,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// No frame to or from a host.
+    /// A network partition isolates a host.
     Cut {
         host: usize,
         length: u64,
@@ -54,22 +54,22 @@ pub(crate) enum Fault {
         host: usize,
         length: u64,
     },
-    /// The API server answers nobody.
+    /// An API server outage.
     Away {
         length: u64,
     },
-    /// Somebody steps a host's wall clock.
+    /// A host's wall clock jumps.
     StepWall {
         host: usize,
         by: i64,
     },
-    /// Somebody labels the Lease.
+    /// A user labels the Lease.
     Label,
-    /// Somebody deletes it.
+    /// A user deletes the Lease.
     Delete,
 }
 
-enum Happening {
+enum SimEvent {
     Fault(Fault),
     Arrives { host: usize, process: u64, number: u64, request: Request },
     Answered { host: usize, process: u64, number: u64, answer: Answer },
@@ -91,15 +91,15 @@ struct Host {
     client_go: bool,
     clock: Clock,
     process: Process,
-    /// Which process this is: nothing reaches the one before it any more.
+    /// Counts the host's processes, so that none receives its predecessor's messages.
     life: u64,
-    /// The kernel answers until then, by the host's clock.
+    /// The kernel's deadline, by the host's clock.
     fence: Duration,
     request: u64,
     wakes: u64,
     frozen: u64,
     cut: u64,
-    /// The watch keeps the order of what it tells.
+    /// When the latest watch event arrives, to keep events in order.
     heard: u64,
 }
 
@@ -109,21 +109,21 @@ pub(crate) struct World {
     pub(crate) trace: Option<Vec<String>>,
     /// How often the Lease has changed hands.
     pub(crate) changes: u32,
-    /// How often client-go gave back what another held.
+    /// How often client-go released another host's Lease.
     pub(crate) wronged: u32,
-    queue: BTreeMap<(u64, u64), Happening>,
+    queue: BTreeMap<(u64, u64), SimEvent>,
     number: u64,
     hosts: Vec<Host>,
     lease: Option<(u64, Record)>,
     version: u64,
     /// When the record was written.
     written: u64,
-    /// Until when somebody may not know yet that client-go gave back what he held.
+    /// Overlap is tolerated until this time, because the holder may not have seen a wrongful release by client-go.
     excused: u64,
     away: u64,
-    /// Processes stand still and messages are lost now and then.
+    /// Enables random process pauses and message loss.
     pub(crate) rough: bool,
-    /// What was sent before the end of all that may still be on its way until then.
+    /// Messages sent before the faults ended may arrive until this time.
     late: u64,
     mutation: Option<Mutation>,
 }
@@ -170,26 +170,26 @@ impl World {
         };
         for host in 0..world.hosts.len() {
             let at = world.time + world.rng.between(0, 3 * SECOND);
-            world.schedule(at, Happening::Starts { host });
+            world.schedule(at, SimEvent::Starts { host });
         }
         world
     }
 
     pub(crate) fn fault(&mut self, at: u64, fault: Fault) {
-        self.schedule(at, Happening::Fault(fault));
+        self.schedule(at, SimEvent::Fault(fault));
     }
 
-    /// Nothing is cut, frozen or away any more.
+    /// Ends all partitions, pauses and outages.
     pub(crate) fn heal(&mut self) {
         (self.away, self.rough) = (0, false);
         let heard = self.hosts.iter().map(|host| host.heard).max().unwrap_or(0);
-        self.late = heard.max(self.time + LATEST);
+        self.late = heard.max(self.time + MAX_DELAY);
         for host in &mut self.hosts {
             (host.cut, host.frozen) = (0, 0);
         }
     }
 
-    /// Who owns, by the kernel or in client-go's belief.
+    /// The hosts whose kernel answers, or whose client-go believes that it leads.
     pub(crate) fn owners(&self) -> Vec<&str> {
         let owns = |host: &&Host| match &host.process {
             Process::ClientGo(it) => it.leads(),
@@ -212,7 +212,7 @@ impl World {
         Ok(())
     }
 
-    fn schedule(&mut self, at: u64, happening: Happening) {
+    fn schedule(&mut self, at: u64, happening: SimEvent) {
         self.number += 1;
         self.queue.insert((at, self.number), happening);
     }
@@ -227,24 +227,24 @@ impl World {
         host.clock.now(self.time).boot < host.fence
     }
 
-    fn happens(&mut self, happening: Happening) -> Result<(), String> {
+    fn happens(&mut self, happening: SimEvent) -> Result<(), String> {
         let (host, process) = match &happening {
-            Happening::Fault(fault) => {
+            SimEvent::Fault(fault) => {
                 let fault = *fault;
                 self.note(|| format!("{fault:?}"));
-                self.strike(fault);
+                self.inject(fault);
                 return Ok(());
             }
-            Happening::Starts { host } => {
+            SimEvent::Starts { host } => {
                 self.start(*host);
                 return Ok(());
             }
-            Happening::Arrives { .. } => return self.arrives(happening),
-            Happening::Answered { host, process, .. }
-            | Happening::Heard { host, process, .. }
-            | Happening::Wakes { host, process, .. }
-            | Happening::Fit { host, process }
-            | Happening::Acts { host, process, .. } => (*host, *process),
+            SimEvent::Arrives { .. } => return self.arrives(happening),
+            SimEvent::Answered { host, process, .. }
+            | SimEvent::Heard { host, process, .. }
+            | SimEvent::Wakes { host, process, .. }
+            | SimEvent::Fit { host, process }
+            | SimEvent::Acts { host, process, .. } => (*host, *process),
         };
         if self.hosts[host].life != process {
             return Ok(());
@@ -254,17 +254,17 @@ impl World {
             return Ok(());
         }
         let event = match happening {
-            Happening::Answered { number, answer, .. } => {
+            SimEvent::Answered { number, answer, .. } => {
                 if self.hosts[host].request != number {
                     return Ok(());
                 }
                 self.hosts[host].request = 0;
                 Event::Answered(answer)
             }
-            Happening::Heard { sight, .. } => Event::Heard(sight),
-            Happening::Wakes { number, .. } if self.hosts[host].wakes != number => return Ok(()),
-            Happening::Acts { actions, asked, .. } => return self.act(host, actions, asked),
-            Happening::Fit { .. } => Event::Fit(true),
+            SimEvent::Heard { sight, .. } => Event::Heard(sight),
+            SimEvent::Wakes { number, .. } if self.hosts[host].wakes != number => return Ok(()),
+            SimEvent::Acts { actions, asked, .. } => return self.act(host, actions, asked),
+            SimEvent::Fit { .. } => Event::Fit(true),
             _ => Event::Wake,
         };
         self.step(host, event)
@@ -276,7 +276,7 @@ impl World {
         let host = &mut self.hosts[index];
         host.life += 1;
         host.request = 0;
-        // An agent that starts ends what the one before it has left.
+        // A starting agent clears its predecessor's deadline.
         host.fence = Duration::ZERO;
         host.process = if host.client_go {
             Process::ClientGo(ClientGo::new(host.name.clone(), TIMING, now, rng))
@@ -285,7 +285,7 @@ impl World {
         };
         let (at, process) = (self.time, host.life);
         let number = host.wakes;
-        self.schedule(at, Happening::Wakes { host: index, process, number });
+        self.schedule(at, SimEvent::Wakes { host: index, process, number });
     }
 
     fn step(&mut self, index: usize, event: Event) -> Result<(), String> {
@@ -308,17 +308,17 @@ impl World {
         host.wakes += 1;
         let (process, number) = (host.life, host.wakes);
         let at = host.clock.time(wake).max(time + 1000);
-        self.schedule(at, Happening::Wakes { host: index, process, number });
+        self.schedule(at, SimEvent::Wakes { host: index, process, number });
         if !actions.is_empty() && self.rough && self.rng.permille(5) {
-            // The process stands still between what it decided and what it does.
+            // Pause the process between a decision and its execution.
             let length = self.rng.between(MS, 30 * SECOND);
             self.hosts[index].frozen = time + length;
             self.note(|| {
-                format!("n{index} stands still for {} ms before {actions:?}", length / MS)
+                format!("n{index} pauses for {} ms before {actions:?}", length / MS)
             });
             self.schedule(
                 time + length,
-                Happening::Acts { host: index, process, actions, asked: time },
+                SimEvent::Acts { host: index, process, actions, asked: time },
             );
             return Ok(());
         }
@@ -369,24 +369,24 @@ impl World {
         host.request = number;
         let (process, clock) = (host.life, host.clock);
         let end = clock.time(clock.now(asked).boot + TIMING.request()).max(self.time + 1000);
-        let lost = Happening::Answered { host: index, process, number, answer: Answer::Lost };
+        let lost = SimEvent::Answered { host: index, process, number, answer: Answer::Lost };
         self.schedule(end, lost);
-        if let Some(delay) = self.way(index) {
-            let arrives = Happening::Arrives { host: index, process, number, request };
+        if let Some(delay) = self.latency(index) {
+            let arrives = SimEvent::Arrives { host: index, process, number, request };
             self.schedule(self.time + delay, arrives);
         }
     }
 
-    /// How long a message takes now; nothing if it is lost.
-    fn way(&mut self, index: usize) -> Option<u64> {
+    /// A random message delay; `None` if the message is lost.
+    fn latency(&mut self, index: usize) -> Option<u64> {
         let cut = self.hosts[index].cut > self.time || self.rough && self.rng.permille(5);
         let slow = self.rough && self.rng.permille(10);
-        let delay = self.rng.between(MS / 10, if slow { LATEST } else { 20 * MS });
+        let delay = self.rng.between(MS / 10, if slow { MAX_DELAY } else { 20 * MS });
         (!cut).then_some(delay)
     }
 
-    fn arrives(&mut self, happening: Happening) -> Result<(), String> {
-        let Happening::Arrives { host, process, number, request } = happening else {
+    fn arrives(&mut self, happening: SimEvent) -> Result<(), String> {
+        let SimEvent::Arrives { host, process, number, request } = happening else {
             return Ok(());
         };
         if self.away > self.time || self.hosts[host].cut > self.time {
@@ -407,8 +407,8 @@ impl World {
                 }
             }
         };
-        if let Some(delay) = self.way(host) {
-            let answered = Happening::Answered { host, process, number, answer };
+        if let Some(delay) = self.latency(host) {
+            let answered = SimEvent::Answered { host, process, number, answer };
             self.schedule(self.time + delay, answered);
         }
         Ok(())
@@ -419,10 +419,10 @@ impl World {
         Sight { lease: lease.map(|(version, record)| (version.to_string(), record.clone())) }
     }
 
-    /// What the server has taken, judged in true time.
+    /// Applies an accepted write, and checks the safety invariants in true time.
     fn written_by(&mut self, writer: usize, record: Record) -> Result<(), String> {
         if self.lease.as_ref().is_some_and(|(_, before)| *before == record) {
-            // The API server writes nothing then. client-go tries again with the same time.
+            // The API server ignores a no-op write, such as a client-go retry with the same timestamp.
             return Ok(());
         }
         let before = self.lease.take().map(|(_, record)| record).unwrap_or_default();
@@ -432,10 +432,9 @@ impl World {
             self.note(|| format!("n{writer} writes {new:?} over {old:?}"));
         }
         if new.is_empty() && old != name {
-            // Only client-go does that. Whoever is wronged hears of it within a retry period, if he
-            // hears anything.
+            // Only client-go releases another host's Lease. A connected holder notices within a retry period.
             if !self.hosts[writer].client_go {
-                return Err(format!("{name} has given back what {old:?} held"));
+                return Err(format!("{name} released the Lease held by {old:?}"));
             }
             self.wronged += 1;
             if self.rough || self.time < self.late {
@@ -445,10 +444,10 @@ impl World {
         let answering = |(index, host): &(usize, &Host)| *index != writer && self.answers(host);
         let other = self.hosts.iter().enumerate().find(answering);
         if let Some((other, _)) = other.filter(|_| !new.is_empty() && self.time > self.excused) {
-            return Err(format!("two owners: n{writer} has taken what n{other} answers for"));
+            return Err(format!("two owners: n{writer} acquired the Lease while n{other} answers"));
         }
         if new.is_empty() && self.answers(&self.hosts[writer]) {
-            return Err(format!("two owners: n{writer} answers for what it has given back"));
+            return Err(format!("two owners: n{writer} answers after releasing the Lease"));
         }
         let taken = !old.is_empty() && !new.is_empty() && old != new;
         let waited = self.time - self.written;
@@ -469,22 +468,22 @@ impl World {
         self.version += 1;
         self.written = self.time;
         self.lease = record.map(|record| (self.version, record));
-        self.tell();
+        self.notify_watches();
     }
 
-    /// What the watches tell; one that was cut begins anew with what there is.
-    fn tell(&mut self) {
+    /// Sends a watch event to every host. A partitioned host gets it when the partition ends.
+    fn notify_watches(&mut self) {
         for host in 0..self.hosts.len() {
-            let delay = self.way(host).unwrap_or(SECOND);
+            let delay = self.latency(host).unwrap_or(SECOND);
             let it = &mut self.hosts[host];
             let at = (self.time + delay).max(it.heard + 1).max(it.cut);
             it.heard = at;
             let (process, sight) = (it.life, self.sight());
-            self.schedule(at, Happening::Heard { host, process, sight });
+            self.schedule(at, SimEvent::Heard { host, process, sight });
         }
     }
 
-    fn strike(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         let time = self.time;
         match fault {
             Fault::Cut { host, length } => self.hosts[host].cut = time + length,
@@ -495,13 +494,13 @@ impl World {
             Fault::Kill { host, down } => {
                 self.hosts[host].life += 1;
                 self.hosts[host].process = Process::None;
-                self.schedule(time + down, Happening::Starts { host });
+                self.schedule(time + down, SimEvent::Starts { host });
             }
             Fault::Release { host, length } => {
                 let process = self.hosts[host].life;
-                // A frozen process does not hear of it.
+                // A frozen process misses the request.
                 if self.hosts[host].frozen <= time && self.step(host, Event::Fit(false)).is_ok() {
-                    self.schedule(time + length, Happening::Fit { host, process });
+                    self.schedule(time + length, SimEvent::Fit { host, process });
                 }
             }
             Fault::Away { length } => self.away = time + length,

@@ -1,7 +1,7 @@
-//! What is given to whom. Pure: the same Services and pools come to the same.
+//! Assigns pool addresses to Services, as a pure and deterministic function.
 //!
-//! What a Service says already stays as it is, whoever wrote it; of what was written here and what somebody has
-//! written later the latter counts. The others get an address in the order in which they were made.
+//! A Service keeps any address that it already specifies, and a user's later edit overrides an allocated one. The
+//! remaining Services get addresses in creation order.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,19 +11,19 @@ use std::net::IpAddr;
 use super::config_map::Pools;
 use super::pool::{Family, Pool};
 use super::problem::Problem;
-use super::service::{Says, Service};
+use super::service::{AddressFields, Service};
 use crate::services::Name;
 
-/// What comes out.
+/// The result of one allocation pass.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Allocation {
-    /// What Services should say that say something else.
-    pub(super) wanted: BTreeMap<Name, Says>,
-    /// Why others get no address.
+    /// The desired fields of the Services that need an update.
+    pub(super) wanted: BTreeMap<Name, AddressFields>,
+    /// Allocation failures, by Service.
     pub(super) problems: BTreeMap<Name, Problem>,
 }
 
-/// Gives addresses to those of our Services that have none. `reserved` are nobody's.
+/// Allocates addresses to managed Services that have none. `reserved` addresses are never allocated.
 pub(super) fn allocate<'a>(
     services: impl Iterator<Item = (&'a Name, &'a Service)>,
     pools: &'a Pools,
@@ -36,54 +36,54 @@ pub(super) fn allocate<'a>(
     let (mut waiting, mut given) = (Vec::new(), Vec::new());
     for (name, service) in services {
         let ours = is_ours(service);
-        let moved = service.says.moved().filter(|_| ours && service.stays);
-        let says = moved.as_ref().unwrap_or(&service.says);
+        let moved = service.assignment.moved().filter(|_| ours && service.stays);
+        let assignment = moved.as_ref().unwrap_or(&service.assignment);
         let is_waiting =
-            ours && service.stays && says.addresses.is_none() && says.address.is_none();
+            ours && service.stays && assignment.addresses.is_none() && assignment.address.is_none();
         if is_waiting {
             waiting.push((name, service));
             continue;
         }
         let shares = ours && pools.shares(&name.namespace);
-        let own: Vec<IpAddr> = says.own().collect();
+        let own: Vec<IpAddr> = assignment.own().collect();
         // Leased addresses, and those of other load balancers, are only in the status.
         let in_status = own.is_empty() || own.iter().any(IpAddr::is_unspecified);
-        let held = own.iter().chain(service.told.iter().filter(|_| in_status));
+        let held = own.iter().chain(service.ingress_ips.iter().filter(|_| in_status));
         held.for_each(|address| addresses.take(*address, &service.ports, shares));
         let wanted = if !service.stays {
-            says.released()
+            assignment.released()
         } else if ours {
-            let filled = says.address.clone().filter(|_| says.addresses.is_none());
-            let addresses = says.addresses.clone().or_else(|| filled.clone());
-            let from_pool = filled.or_else(|| says.from_pool.clone());
-            let wanted = Says { addresses, from_pool, ..says.labelled() };
+            let filled = assignment.address.clone().filter(|_| assignment.addresses.is_none());
+            let addresses = assignment.addresses.clone().or_else(|| filled.clone());
+            let from_pool = filled.or_else(|| assignment.from_pool.clone());
+            let wanted = AddressFields { addresses, from_pool, ..assignment.labelled() };
             if wanted.written().is_some() {
                 given.push((name, service, wanted.clone()));
             }
-            Some(wanted).filter(|wanted| *wanted != service.says)
+            Some(wanted).filter(|wanted| *wanted != service.assignment)
         } else {
             None
         };
         allocation.wanted.extend(wanted.map(|wanted| (name.clone(), wanted)));
     }
-    for (name, service, says) in given {
-        match addresses.complete(&name.namespace, service, &says) {
-            Ok(Some(says)) => drop(allocation.wanted.insert(name.clone(), says)),
+    for (name, service, assignment) in given {
+        match addresses.complete(&name.namespace, service, &assignment) {
+            Ok(Some(assignment)) => drop(allocation.wanted.insert(name.clone(), assignment)),
             Ok(None) => {}
             Err(problem) => drop(allocation.problems.insert(name.clone(), problem)),
         }
     }
-    // Clients know where those are that have an address in their status: they keep it if a pool has it.
-    waiting.sort_by_key(|(name, service)| (service.told.is_empty(), &service.created, *name));
+    // Services with an address in their status go first, so that they keep it if it is in their pool.
+    waiting.sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
     for (name, service) in waiting {
         match addresses.give(&name.namespace, service) {
             Ok(given) => {
-                let says = service.says.given(&given, pools.interface(&name.namespace));
-                allocation.wanted.insert(name.clone(), says);
+                let assignment = service.assignment.given(&given, pools.interface(&name.namespace));
+                allocation.wanted.insert(name.clone(), assignment);
             }
             Err(problem) => {
-                // Until then it is served where its status says.
-                service.told.iter().for_each(|it| addresses.take(*it, &service.ports, false));
+                // The Service keeps using the addresses in its status.
+                service.ingress_ips.iter().for_each(|it| addresses.take(*it, &service.ports, false));
                 allocation.problems.insert(name.clone(), problem);
             }
         }
@@ -94,13 +94,13 @@ pub(super) fn allocate<'a>(
 /// How much of an address is taken.
 #[derive(Debug)]
 enum Taken {
-    /// All of it.
+    /// The address is used exclusively.
     Whole,
-    /// These ports; Services that share addresses may have others.
+    /// Only these ports are used; Services that allow sharing may use the rest.
     Ports(BTreeSet<u16>),
 }
 
-/// The free ones of a pool that nobody has looked at yet.
+/// The addresses of a pool that this pass has not examined yet.
 type Free<'a> = Peekable<Box<dyn Iterator<Item = IpAddr> + 'a>>;
 
 struct Addresses<'a> {
@@ -123,35 +123,35 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    /// What a Service is to say that has been given addresses, where it is of another IP version too by now.
+    /// Adds an address for each IP family that a Service has gained, or reports an address that has left its pool.
     fn complete(
         &mut self,
         namespace: &str,
         service: &Service,
-        says: &Says,
-    ) -> Result<Option<Says>, Problem> {
-        let own: Vec<IpAddr> = says.own().collect();
+        assignment: &AddressFields,
+    ) -> Result<Option<AddressFields>, Problem> {
+        let own: Vec<IpAddr> = assignment.own().collect();
         let has = |family: &Family| own.iter().any(|address| Family::of(*address) == *family);
         let lacks: Vec<Family> = service.families.iter().copied().filter(|it| !has(it)).collect();
         if !lacks.is_empty() && !own.is_empty() {
             let service = Service { families: lacks, ..service.clone() };
             return match self.give(namespace, &service) {
-                Ok(more) => Ok(Some(says.given(&[own, more].concat(), None))),
+                Ok(more) => Ok(Some(assignment.given(&[own, more].concat(), None))),
                 Err(problem) if service.needs_all => Err(problem),
-                // One version is what there is.
+                // The Service does not require dual-stack.
                 Err(_) => Ok(None),
             };
         }
-        // Who has written one without a pool has had his reasons.
+        // Without a pool, assume that the address was set on purpose.
         let Ok((key, pool)) = self.pools.of(namespace) else { return Ok(None) };
         let is_outside = |address: &&IpAddr| !pool.contains(**address);
-        match own.iter().find(is_outside).filter(|_| says.from_pool.is_some()) {
+        match own.iter().find(is_outside).filter(|_| assignment.from_pool.is_some()) {
             Some(address) => Err(Problem::Outside { key: key.to_owned(), address: *address }),
             None => Ok(None),
         }
     }
 
-    /// One address of each IP version that the Service is of, or of those that there are if that will do.
+    /// Allocates one address per IP family of the Service. A subset suffices unless it requires dual-stack.
     fn give(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
         let (key, pool) = self.pools.of(namespace)?;
         let shares = self.pools.shares(namespace);
@@ -194,7 +194,7 @@ impl<'a> Addresses<'a> {
                     Some(Taken::Whole) => false,
                 }
         };
-        let kept = service.told.iter().copied().find(fits);
+        let kept = service.ingress_ips.iter().copied().find(fits);
         let mut common = taken.keys().copied().filter(|address| shares && fits(address));
         let common = || if descends { common.next_back() } else { common.next() };
         kept.or_else(common).or_else(|| {

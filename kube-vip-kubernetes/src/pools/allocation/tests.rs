@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 
 use super::super::config_map::tests::pools;
 use super::*;
-use crate::cache::Kept as _;
+use crate::cache::Cached as _;
 
 fn name(name: &str) -> Name {
     let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
     Name { namespace: namespace.into(), name: name.into() }
 }
 
-/// A Service with port 80, of IPv4 alone, that is changed by `more`.
+/// An IPv4 Service with port 80, patched with `more`.
 fn service(more: Value) -> Service {
     let mut object = json!({
         "metadata": {},
@@ -22,7 +22,7 @@ fn service(more: Value) -> Service {
     Service::read(&serde_json::from_value(object).unwrap()).unwrap()
 }
 
-/// As a merge patch does (RFC 7386).
+/// Applies a JSON merge patch (RFC 7386).
 fn merge(into: &mut Value, patch: Value) {
     match patch {
         Value::Object(patch) => {
@@ -48,11 +48,11 @@ fn run(texts: &[(&str, &str)], services: &[(&str, Service)]) -> Allocation {
     allocate(services.iter(), &pools(texts), ours, ["10.0.0.1".parse().unwrap()].into_iter())
 }
 
-/// The addresses of those that are written to, `-` for those that have a problem.
+/// Each Service's new addresses; `-` if allocation failed, `=` if it is unchanged.
 fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
     let Allocation { wanted, problems } = run(texts, services);
     let shown = services.iter().map(|(it, _)| match wanted.get(&name(it)) {
-        Some(says) => says.addresses.clone().unwrap_or_default(),
+        Some(assignment) => assignment.addresses.clone().unwrap_or_default(),
         None if problems.contains_key(&name(it)) => "-".to_owned(),
         None => "=".to_owned(),
     });
@@ -62,7 +62,7 @@ fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
 #[test]
 fn each_gets_the_next_free_address() {
     let all = [("a", service(json!({}))), ("b", annotated("10.0.0.2")), ("c", service(json!({})))];
-    // A node has the first one.
+    // 10.0.0.1 is reserved for a node.
     assert_eq!(given(&[("cidr-global", "10.0.0.0/24")], &all), "10.0.0.3 10.0.0.2 10.0.0.4");
     let from_the_end = [("cidr-global", "10.0.0.0/24"), ("search-order", "desc")];
     assert_eq!(given(&from_the_end, &all), "10.0.0.254 10.0.0.2 10.0.0.253");
@@ -77,7 +77,7 @@ fn who_has_an_address_keeps_it() {
     let own = json!({ "metadata": { "labels": { "ipam-address": "x" } }, "spec": { "loadBalancerIP": "10.9.9.9" } });
     let told = |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
     let mut done = annotated("10.0.0.8");
-    done.says = done.says.labelled();
+    done.assignment = done.assignment.labelled();
     let all = [
         ("annotation", annotated("shop.example")),
         ("done", done),
@@ -90,9 +90,9 @@ fn who_has_an_address_keeps_it() {
     assert_eq!(given(&pool, &all), expected);
     let wanted = run(&pool, &all).wanted;
     for (it, interface) in [("annotation", None), ("own", None), ("new", Some("eth1"))] {
-        let says = &wanted[&name(it)];
+        let assignment = &wanted[&name(it)];
         assert_eq!(
-            (says.label.as_deref(), says.interface.as_deref()),
+            (assignment.label.as_deref(), assignment.interface.as_deref()),
             (Some("kube-vip"), interface)
         );
     }
@@ -170,13 +170,13 @@ fn a_service_that_the_go_program_knew_can_be_deleted() {
     ];
     let Allocation { wanted, problems } = run(&[], &all);
     assert_eq!(problems, BTreeMap::new());
-    let left: Vec<_> = wanted.iter().map(|(name, says)| (&*name.name, &says.finalizers)).collect();
+    let left: Vec<_> = wanted.iter().map(|(name, assignment)| (&*name.name, &assignment.finalizers)).collect();
     let other = vec!["other".to_owned()];
     assert_eq!(left, [("changed", &other), ("deleted", &other)]);
 }
 
 #[derive(Clone, Debug)]
-struct Wish {
+struct ServiceSpec {
     namespace: &'static str,
     ports: BTreeSet<u16>,
     addresses: Option<String>,
@@ -184,13 +184,13 @@ struct Wish {
     needs_all: bool,
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn wish() -> impl Strategy<Value = ServiceSpec> {
     let addresses = ["", "", "", "10.0.0.2", "10.0.0.5,fd00::2", "10.9.0.1", "a.example"];
     let families = [&["IPv4"][..], &["IPv6"], &["IPv4", "IPv6"], &["IPv6", "IPv4"]];
     let ports = vec(select(vec![25, 53, 80, 443]), 1..3);
     let wish = (select(vec!["a", "b", "c"]), ports, select(addresses.to_vec()));
     (wish, select(families.to_vec()), any::<bool>()).prop_map(
-        |((namespace, ports, addresses), families, needs_all)| Wish {
+        |((namespace, ports, addresses), families, needs_all)| ServiceSpec {
             namespace,
             ports: ports.into_iter().collect(),
             addresses: Some(addresses.to_owned()).filter(|text| !text.is_empty()),
@@ -200,13 +200,13 @@ fn wish() -> impl Strategy<Value = Wish> {
     )
 }
 
-fn object(wish: &Wish) -> Service {
+fn object(wish: &ServiceSpec) -> Service {
     let ports: Vec<Value> = wish.ports.iter().map(|port| json!({ "port": port })).collect();
     let policy = if wish.needs_all { "RequireDualStack" } else { "PreferDualStack" };
     let mut service = service(json!({
         "spec": { "ports": ports, "ipFamilies": wish.families, "ipFamilyPolicy": policy },
     }));
-    service.says.addresses.clone_from(&wish.addresses);
+    service.assignment.addresses.clone_from(&wish.addresses);
     service
 }
 
@@ -231,31 +231,31 @@ proptest! {
             allocate(services.iter(), &pools, |_| true, std::iter::empty())
         };
         let new: BTreeSet<Name> = services.iter()
-            .filter(|(_, service)| service.says.addresses.is_none())
+            .filter(|(_, service)| service.assignment.addresses.is_none())
             .map(|(name, _)| name.clone())
             .collect();
         let Allocation { wanted, problems } = allocated(&services);
-        for (name, says) in wanted {
-            services.get_mut(&name).unwrap().says = says;
+        for (name, assignment) in wanted {
+            services.get_mut(&name).unwrap().assignment = assignment;
         }
         let again = allocated(&services);
-        prop_assert!(again.wanted.is_empty(), "it does not come to rest: {again:?}");
+        prop_assert!(again.wanted.is_empty(), "allocation does not converge: {again:?}");
         prop_assert!(again.problems.keys().eq(problems.keys()));
 
         for name in &new {
             let service = &services[name];
-            let own: Vec<IpAddr> = service.says.own().collect();
+            let own: Vec<IpAddr> = service.assignment.own().collect();
             prop_assert_eq!(own.is_empty(), problems.contains_key(name));
             let (_, pool) = pools.of(&name.namespace).unwrap();
             prop_assert!(own.iter().all(|address| pool.contains(*address)), "{name}: {own:?}");
             for (other, held) in services.iter().filter(|(other, _)| *other != name) {
-                let shared = held.says.own().any(|address| own.contains(&address));
+                let shared = held.assignment.own().any(|address| own.contains(&address));
                 let allowed = pools.shares(&name.namespace) && pools.shares(&other.namespace);
                 prop_assert!(!shared || allowed && service.ports.is_disjoint(&held.ports), "{name}, {other}");
             }
         }
-        // Nobody goes without while there is a free one.
-        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.says.own().collect::<Vec<_>>()).collect();
+        // Allocation fails only if the pool has no free address.
+        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.own().collect::<Vec<_>>()).collect();
         for (name, problem) in problems {
             let Problem::Exhausted { family, .. } = problem else { panic!("{name}: {problem}") };
             let (_, pool) = pools.of(&name.namespace).unwrap();
@@ -265,7 +265,7 @@ proptest! {
     }
 }
 
-/// A Service that has been given an address, as it says itself, and is changed by `more`.
+/// A Service with a previously allocated address, patched with `more`.
 fn given_before(from_pool: bool, more: Value) -> Service {
     let mut object = json!({
         "metadata": {
@@ -291,7 +291,7 @@ fn what_somebody_writes_later_counts_more_than_what_a_pool_has_given() {
         (true, json!({}), "="),
         (false, json!({}), "="),
         (true, wish("10.0.0.20"), "10.0.0.20"),
-        // Who knows who has written which.
+        // Without `from-pool`, it is unknown which field the user edited.
         (false, wish("10.0.0.20"), "="),
         (true, annotated("10.0.0.30"), "="),
         (true, both("PreferDualStack"), "10.0.0.9,fd00::1"),
