@@ -1,4 +1,4 @@
-//! What all announcers have in common.
+//! The trait that the ARP/NDP, BGP and routing-table announcers implement.
 
 use std::net::IpAddr;
 
@@ -7,28 +7,28 @@ use futures_util::future::BoxFuture;
 use super::bgp::SessionReport;
 use crate::plan::Announcements;
 
-/// One way in which the network learns of VIPs.
+/// A mechanism that advertises VIPs to the network.
 pub trait Announcer: Send + Sync {
-    /// Announces exactly its part of `desired` from now on. Does not wait for the network.
+    /// Replaces the current announcements with this announcer's part of `desired`. Does not block.
     fn apply(&mut self, desired: &Announcements);
 
-    /// What keeps announcements from reaching the network, for the status.
+    /// The error that currently blocks announcements, shown in the status.
     fn trouble(&self) -> Option<String>;
 
-    /// Whether routes get out at all; a host that nobody hears is not ready.
+    /// Whether announcements can reach the network. If not, the host is not ready.
     fn is_heard(&self) -> bool {
         true
     }
 
-    /// The sessions with routers, where the protocol has any.
+    /// The state of each router session; empty for protocols without sessions.
     fn sessions(&self) -> Vec<SessionReport> {
         Vec::new()
     }
 
-    /// Answers a foreign claim to an announced address, where the protocol has such claims.
+    /// Re-announces `address` after another host has claimed it (ARP/NDP only).
     fn defend(&self, _address: IpAddr) {}
 
-    /// The agent is about to end: routers are to move away while the data plane still serves.
+    /// Starts shutdown: steers routers away from this host while the data plane still forwards.
     fn leave(&mut self, _keeps_data_plane: bool) {}
 
     /// Withdraws everything; nothing is sent afterwards.

@@ -1,4 +1,4 @@
-//! Drivers that tell the network where a VIP is, one for each way in which it learns of an address.
+//! Drivers that advertise VIPs: ARP/NDP, BGP and kernel routing tables.
 
 mod announcer;
 pub mod bgp;

@@ -1,4 +1,4 @@
-//! Driver: runs the DHCP clients that this host is responsible for, and records their leases for the other nodes.
+//! Runs the DHCP clients that this host is responsible for, and records their leases for the other nodes.
 //!
 //! ```text
 //! plan ──> runner ──> session (one per client) <──> socket
@@ -32,9 +32,9 @@ use crate::config::{Config, DhcpBindings};
 use crate::host::boot_time;
 use crate::plan::NetworkPlan;
 
-/// The handle of the task. Dropping it releases no lease: the next owner continues them.
+/// Handle of the DHCP task. Dropping it does not release leases, so that the next owner can renew them.
 pub struct Dhcp {
-    orders: watch::Sender<Option<Orders>>,
+    inputs: watch::Sender<Option<Inputs>>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
     reports: watch::Receiver<BTreeMap<String, Report>>,
     interfaces: watch::Receiver<BTreeSet<u32>>,
@@ -42,7 +42,7 @@ pub struct Dhcp {
 }
 
 #[derive(Clone)]
-struct Orders {
+struct Inputs {
     config: Arc<Config>,
     plan: NetworkPlan,
     /// Asks the fence whether this host owns a VIP now.
@@ -61,13 +61,14 @@ pub struct Report {
 }
 
 impl Dhcp {
-    /// Opens no socket and no watch before the first client. Without a `store`, other nodes learn addresses from DNS.
+    /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
+    /// DNS.
     pub fn start(store: Option<Store>, events: Events) -> Self {
-        let (orders, bindings, reports) =
+        let (inputs, bindings, reports) =
             (watch::Sender::default(), watch::channel(None), watch::channel(BTreeMap::new()));
         let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());
         task.spawn(Runner::run(
-            orders.subscribe(),
+            inputs.subscribe(),
             store,
             events,
             bindings.0,
@@ -75,7 +76,7 @@ impl Dhcp {
             interfaces.0,
         ));
         Self {
-            orders,
+            inputs,
             bindings: bindings.1,
             reports: reports.1,
             interfaces: interfaces.1,
@@ -100,9 +101,9 @@ impl Dhcp {
         plan: &NetworkPlan,
         owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
     ) {
-        if !config.network.dhcp.is_empty() || self.orders.borrow().is_some() {
+        if !config.network.dhcp.is_empty() || self.inputs.borrow().is_some() {
             let (config, plan) = (Arc::clone(config), plan.clone());
-            self.orders.send_replace(Some(Orders { config, plan, owns: Arc::new(owns) }));
+            self.inputs.send_replace(Some(Inputs { config, plan, owns: Arc::new(owns) }));
         }
     }
 

@@ -59,12 +59,12 @@ impl Records {
         self.pending.send_modify(|it| drop(it.insert(key.to_owned(), record)));
     }
 
-    /// Why the other nodes do not know a record.
+    /// The write error, if the record for `key` has not been stored yet.
     pub(super) fn error(&self, key: &str) -> Option<String> {
         self.error.borrow().clone().filter(|_| self.pending.borrow().contains_key(key))
     }
 
-    /// Drops the records that no store keeps up to date.
+    /// Without a store, drops the outdated records of clients that no longer run on this host.
     pub(super) fn forget_unshared(&mut self, is_running: impl Fn(&str) -> bool) {
         if let (None, Some(all)) = (&self.watch, &mut self.all) {
             all.retain(|key, it| is_running(key) || it.age() < DNS_DELAY && it.ended().is_none());
@@ -114,7 +114,7 @@ async fn write(
         if let Some(error) = &error {
             pending.mark_changed();
             if before.as_ref() != Some(error) {
-                warn!("other nodes do not know this node's DHCP leases: {error}");
+                warn!(%error, "failed to share this node's DHCP leases with other nodes");
             }
         }
         sleep(if error.is_some() { RETRY } else { WRITE_INTERVAL }).await;

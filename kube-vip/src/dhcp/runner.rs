@@ -16,7 +16,7 @@ use super::records::Records;
 use super::session::{Session, describe};
 use super::socket::{self, Listener};
 use super::window::Window;
-use super::{Orders, Report, now};
+use super::{Inputs, Report, now};
 use crate::config::{DhcpBindings, DhcpClient};
 use crate::host::{PacketSocket, Wire as _, frames};
 
@@ -26,11 +26,11 @@ const MESSAGE_INTERVAL: Duration = Duration::from_micros(12_500);
 /// Each publication makes the source evaluate all Services.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Records expire, and the fence opens, without an event.
+/// Polling interval: record expiry and changes of VIP ownership raise no event.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 pub(super) struct Runner {
-    orders: Orders,
+    inputs: Inputs,
     sessions: BTreeMap<String, Session>,
     records: Records,
     events: Events,
@@ -45,21 +45,21 @@ pub(super) struct Runner {
 
 impl Runner {
     pub(super) async fn run(
-        mut orders: watch::Receiver<Option<Orders>>,
+        mut inputs: watch::Receiver<Option<Inputs>>,
         store: Option<Store>,
         events: Events,
         bindings: watch::Sender<Option<DhcpBindings>>,
         reports: watch::Sender<BTreeMap<String, Report>>,
         interfaces: watch::Sender<BTreeSet<u32>>,
     ) {
-        let Some(first) = orders.wait_for(Option::is_some).await.ok().and_then(|it| it.clone())
+        let Some(first) = inputs.wait_for(Option::is_some).await.ok().and_then(|it| it.clone())
         else {
             return;
         };
         let (sessions, failures, releases, sender, listener, next_message) = Default::default();
         let records = Records::open(store);
         let mut runner = Self {
-            orders: first,
+            inputs: first,
             sessions,
             records,
             events,
@@ -83,23 +83,23 @@ impl Runner {
                 reports.send_replace(runner.reports());
                 publish_at = now() + PUBLISH_INTERVAL;
             }
-            runner.wait(due, &mut orders, &mut buffer).await;
+            runner.wait(due, &mut inputs, &mut buffer).await;
         }
     }
 
-    /// Returns at `due`, or when there may be something to do.
+    /// Sleeps until `due`, or until the inputs, the records or a client's state change.
     async fn wait(
         &mut self,
         due: Duration,
-        orders: &mut watch::Receiver<Option<Orders>>,
+        inputs: &mut watch::Receiver<Option<Inputs>>,
         buffer: &mut [u8],
     ) {
         while now() < due {
             tokio::select! {
                 () = sleep(due.saturating_sub(now())) => return,
-                Ok(()) = orders.changed() => {
-                    if let Some(new) = &*orders.borrow_and_update() {
-                        self.orders = new.clone();
+                Ok(()) = inputs.changed() => {
+                    if let Some(new) = &*inputs.borrow_and_update() {
+                        self.inputs = new.clone();
                     }
                     return self.assign();
                 }
@@ -113,9 +113,9 @@ impl Runner {
         }
     }
 
-    /// Makes the sessions match the orders and the records.
+    /// Starts and stops sessions to match the plan and the records.
     fn assign(&mut self) {
-        let (clients, attachments) = (&self.orders.config.network.dhcp, &self.orders.plan.dhcp);
+        let (clients, attachments) = (&self.inputs.config.network.dhcp, &self.inputs.plan.dhcp);
         for (key, mut session) in self.sessions.extract_if(.., |key, _| !clients.contains_key(key))
         {
             self.records.set(&key, None);
@@ -140,7 +140,7 @@ impl Runner {
                             client,
                             *attachment,
                             self.records.get(key),
-                            &self.orders,
+                            &self.inputs,
                             now(),
                         )
                     };
@@ -160,7 +160,7 @@ impl Runner {
         }
     }
 
-    /// Does what is due, and returns when to do so again.
+    /// Sends due messages, updates the records, and returns the next wake-up time.
     fn step(&mut self, now: Duration) -> Duration {
         while self.next_message <= now && self.send_next(now) {}
         let mut due = if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message };
@@ -174,7 +174,7 @@ impl Runner {
                 self.records.set(key, Some(record));
             }
             if now < session.client.due()
-                || window.admits(session) && may_send(&self.orders, session)
+                || window.admits(session) && may_send(&self.inputs, session)
             {
                 due = due.min(session.client.due().max(self.next_message));
             }
@@ -196,7 +196,7 @@ impl Runner {
         } else {
             let window = Window::of(&self.sessions, now);
             let due = self.sessions.values_mut().filter(|it| {
-                it.client.due() <= now && window.admits(it) && may_send(&self.orders, it)
+                it.client.due() <= now && window.admits(it) && may_send(&self.inputs, it)
             });
             // Exchanges finish before others start, since servers need not reserve what they offer.
             let Some(session) = due.min_by_key(|it| (it.client.is_selecting(), it.client.due()))
@@ -217,24 +217,24 @@ impl Runner {
 
     fn send(&mut self, interface: u32, frame: &[u8]) {
         let log =
-            |error: &std::io::Error| warn!("failed to open a packet socket for DHCP: {error}");
+            |error: &std::io::Error| warn!(%error, "failed to open a packet socket for DHCP");
         self.listener = self.listener.take().or_else(|| Listener::open().inspect_err(log).ok());
         self.sender = self.sender.take().or_else(|| PacketSocket::open().inspect_err(log).ok());
         if let Some(Err(error)) = self.sender.as_mut().map(|it| it.send(interface, frame)) {
-            debug!(interface, "failed to send a DHCP frame: {error}");
+            debug!(interface, %error, "failed to send a DHCP frame");
         }
     }
 
     /// Returns whether a client may have changed state.
     fn receive(&mut self, frame: &[u8], interface: u32) -> bool {
         let Some(frame) = socket::parse(frame) else { return false };
-        let (config, now, mut is_changed, mut answer) = (&self.orders.config, now(), false, None);
+        let (config, now, mut is_changed, mut answer) = (&self.inputs.config, now(), false, None);
         for session in self.sessions.values_mut().filter(|it| it.attachment.interface == interface)
         {
             is_changed |= session.receive(&frame, config, now);
             if let Some(address) = frame
                 .query
-                .filter(|it| session.answers_for(*it, config) && may_send(&self.orders, session))
+                .filter(|it| session.answers_for(*it, config) && may_send(&self.inputs, session))
             {
                 answer = frames::announcement(session.attachment.mac, address).pop();
             }
@@ -277,14 +277,14 @@ impl Runner {
                 error: error.cloned(),
             },
         };
-        self.orders.config.network.dhcp.keys().map(|key| (key.clone(), report(key))).collect()
+        self.inputs.config.network.dhcp.keys().map(|key| (key.clone(), report(key))).collect()
     }
 }
 
 /// The process may have been paused since the last plan, and a frame from a MAC address attracts its traffic.
-fn may_send(orders: &Orders, session: &Session) -> bool {
-    let vip = session.settings.address.filter(|it| orders.config.vips.macvlan(it).is_some());
-    vip.is_none_or(|vip| (orders.owns)(&vip))
+fn may_send(inputs: &Inputs, session: &Session) -> bool {
+    let vip = session.settings.address.filter(|it| inputs.config.vips.macvlan(it).is_some());
+    vip.is_none_or(|vip| (inputs.owns)(&vip))
 }
 
 fn report(events: &Events, client: &DhcpClient, reason: &'static str, text: &str) {

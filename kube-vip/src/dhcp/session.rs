@@ -13,7 +13,7 @@ use kube_vip_dhcp::{
 use socket2::{Domain, Socket, Type};
 use tracing::{info, warn};
 
-use super::Orders;
+use super::Inputs;
 use super::record::Record;
 use super::socket::Frame;
 use crate::config::{Config, DhcpClient};
@@ -49,16 +49,16 @@ impl Session {
         settings: &Arc<DhcpClient>,
         attachment: Attachment,
         record: Option<&Record>,
-        orders: &Orders,
+        inputs: &Inputs,
         now: Duration,
     ) -> Self {
         let unconfirmed = settings.address.map(|it| Lease::unconfirmed(it, now + UNCONFIRMED));
         let lease = record.map(|it| it.lease(now)).or(unconfirmed);
-        let (seed, probes) = (RandomState::new().hash_one(now), orders.config.conflict_detection);
+        let (seed, probes) = (RandomState::new().hash_one(now), inputs.config.conflict_detection);
         let iaid = record.map_or(settings.identity.iaid, |it| it.iaid);
         let mut other_iaids = Vec::new();
         if record.is_none() && settings.address.is_some_and(|it| it.is_ipv6()) {
-            let of_nodes = orders
+            let of_nodes = inputs
                 .plan
                 .node_macs
                 .iter()
@@ -193,7 +193,7 @@ impl Session {
     pub(super) fn take_event(&mut self) -> Option<(&'static str, String)> {
         let error = self.client.take_error()?;
         let reason = match error {
-            // The unusable replies are the cause.
+            // Keep the earlier error: invalid replies caused this timeout.
             Error::Timeout
                 if matches!(self.error, Some(Error::Malformed(_) | Error::Status(_))) =>
             {
@@ -226,7 +226,7 @@ impl Session {
         };
         if self.settings.identity.ipv6 {
             self.groups = join()
-                .inspect_err(|error| warn!("failed to join multicast groups for DHCPv6: {error}"))
+                .inspect_err(|error| warn!(%error, "failed to join multicast groups for DHCPv6"))
                 .ok();
         }
     }

@@ -45,14 +45,14 @@ const FILTER: [SockFilter; 19] = {
     ]
 };
 
-/// What a frame means to a client. An ARP request is both a claim and a query.
+/// The parts of a frame that concern a DHCP client. An ARP request is both a claim and a query.
 #[derive(Debug, Default)]
 pub(crate) struct Frame<'a> {
     /// A DHCP message, its sender, and whether it is DHCPv6.
     pub(super) reply: Option<(&'a [u8], Mac, bool)>,
-    /// A host uses this address.
+    /// An address that the sender uses, and the sender's MAC address.
     pub(super) claim: Option<(IpAddr, Mac)>,
-    /// A host asks for this address.
+    /// The target of an ARP request or neighbour solicitation.
     pub(super) query: Option<IpAddr>,
 }
 

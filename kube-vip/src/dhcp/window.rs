@@ -1,7 +1,7 @@
-//! Limits the unanswered searches on a link.
+//! Limits the number of unanswered DISCOVER and SOLICIT messages on a link.
 //!
-//! dnsmasq reads nothing while it pings an address, 3 s at a time. Hundreds of searches would overflow its socket, and
-//! their clients would have backed off just when it is free again.
+//! dnsmasq reads nothing while it pings an address, 3 s at a time. Hundreds of requests would overflow its socket,
+//! and their clients would have backed off just when it is free again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use super::session::Session;
 
 const MAX_UNANSWERED: usize = 12;
 
-/// After this time a search no longer counts, so clients that a server ignores block no others.
+/// After this time a request no longer counts, so clients that a server ignores do not block others.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The count for each interface and IP version.
+/// Unanswered requests per interface and IP version.
 pub(super) struct Window(BTreeMap<(u32, bool), usize>);
 
 impl Window {

@@ -1,44 +1,42 @@
-//! What of the configuration cannot change while the agent runs.
+//! Detects configuration changes that require a restart.
 
 use crate::config::{Config, Election};
 
-/// Says what of a changed file needs a restart.
-///
-/// # Errors
-/// The first setting that does.
+/// Checks that `new` can be applied at runtime. The error names the first setting that requires a restart.
 pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
     anyhow::ensure!(
         new.instance == old.instance,
-        "instance: {:?} cannot become {:?} while running; restart for that",
+        "instance: changing {:?} to {:?} requires a restart",
         old.instance,
         new.instance
     );
     anyhow::ensure!(
         old.election.can_become(&new.election),
-        "election, quorum, insecurePeers: they cannot change while running; restart for that"
+        "election, quorum, insecurePeers: changing these requires a restart"
     );
-    // Who finds the others takes their addresses from what they say of themselves.
+    // With discovery, peers advertise their own addresses, so those may change.
     let elects = matches!(&new.election, Election::Quorum(quorum) if !quorum.discovered);
     anyhow::ensure!(
         !elects || new.local_peer == old.local_peer,
-        "localPeer: a host that elects cannot change while running; restart for that"
+        "localPeer: changing a quorum member requires a restart"
     );
     anyhow::ensure!(
         !elects
             || new.remote_peers.iter().all(|peer| old.remote_peers.iter().all(|it| {
                 it.id != peer.id || (&it.addresses, it.port) == (&peer.addresses, peer.port)
             })),
-        "remotePeers: address and port of a host that elects cannot change while running; \
-         restart that host with them, the others take them from it"
+        "remotePeers: changing a quorum member's address or port requires a restart of that \
+         host; the others then learn the new values from it"
     );
     for (what, new, old) in [
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
-        // `limits` leave twice the room that is needed.
+        // `limits` are twice the required capacity.
         anyhow::ensure!(
             new / 2 <= old,
-            "limits.{what}: the file needs {new}, {old} were made at the start; restart for that"
+            "limits.{what}: the file needs {new}, but {old} were allocated at startup; \
+             raising the limit requires a restart"
         );
     }
     Ok(())

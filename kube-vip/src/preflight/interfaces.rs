@@ -1,14 +1,14 @@
-//! On which interface a VIP is: the first uplink, unless its Service or the settings say another.
+//! Resolves each VIP's interface: the first uplink, unless its Service or the settings specify another.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::links::{missing_interface, unfit_interface};
+use super::links::{missing_interface, interface_error};
 use crate::config::{Config, LinkGroups, Trouble, VipInterface, Vlan, is_network};
 use crate::view::Link;
 
-/// Calls interfaces what the kernel calls them first, where the configuration has an alternative name.
+/// Replaces alternative interface names (altnames) in the configuration with primary names.
 pub(crate) fn use_first_names(config: &mut Config, links: &BTreeMap<String, Link>) {
     let first = |name: &String| first_name(name, links).unwrap_or(name).clone();
     config.vips.set_interfaces(|_, interface| match interface {
@@ -20,8 +20,8 @@ pub(crate) fn use_first_names(config: &mut Config, links: &BTreeMap<String, Link
         config.uplinks.iter().map(first).filter(|it| *it != config.interface).collect();
 }
 
-/// Keeps the uplinks of an earlier configuration while they exist: where one is taken away, the programs on the
-/// others may have to be attached anew.
+/// Retains the previous configuration's uplinks while they exist, because removing one may require reattaching the
+/// eBPF programs on the others.
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
     // A VLAN link that this agent has created is deleted with its last Service.
     let created = LinkGroups::of(&config.instance).vlan;
@@ -34,8 +34,7 @@ pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMa
     }
 }
 
-/// Finds the interfaces of Services' VIPs among this host's, and makes uplinks of them. Services whose VIPs
-/// have none here say why.
+/// Resolves the interfaces of Service VIPs and adds them to the uplinks. Failures are recorded on the Service.
 pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, Link>) {
     let macvlans = LinkGroups::of(&config.instance).macvlan;
     config.vips.set_interfaces(|vip, wanted| {
@@ -68,7 +67,7 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
     });
 }
 
-/// What an interface is called first, if that is another name of its.
+/// The primary name of the interface that has the altname `name`.
 pub(crate) fn first_name<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> Option<&'a String> {
     if links.contains_key(name) {
         return None;
@@ -108,12 +107,12 @@ fn by_vlan(
 fn by_name(vip: IpAddr, name: String, links: &BTreeMap<String, Link>) -> Result<String, String> {
     let obstacle = match links.get(&name) {
         None => Some(missing_interface(&name, links)),
-        Some(link) => unfit_interface(&name, link, links),
+        Some(link) => interface_error(&name, link, links),
     };
-    obstacle.map_or(Ok(name), |why| Err(format!("{vip} cannot be held on this node: {why}")))
+    obstacle.map_or(Ok(name), |why| Err(format!("cannot assign {vip} on this node: {why}")))
 }
 
-/// The interface with the narrowest network that an address is in, of those that are `allowed`.
+/// The allowed interface with the longest prefix that contains `vip`.
 fn by_network(
     vip: IpAddr,
     links: &BTreeMap<String, Link>,
@@ -132,8 +131,9 @@ fn by_network(
     let known: Vec<String> = same.map(|(name, net)| format!("{name} {}", net.trunc())).collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     Err(format!(
-        "no interface of this node that Services may be on has a network with {vip}; there is {known}; \
-         take an address out of these, or name the interface (annotation kube-vip.io/serviceInterface)"
+        "no Service interface of this node has a subnet that contains {vip} (subnets: \
+         {known}); use an address in one of them, or set the annotation \
+         kube-vip.io/serviceInterface"
     ))
 }
 
@@ -145,7 +145,7 @@ mod tests {
     use crate::config::{Service, Vip};
     use crate::testing::link;
 
-    /// Two networks, and what no Service can be found on.
+    /// Interfaces with subnets, plus loopback, link-local and /32 addresses that must not match.
     fn links() -> BTreeMap<String, Link> {
         let links = [
             ("lo", link(0, &["127.0.0.1/8", "::1/128"])),
@@ -156,7 +156,7 @@ mod tests {
         links.map(|(name, link)| (name.to_owned(), link)).into()
     }
 
-    /// Where an address is to be found, or why it is not.
+    /// Resolves the interface of `vip`, and returns the configuration with the interface name or error.
     fn place(vip: &str, wanted: &str) -> (Config, Result<String, String>) {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.9\n";
         let mut config = Config::parse(text, "test", "a").unwrap();
@@ -209,9 +209,9 @@ mod tests {
             (
                 "10.2.0.9",
                 "auto",
-                "there is eth0 10.0.0.0/24, eth1 10.1.0.0/16, eth2 10.1.2.0/24; take an address",
+                "(subnets: eth0 10.0.0.0/24, eth1 10.1.0.0/16, eth2 10.1.2.0/24); use an address",
             ),
-            ("fd01::9", "auto", "there is eth0 fd00::/64; take"),
+            ("fd01::9", "auto", "(subnets: eth0 fd00::/64); use"),
         ] {
             let (config, found) = place(vip, wanted);
             let why = found.unwrap_err();

@@ -1,4 +1,4 @@
-//! The configuration against the host it is to run on; the host's links are given, not looked at.
+//! Validates the configuration against a snapshot of the host's interfaces.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,25 +12,23 @@ use crate::host::tls::check_ca_file;
 use crate::text::quote;
 use crate::view::{Link, Mac};
 
-/// Where kube-proxy's ipvs mode keeps every Service address of the cluster, on every host.
+/// The interface to which kube-proxy in IPVS mode assigns every Service address, on every node.
 const KUBE_IPVS: &str = "kube-ipvs0";
 
-/// Checks what depends on this host. What an agent that was killed has left behind is no fault.
-///
-/// # Errors
-/// Everything that does not fit, in one error.
+/// Validates the host-dependent settings and returns all problems in one error. VIPs left by a killed agent are
+/// accepted.
 pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(), ConfigError> {
     let mut problems = Vec::new();
     let mut refuse = |path: &str, message: String| {
         problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
     };
-    // Those of Services have been looked at one by one.
+    // VIPs with their own interface belong to Services, which are validated individually.
     let on_first =
         config.vips.iter().filter(|(_, vip)| vip.interface.is_none() && !vip.is_routed());
     match links.get(&config.interface) {
         None => refuse("interface", missing_interface(&config.interface, links)),
         Some(link) => {
-            if let Some(message) = unfit_interface(&config.interface, link, links) {
+            if let Some(message) = interface_error(&config.interface, link, links) {
                 refuse("interface", message);
             }
             for (vip, _) in on_first.clone() {
@@ -44,7 +42,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
         let message = match links.get(name) {
             None => Some(missing_interface(name, links)),
             Some(link) if link.lacks_ethernet => None,
-            Some(link) => unfit_interface(name, link, links),
+            Some(link) => interface_error(name, link, links),
         };
         if let Some(message) = message {
             refuse("uplinks", message);
@@ -98,7 +96,7 @@ fn usable(links: &BTreeMap<String, Link>) -> impl Iterator<Item = String> {
     links.iter().filter(|(_, link)| link.mac != Mac::default()).map(|(name, _)| name.clone())
 }
 
-pub(super) fn unfit_interface(
+pub(super) fn interface_error(
     name: &str,
     link: &Link,
     links: &BTreeMap<String, Link>,
@@ -110,10 +108,10 @@ pub(super) fn unfit_interface(
         !link.addresses.is_empty() && link.addresses.iter().all(|net| net.addr().is_loopback());
     let what = if loopback { "is the loopback" } else { "has no hardware address" };
     let usable = list(usable(links));
-    Some(format!("interface {name:?} {what}: no VIP can be found there; this host has {usable}"))
+    Some(format!("interface {name:?} {what} and cannot carry a VIP; this host has {usable}"))
 }
 
-/// Why a VIP cannot be held on this host, in words for people.
+/// The error message if `vip` cannot be assigned on this host.
 pub(crate) fn unfit_vip(
     vip: IpAddr,
     config: &Config,
@@ -130,12 +128,12 @@ pub(crate) fn unfit_vip(
         // An interface for Services alone often has no address; replies leave by the host's routes.
         false => ordinary_on(vip, interface, link),
     });
-    // The address driver moves it there, or the link that has it is deleted.
+    // A leased VIP may be on another link: the address driver moves it to its macvlan, or that link is deleted.
     let has_macvlan = config.vips.macvlan(&vip).is_some();
     on_interface.or_else(|| vip_elsewhere(vip, interface, links).filter(|_| !has_macvlan))
 }
 
-/// A VIP needs a neighbour of its own family on the interface, and must not be one.
+/// Checks that the interface has its own address of the VIP's family, and that the VIP is not that address.
 fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
     if let Some(message) = ordinary_on(vip, name, link) {
         return Some(message);
@@ -148,7 +146,7 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
         };
         address.is_ipv4() == vip.is_ipv4()
             && !address.is_loopback()
-            // Only such a one can be a VIP that is held already.
+            // Ignore VIPs that are already assigned, which are always /32 or /128.
             && !(is_host_net(net) && config.vips.contains(&address))
             && global
     };
@@ -157,12 +155,12 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
     }
     let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
     Some(format!(
-        "{vip} cannot be held on {name}, which has no {family} address of its own; \
-         give it one, or take the VIP out"
+        "cannot assign {vip} to {name}, which has no {family} address of its own; add one, or \
+         remove the VIP"
     ))
 }
 
-/// A routed VIP needs no neighbour, and may be on any device already.
+/// Checks that a routed VIP is not a regular address of this host. It may already be on any device as /32 or /128.
 fn ordinary(vip: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
     // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
     let mut links =
@@ -172,7 +170,7 @@ fn ordinary(vip: IpAddr, config: &Config, links: &BTreeMap<String, Link>) -> Opt
 
 fn ordinary_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
     let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
-    Some(format!("{vip} is an ordinary address of {name} ({own}); a virtual IP is a free address"))
+    Some(format!("{vip} is an ordinary address of {name} ({own}); a VIP must be an unused address"))
 }
 
 fn is_host_net(net: &IpNet) -> bool {
@@ -184,8 +182,8 @@ fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -
         .iter()
         .find(|(name, link)| *name != interface && *name != KUBE_IPVS && has(link, vip))?;
     Some(format!(
-        "{vip} is on interface {name} of this host already; \
-         remove it there (ip address del {vip} dev {name}), or write `interface: {name}`"
+        "{vip} is already assigned to interface {name}; remove it (ip address del {vip} dev \
+         {name}), or set `interface: {name}`"
     ))
 }
 
@@ -197,18 +195,18 @@ fn not_ours(address: IpAddr, config: &Config, links: &BTreeMap<String, Link>) ->
         .filter(|own| !own.is_loopback() && !is_link_local(*own) && !config.vips.contains(own))
         .map(|own| own.to_string());
     let own = list(own);
-    // The usual cause: one host's file on another host.
+    // The usual cause is a configuration file copied from another host.
     let copied = config.remote_peers.iter().find(|peer| {
         peer.addresses.iter().any(|address| links.values().any(|link| has(link, *address)))
     });
     let hint = match copied {
-        Some(Peer { id, .. }) => format!("; it is {id:?} of remotePeers, write that as localPeer"),
+        Some(Peer { id, .. }) => format!("; this host matches {id:?} in remotePeers, so set that entry as localPeer"),
         None => String::new(),
     };
     format!("{address} is not an address of this host, which has {own}{hint}")
 }
 
-/// The first few of what may be hundreds.
+/// Joins `words` with commas, truncating long lists.
 fn list(words: impl Iterator<Item = String>) -> String {
     const SHOWN: usize = 8;
     let words: Vec<String> = words.collect();
@@ -271,20 +269,20 @@ mod tests {
             (
                 FILE,
                 vec![("eth0", link(0, &OWN)), ("eth1", link(2, &[]))],
-                "interface: interface \"eth0\" has no hardware address: no VIP can be found there; \
+                "interface: interface \"eth0\" has no hardware address and cannot carry a VIP; \
                  this host has eth1",
             ),
             (
                 "localPeer: {id: a, address: 10.0.0.1}\ninterface: lo\nloadBalancers: []\nvip: 10.0.0.9\n",
                 vec![("eth0", link(1, &OWN))],
-                "interface: interface \"lo\" is the loopback: no VIP can be found there; \
+                "interface: interface \"lo\" is the loopback and cannot carry a VIP; \
                  this host has eth0 (and 1 more)",
             ),
             (
                 FILE,
                 vec![("eth0", link(1, &["10.0.0.1/24"])), ("eth1", link(2, &["fd00::1/64"]))],
-                "vip: fd00::100 cannot be held on eth0, which has no IPv6 address of its own; \
-                 give it one, or take the VIP out",
+                "vip: cannot assign fd00::100 to eth0, which has no IPv6 address of its own; \
+                 add one, or remove the VIP",
             ),
             (
                 FILE,
@@ -292,8 +290,8 @@ mod tests {
                     ("eth0", link(1, &["fd00::1/64", "10.0.0.100/32"])),
                     ("eth1", link(2, &["10.0.0.1/24"])),
                 ],
-                "vip: 10.0.0.100 cannot be held on eth0, which has no IPv4 address of its own; \
-                 give it one, or take the VIP out",
+                "vip: cannot assign 10.0.0.100 to eth0, which has no IPv4 address of its own; \
+                 add one, or remove the VIP",
             ),
             (
                 FILE,
@@ -304,14 +302,14 @@ mod tests {
             (
                 FILE,
                 vec![("eth0", link(1, &OWN)), ("eth1", link(2, &["10.0.0.100/32"]))],
-                "vip: 10.0.0.100 is on interface eth1 of this host already; \
-                 remove it there (ip address del 10.0.0.100 dev eth1), or write `interface: eth1`",
+                "vip: 10.0.0.100 is already assigned to interface eth1; remove it (ip address \
+                 del 10.0.0.100 dev eth1), or set `interface: eth1`",
             ),
             (
                 FILE,
                 vec![("eth0", link(1, &["10.0.0.1/24", "10.0.0.100/24", "fd00::1/64"]))],
                 "vip: 10.0.0.100 is an ordinary address of eth0 (10.0.0.100/24); \
-                 a virtual IP is a free address",
+                 a VIP must be an unused address",
             ),
         ];
         for (file, links, expected) in cases {
@@ -328,7 +326,7 @@ mod tests {
         let links = [("eth0", link(1, &OWN)), ("eth1", link(2, &[])), ("eth2", link(0, &[]))];
         assert_eq!(
             verdict(&file, &links),
-            Err("uplinks: interface \"eth2\" has no hardware address: no VIP can be found there; \
+            Err("uplinks: interface \"eth2\" has no hardware address and cannot carry a VIP; \
                  this host has eth0, eth1"
                 .to_owned())
         );
@@ -340,7 +338,7 @@ mod tests {
                     interface: eth0\nvip: 10.0.0.100\n";
         let swapped = file.replace("10.0.0.1}", "10.0.0.3}");
         let expected = "localPeer.address: 10.0.0.3 is not an address of this host, which has \
-                        10.0.0.2; it is \"b\" of remotePeers, write that as localPeer";
+                        10.0.0.2; this host matches \"b\" in remotePeers, so set that entry as localPeer";
         assert_eq!(verdict(&swapped, &[("eth0", link(1, &["10.0.0.2/24"]))]), Err(expected.into()));
     }
 }

@@ -1,4 +1,4 @@
-//! A configuration against the host that it is to run on, before anything is changed there.
+//! Validates a configuration against the host before it is applied.
 
 mod change;
 mod interfaces;

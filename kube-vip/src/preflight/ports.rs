@@ -1,4 +1,4 @@
-//! `natPorts` against the ports that the kernel gives to this host's own connections.
+//! Checks `natPorts` against the kernel's ephemeral port range.
 
 use kube_vip_common::nat::PortRange;
 
@@ -7,11 +7,8 @@ use crate::config::{Config, ConfigError, Problem};
 const LOCAL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
-/// Checks that the kernel will not use `natPorts` itself. The settings are the network namespace's
-/// and are for IPv6 too (Linux Documentation/networking/ip-sysctl.rst).
-///
-/// # Errors
-/// It may, with the way out.
+/// Checks that the kernel will not use `natPorts` as ephemeral ports. The sysctls are per network namespace and also
+/// apply to IPv6 (Linux Documentation/networking/ip-sysctl.rst).
 pub fn check_host_ports(config: &Config) -> Result<(), ConfigError> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     check(config, &read(LOCAL), &read(RESERVED))
@@ -22,15 +19,15 @@ fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError
         let path = "natPorts".to_owned();
         Err(ConfigError::new("", vec![Problem { origin: None, line: None, path, message }]))
     };
-    // Nobody has chosen those of a routed node, and a wider range of the kernel's must not stop its start.
+    // A routed node uses default NAT ports, so a wide ephemeral range must not prevent it from starting.
     let Some(wanted) = config.nat_ports.filter(|_| config.routing.is_none()) else { return Ok(()) };
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let proxied = config.http_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let mut own = balanced.chain(proxied).filter(|(on_vip, ..)| !on_vip);
     if let Some((_, port, name)) = own.find(|(_, port, _)| wanted.contains(*port)) {
         return problem(format!(
-            "{port} is a port of load balancer {name:?} on the hosts' own addresses; take a range \
-             without it"
+            "{port} is a port of load balancer {name:?} on the hosts' own addresses; use a \
+             range that excludes it"
         ));
     }
     let Some(local) = range(local, char::is_whitespace) else { return Ok(()) };
@@ -40,9 +37,9 @@ fn check(config: &Config, local: &str, reserved: &str) -> Result<(), ConfigError
     match in_use {
         None => Ok(()),
         Some(port) => problem(format!(
-            "{}-{} overlaps the ports the kernel gives to this host's own connections \
-             ({}-{}, net.ipv4.ip_local_port_range), which may get {port}; take ports outside of \
-             them, or reserve these: sysctl net.ipv4.ip_local_reserved_ports={}-{}",
+            "{}-{} overlaps the ephemeral port range ({}-{}, net.ipv4.ip_local_port_range) at \
+             port {port}; use another range, or reserve this one: sysctl \
+             net.ipv4.ip_local_reserved_ports={}-{}",
             wanted.first, wanted.last, local.first, local.last, wanted.first, wanted.last
         )),
     }
@@ -84,10 +81,10 @@ mod tests {
             assert_eq!(verdict(ports, reserved), Ok(()), "{ports} {reserved:?}");
         }
         for (ports, reserved, port) in [
-            ("40000-40999", "\n", "may get 40000;"),
-            ("30000-32768", "\n", "may get 32768;"),
-            ("60999-65535", "1-60998\n", "may get 60999;"),
-            ("40000-40002", "40000,40002\n", "may get 40001;"),
+            ("40000-40999", "\n", "at port 40000;"),
+            ("30000-32768", "\n", "at port 32768;"),
+            ("60999-65535", "1-60998\n", "at port 60999;"),
+            ("40000-40002", "40000,40002\n", "at port 40001;"),
         ] {
             let message = verdict(ports, reserved).expect_err("refused");
             assert!(message.contains(port) && message.contains("sysctl"), "{message}");

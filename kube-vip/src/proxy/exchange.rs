@@ -1,4 +1,4 @@
-//! One request's way to a backend, and the answer's way back.
+//! Forwards one HTTP request to a backend and returns its response.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use tokio::io::copy_bidirectional;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-use super::idle_timeout::{Moved, Watched};
+use super::idle_timeout::{Progress, TrackedBody};
 use super::interim::Interim;
 use super::listener::Traffic;
 use super::upstream::{Body, Connection, Pool};
@@ -26,13 +26,13 @@ use super::{headers, request};
 use crate::config::HttpBackend;
 use crate::plan::{Proxy, Upstream};
 
-/// A backend gets so long to begin its answer.
-const ANSWER: Duration = Duration::from_secs(60);
+/// How long a backend may take to start its response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a client gets.
-pub(super) type Answer = Response<Either<Incoming, Full<Bytes>>>;
+/// A backend's response, or one that the proxy generated.
+pub(super) type ProxyResponse = Response<Either<Incoming, Full<Bytes>>>;
 
-/// What passes the requests of one connection on.
+/// The state for forwarding the requests of one client connection.
 pub(super) struct Exchange {
     pub(super) client: IpAddr,
     pub(super) proxy: watch::Receiver<Arc<Proxy>>,
@@ -41,34 +41,34 @@ pub(super) struct Exchange {
     pub(super) interim: Interim,
 }
 
-/// Why no backend has answered.
+/// Why a request could not be proxied.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
-    #[error("no backend is there for requests")]
-    Nobody,
-    #[error("no backend takes connections")]
+pub(super) enum ProxyError {
+    #[error("no backend is available")]
+    NoBackend,
+    #[error("failed to connect to any backend")]
     Unreachable,
-    #[error("the backend ended the connection without an answer")]
+    #[error("the backend closed the connection without a response")]
     Broken,
-    #[error("the backend has not answered within {} s", ANSWER.as_secs())]
-    Late,
+    #[error("backend timeout: no response within {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
     #[error("{0}")]
     Refused(&'static str),
-    #[error("its body is in a transfer coding besides chunked")]
+    #[error("unsupported transfer coding: expected chunked")]
     Coding,
 }
 
-impl Failure {
-    /// Whether no backend could have done better.
-    fn is_the_clients(&self) -> bool {
+impl ProxyError {
+    /// Whether the request itself is at fault.
+    fn is_client_error(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Coding)
     }
 
     fn status(&self) -> StatusCode {
         match self {
-            Self::Nobody => StatusCode::SERVICE_UNAVAILABLE,
+            Self::NoBackend => StatusCode::SERVICE_UNAVAILABLE,
             Self::Unreachable | Self::Broken => StatusCode::BAD_GATEWAY,
-            Self::Late => StatusCode::GATEWAY_TIMEOUT,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Self::Refused(_) => StatusCode::BAD_REQUEST,
             Self::Coding => StatusCode::NOT_IMPLEMENTED,
         }
@@ -76,20 +76,20 @@ impl Failure {
 }
 
 impl Exchange {
-    /// Passes a request on. What changes its protocol goes on among `tunnels`.
+    /// Proxies a request. An upgraded connection continues as a task in `tunnels`.
     pub(super) async fn pass(
         &self,
         request: Request<Incoming>,
         tunnels: &Mutex<JoinSet<()>>,
-    ) -> Result<Answer, Infallible> {
+    ) -> Result<ProxyResponse, Infallible> {
         self.traffic.requests.fetch_add(1, Ordering::Relaxed);
         let proxy = Arc::clone(&self.proxy.borrow());
-        let answer = self.answered(request, &proxy, tunnels).await;
+        let answer = self.try_forward(request, &proxy, tunnels).await;
         Ok(answer.unwrap_or_else(|failure| {
-            if !failure.is_the_clients() {
+            if !failure.is_client_error() {
                 self.traffic.failed.fetch_add(1, Ordering::Relaxed);
             }
-            tracing::debug!(client = %self.client, "{}: {failure}", proxy.name);
+            tracing::debug!(client = %self.client, proxy = %proxy.name, error = %failure, "request failed");
             let text = format!("{}: {failure}\n", proxy.name);
             let mut response = Response::new(Either::Right(Full::from(text)));
             *response.status_mut() = failure.status();
@@ -99,14 +99,14 @@ impl Exchange {
         }))
     }
 
-    async fn answered(
+    async fn try_forward(
         &self,
         mut request: Request<Incoming>,
         proxy: &Proxy,
         tunnels: &Mutex<JoinSet<()>>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<ProxyResponse, ProxyError> {
         request::check(&request)?;
-        if let Some(answer) = request::last_stop(&mut request) {
+        if let Some(answer) = request::handle_max_forwards(&mut request) {
             return Ok(answer);
         }
         let _unanswered = self.interim.follow(&mut request);
@@ -115,10 +115,10 @@ impl Exchange {
         let (mut parts, body) = request.into_parts();
         readdress(&mut parts, self.client, protocol);
 
-        let mut response = self.sent(parts, body, proxy).await?;
+        let mut response = self.send(parts, body, proxy).await?;
         if !request::is_plain(response.headers()) {
-            // Nobody has said that it may be.
-            return Err(Failure::Broken);
+            // The request had no `TE` header, so only chunked coding is allowed.
+            return Err(ProxyError::Broken);
         }
         let changed = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let protocol = headers::upgrade(response.headers()).filter(|_| changed);
@@ -136,26 +136,26 @@ impl Exchange {
                 }
             });
         } else if changed {
-            // Nobody has asked for it.
-            return Err(Failure::Broken);
+            // The client did not request an upgrade.
+            return Err(ProxyError::Broken);
         }
         Ok(response.map(Either::Left))
     }
 
-    /// Sends a request to the first backend in turn that takes it.
-    async fn sent(
+    /// Tries the backends in round-robin order until one accepts the request.
+    async fn send(
         &self,
         parts: Parts,
         body: Incoming,
         proxy: &Proxy,
-    ) -> Result<Response<Incoming>, Failure> {
-        // What is safe and has no body may be sent once more.
+    ) -> Result<Response<Incoming>, ProxyError> {
+        // Only requests with a safe method and no body may be retried.
         let again = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
-        let moved = Moved::now();
-        let body = Watched::new(body, moved.clone());
+        let progress = Progress::now();
+        let body = TrackedBody::new(body, progress.clone());
         let mut request = Request::from_parts(parts, Either::Left(body));
-        let mut failure = Failure::Nobody;
-        for backend in self.in_turn(proxy) {
+        let mut failure = ProxyError::NoBackend;
+        for backend in self.round_robin(proxy) {
             let trust = proxy.trust.as_ref();
             let mut opened = self.pool.connection(backend, trust).await;
             loop {
@@ -163,19 +163,19 @@ impl Exchange {
                     Ok(connection) => connection,
                     Err(error) => {
                         let url = backend.url();
-                        tracing::debug!("{}: {url} is passed over: {error}", proxy.name);
-                        failure = Failure::Unreachable;
+                        tracing::debug!(proxy = %proxy.name, %url, %error, "skipping unreachable backend");
+                        failure = ProxyError::Unreachable;
                         break;
                     }
                 };
                 let used = connection.used;
                 address_to(&mut request, backend)?;
-                let (why, back) = match self.over(connection, backend, request, &moved).await {
+                let (why, back) = match self.send_on(connection, backend, request, &progress).await {
                     Ok(response) => return Ok(response),
                     Err(failed) => failed,
                 };
                 let repeated = || {
-                    let parts = again.clone().filter(|_| used && matches!(why, Failure::Broken));
+                    let parts = again.clone().filter(|_| used && matches!(why, ProxyError::Broken));
                     parts.map(|parts| Request::from_parts(parts, Either::Right(Empty::new())))
                 };
                 match back.or_else(repeated) {
@@ -186,26 +186,26 @@ impl Exchange {
                 if !used {
                     break;
                 }
-                // It was at rest, and the backend has closed it meanwhile.
+                // The backend closed the idle pooled connection; retry on a new one.
                 opened = self.pool.fresh(backend, trust).await;
             }
         }
         Err(failure)
     }
 
-    /// Sends it over a connection. With a failure comes the request, if nothing of it was sent.
-    async fn over(
+    /// Sends the request over `connection`. The error returns the request if none of it was sent.
+    async fn send_on(
         &self,
         connection: Connection,
         backend: &HttpBackend,
         request: Request<Body>,
-        moved: &Moved,
-    ) -> Result<Response<Incoming>, (Failure, Option<Request<Body>>)> {
+        progress: &Progress,
+    ) -> Result<Response<Incoming>, (ProxyError, Option<Request<Body>>)> {
         let mut sender = connection.sender;
         let answer = tokio::select! {
             answer = sender.try_send_request(request) => answer,
-            () = moved.rests_for(ANSWER) => return Err((Failure::Late, None)),
-            never = self.interim.come() => match never {},
+            () = progress.idle_for(RESPONSE_TIMEOUT) => return Err((ProxyError::Timeout, None)),
+            never = self.interim.wake_on_queued() => match never {},
         };
         match answer {
             Ok(response) => {
@@ -214,15 +214,15 @@ impl Exchange {
                 }
                 Ok(response)
             }
-            Err(_) if moved.is_broken() => {
-                Err((Failure::Refused("its body cannot be read to its end"), None))
+            Err(_) if progress.is_broken() => {
+                Err((ProxyError::Refused("failed to read the request body"), None))
             }
-            Err(mut error) => Err((Failure::Broken, error.take_message())),
+            Err(mut error) => Err((ProxyError::Broken, error.take_message())),
         }
     }
 
-    /// The backends, by turns according to their shares; the first one is the one whose turn it is.
-    fn in_turn<'a>(&self, proxy: &'a Proxy) -> impl Iterator<Item = &'a HttpBackend> + use<'a> {
+    /// The eligible backends, starting with the next one in weighted round-robin order.
+    fn round_robin<'a>(&self, proxy: &'a Proxy) -> impl Iterator<Item = &'a HttpBackend> + use<'a> {
         let turn = self.pool.turn.fetch_add(1, Ordering::Relaxed);
         let shares: Vec<_> = proxy.upstreams.iter().map(Upstream::share).collect();
         let all = proxy.upstreams.iter().cycle().skip(first(&shares, turn));
@@ -231,20 +231,20 @@ impl Exchange {
     }
 }
 
-/// Makes a client's request one of this proxy's, which may ask for a change of protocol.
+/// Rewrites a client's request headers for forwarding, preserving an upgrade to `protocol`.
 pub(super) fn readdress(parts: &mut Parts, client: IpAddr, protocol: Option<HeaderValue>) {
     let host = host(parts);
     headers::strip(&mut parts.headers);
-    // Its client has been told to go on already.
+    // The proxy sends `100 Continue` itself.
     parts.headers.remove(header::EXPECT);
-    headers::tell(&mut parts.headers, client, host.as_ref());
+    headers::set_forwarded(&mut parts.headers, client, host.as_ref());
     if let Some(protocol) = protocol {
         headers::set_upgrade(&mut parts.headers, protocol);
     }
     parts.version = Version::HTTP_11;
 }
 
-/// The host that the client asked for: the target's goes before the header's (RFC 9112 §3.2.2).
+/// The requested host. The request target takes precedence over the `Host` header (RFC 9112 §3.2.2).
 fn host(parts: &Parts) -> Option<HeaderValue> {
     let target = parts.uri.authority().map(Authority::as_str);
     let target = target.and_then(|authority| HeaderValue::from_str(authority).ok());
@@ -252,12 +252,12 @@ fn host(parts: &Parts) -> Option<HeaderValue> {
 }
 
 /// Gives a request the backend's host and path.
-fn address_to(request: &mut Request<Body>, backend: &HttpBackend) -> Result<(), Failure> {
-    let refused = || Failure::Refused("a target that cannot be passed on");
+fn address_to(request: &mut Request<Body>, backend: &HttpBackend) -> Result<(), ProxyError> {
+    let refused = || ProxyError::Refused("invalid request target");
     let host = HeaderValue::from_str(&backend.authority).map_err(|_| refused())?;
     request.headers_mut().insert(header::HOST, host);
     let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
-    // The path of an earlier try has its prefix.
+    // On a retry the URI already has a backend's prefix, so start from the original path.
     let path = match request.extensions().get::<Target>() {
         Some(Target(path)) => path.clone(),
         None => path.to_owned(),
@@ -272,7 +272,7 @@ fn address_to(request: &mut Request<Body>, backend: &HttpBackend) -> Result<(), 
 #[derive(Clone)]
 struct Target(String);
 
-/// Whose turn it is.
+/// The index of the backend that weighted round-robin selects for request number `turn`.
 fn first(shares: &[u16], turn: usize) -> usize {
     let sum: usize = shares.iter().map(|share| usize::from(*share)).sum();
     let mut left = turn % sum.max(1);

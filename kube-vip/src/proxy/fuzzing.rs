@@ -1,4 +1,4 @@
-//! A request on its way through the proxy.
+//! Fuzz target for the proxy's request validation and header rewriting.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,10 +9,10 @@ use super::{exchange, headers, request};
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-/// The head of a request: method and target, then a header a line.
+/// Processes `bytes` as a request head: method and target, then one header per line.
 pub fn http(bytes: &[u8]) {
     let Some(mut request) = read(bytes) else { return };
-    if request::check(&request).is_err() || request::last_stop(&mut request).is_some() {
+    if request::check(&request).is_err() || request::handle_max_forwards(&mut request).is_some() {
         return;
     }
     let protocol = headers::upgrade(request.headers());
@@ -25,7 +25,7 @@ pub fn http(bytes: &[u8]) {
     for name in [header::TE, header::TRANSFER_ENCODING, header::PROXY_AUTHORIZATION] {
         assert!(!passed.contains_key(name));
     }
-    for name in listed(&asked).filter(|name| !is_change(name) && !is_told(name)) {
+    for name in listed(&asked).filter(|name| !is_change(name) && !is_forwarded_header(name)) {
         assert!(!passed.contains_key(&name), "{name}");
     }
     assert_eq!(passed.get(header::UPGRADE), protocol.as_ref());
@@ -35,8 +35,8 @@ pub fn http(bytes: &[u8]) {
     assert!(last.is_some_and(|it| it.as_bytes().ends_with(b"192.0.2.1")) && others.is_none());
 }
 
-/// What the proxy says itself.
-fn is_told(name: &HeaderName) -> bool {
+/// Whether the proxy sets this header itself.
+fn is_forwarded_header(name: &HeaderName) -> bool {
     name.as_str().starts_with("x-forwarded-")
 }
 

@@ -1,10 +1,10 @@
-//! What of a message must not be passed on, and what is told to the backend besides.
+//! Removes hop-by-hop headers and adds `X-Forwarded-*` headers.
 
 use std::net::IpAddr;
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Of one connection only (RFC 9110 §7.6.1), whether `Connection` lists them or not.
+/// Headers that are hop-by-hop even if `Connection` does not list them (RFC 9110 §7.6.1).
 const HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -20,13 +20,13 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// The protocol that a message asks to change to, or has changed to.
+/// The `Upgrade` header, if `Connection` lists it.
 pub(super) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     let asked = listed(headers).any(|name| name.eq_ignore_ascii_case(b"upgrade"));
     headers.get(header::UPGRADE).filter(|_| asked).cloned()
 }
 
-/// Takes out what belongs to one connection.
+/// Removes hop-by-hop headers.
 pub(super) fn strip(headers: &mut HeaderMap) {
     let named = listed(headers).filter_map(|name| HeaderName::from_bytes(name).ok());
     let named: Vec<HeaderName> = named.collect();
@@ -35,14 +35,14 @@ pub(super) fn strip(headers: &mut HeaderMap) {
     }
 }
 
-/// Puts the change of protocol back in.
+/// Restores the upgrade headers after [`strip`].
 pub(super) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, protocol);
 }
 
-/// Says who asked, and for which host; what stood there before stays in front.
-pub(super) fn tell(headers: &mut HeaderMap, client: IpAddr, host: Option<&HeaderValue>) {
+/// Appends `client` to `X-Forwarded-For`, and sets `X-Forwarded-Host` and `X-Forwarded-Proto`.
+pub(super) fn set_forwarded(headers: &mut HeaderMap, client: IpAddr, host: Option<&HeaderValue>) {
     let mut chain: Vec<u8> = Vec::new();
     for before in headers.get_all(FORWARDED_FOR) {
         chain.extend_from_slice(before.as_bytes());
@@ -59,7 +59,7 @@ pub(super) fn tell(headers: &mut HeaderMap, client: IpAddr, host: Option<&Header
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static("http"));
 }
 
-/// By bytes: a word that is no text says nothing, but those beside it do.
+/// The tokens of the `Connection` header, as bytes so that a non-ASCII token does not hide the others.
 fn listed(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let values = headers.get_all(header::CONNECTION).into_iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii))
@@ -118,11 +118,11 @@ mod tests {
     fn the_backend_is_told_who_asked() {
         let mut all = headers(&[("x-forwarded-for", "10.0.0.9"), ("x-forwarded-host", "forged")]);
         let host = HeaderValue::from_static("web.example:80");
-        tell(&mut all, "::ffff:10.0.0.5".parse().unwrap(), Some(&host));
+        set_forwarded(&mut all, "::ffff:10.0.0.5".parse().unwrap(), Some(&host));
         assert_eq!(all[FORWARDED_FOR], "10.0.0.9, 10.0.0.5");
         assert_eq!(all[FORWARDED_HOST], "web.example:80");
         assert_eq!(all[FORWARDED_PROTO], "http");
-        tell(&mut all, "fd00::5".parse().unwrap(), None);
+        set_forwarded(&mut all, "fd00::5".parse().unwrap(), None);
         assert_eq!(all[FORWARDED_FOR], "10.0.0.9, 10.0.0.5, fd00::5");
         assert!(!all.contains_key(FORWARDED_HOST));
     }

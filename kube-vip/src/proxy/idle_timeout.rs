@@ -1,5 +1,4 @@
-//! A body that tells when it has moved last: time is counted from then, not from the beginning of an
-//! upload that takes minutes.
+//! Tracks the progress of a request body, so that the response timeout does not expire during a long upload.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +10,14 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, sleep_until};
 
-/// When something has moved last, and whether it broke off.
+/// When a request body last made progress, and whether reading it failed.
 #[derive(Clone, Debug)]
-pub(super) struct Moved {
+pub(super) struct Progress {
     last: Arc<Mutex<Instant>>,
     broken: Arc<AtomicBool>,
 }
 
-impl Moved {
+impl Progress {
     pub(super) fn now() -> Self {
         Self { last: Arc::new(Mutex::new(Instant::now())), broken: Arc::default() }
     }
@@ -27,13 +26,13 @@ impl Moved {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Whether the client's body ended in a mistake, or with the client.
+    /// Whether the request body was malformed or the client disconnected.
     pub(super) fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Waits until nothing has moved for so long.
-    pub(super) async fn rests_for(&self, limit: Duration) {
+    /// Waits until the body has been idle for `limit`.
+    pub(super) async fn idle_for(&self, limit: Duration) {
         loop {
             let end = *self.last.lock().unwrap_or_else(PoisonError::into_inner) + limit;
             if end <= Instant::now() {
@@ -44,20 +43,20 @@ impl Moved {
     }
 }
 
-/// A client's body.
+/// A request body that records its progress.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct TrackedBody {
     body: Incoming,
-    moved: Moved,
+    progress: Progress,
 }
 
-impl Watched {
-    pub(super) fn new(body: Incoming, moved: Moved) -> Self {
-        Self { body, moved }
+impl TrackedBody {
+    pub(super) fn new(body: Incoming, progress: Progress) -> Self {
+        Self { body, progress }
     }
 }
 
-impl Body for Watched {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -67,10 +66,10 @@ impl Body for Watched {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         if polled.is_ready() {
-            self.moved.mark();
+            self.progress.mark();
         }
         if let Poll::Ready(Some(Err(_))) = &polled {
-            self.moved.broken.store(true, Ordering::Relaxed);
+            self.progress.broken.store(true, Ordering::Relaxed);
         }
         polled
     }
@@ -90,13 +89,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn time_is_counted_from_the_last_move() {
-        let (moved, began) = (Moved::now(), Instant::now());
+        let (progress, began) = (Progress::now(), Instant::now());
         let waiting = {
-            let moved = moved.clone();
-            tokio::spawn(async move { moved.rests_for(Duration::from_secs(10)).await })
+            let progress = progress.clone();
+            tokio::spawn(async move { progress.idle_for(Duration::from_secs(10)).await })
         };
         tokio::time::sleep(Duration::from_secs(7)).await;
-        moved.mark();
+        progress.mark();
         waiting.await.unwrap();
         assert_eq!(began.elapsed().as_secs(), 17);
     }

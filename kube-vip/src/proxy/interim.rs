@@ -1,7 +1,7 @@
-//! Interim responses (1xx, RFC 9110 §15.2) on their way from a backend to the client.
+//! Forwards interim responses (1xx, RFC 9110 §15.2) from a backend to the client.
 //!
-//! The HTTP library's server sends none but 100. So they go into the client's connection below it: between two of its
-//! own writes, and before the answer's head.
+//! hyper's server can only send 100, so the others are written directly to the client's stream, between hyper's own
+//! writes and before the final response.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -17,47 +17,47 @@ use tokio::sync::Notify;
 
 use super::headers;
 
-/// More than a browser's hints need. What a client does not read is left out beyond that.
-const MOST: usize = 64 << 10;
+/// Ample for Early Hints. Further interim responses are dropped if the client does not read.
+const MAX_QUEUED_BYTES: usize = 64 << 10;
 
-/// What is to be told to a client before its answer.
+/// The queue of interim responses for one client connection.
 #[derive(Clone, Default)]
 pub(super) struct Interim(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// The client's connection has something to write.
+    /// Wakes the connection's task when a response is queued.
     more: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
     bytes: BytesMut,
-    /// Which request they are about. A backend that was given up may speak later.
+    /// Sequence number of the current request, used to discard late responses from an abandoned backend.
     request: u64,
 }
 
-/// A request that has no answer yet.
-pub(super) struct Unanswered(Interim);
+/// Guard for a request in flight. Dropping it stops queueing that request's interim responses.
+pub(super) struct PendingRequest(Interim);
 
-impl Drop for Unanswered {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         self.0.queue().request += 1;
     }
 }
 
 impl Interim {
-    /// Has whatever a backend says before its answer to this request told to the client.
-    pub(super) fn follow<B>(&self, request: &mut Request<B>) -> Unanswered {
-        let unanswered = Unanswered(self.clone());
-        // RFC 9110 §15.2: HTTP/1.0 had none.
+    /// Forwards the backend's interim responses to `request` until the guard is dropped.
+    pub(super) fn follow<B>(&self, request: &mut Request<B>) -> PendingRequest {
+        let unanswered = PendingRequest(self.clone());
+        // HTTP/1.0 clients must not receive 1xx responses (RFC 9110 §15.2).
         if request.version() < Version::HTTP_11 {
             return unanswered;
         }
         let (interim, number) = (self.clone(), self.queue().request);
         hyper::ext::on_informational(request, move |response| {
-            // The client has been told to go on already, and a change of protocol is an answer.
+            // hyper sends 100 itself, and 101 is handled as the final response.
             let status = response.status();
             if status != StatusCode::CONTINUE && status != StatusCode::SWITCHING_PROTOCOLS {
                 interim.put(number, status, response.headers());
@@ -66,8 +66,8 @@ impl Interim {
         unanswered
     }
 
-    /// Never ends. Who waits for an answer waits for this too, so that the client's connection is looked at.
-    pub(super) async fn come(&self) -> Infallible {
+    /// Never returns. Poll it alongside the response, so that the connection's task wakes up to flush the queue.
+    pub(super) async fn wake_on_queued(&self) -> Infallible {
         loop {
             self.0.more.notified().await;
         }
@@ -86,7 +86,7 @@ impl Interim {
         }
         head.extend_from_slice(b"\r\n");
         let mut queue = self.queue();
-        if queue.request == number && queue.bytes.len() + head.len() <= MOST {
+        if queue.request == number && queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES {
             queue.bytes.extend_from_slice(&head);
             self.0.more.notify_one();
         }
@@ -97,24 +97,24 @@ impl Interim {
     }
 }
 
-/// A client's connection.
+/// Wraps a client's stream to inject interim responses.
 pub(super) struct Connection<S> {
     stream: S,
     interim: Interim,
-    /// The library has written a part of something, and the rest comes next.
-    is_within: bool,
+    /// Whether hyper has written since its last flush, and so may be in the middle of a message.
+    is_mid_message: bool,
 }
 
 impl<S: Write + Unpin> Connection<S> {
     pub(super) fn new(stream: S, interim: Interim) -> Self {
-        Self { stream, interim, is_within: false }
+        Self { stream, interim, is_mid_message: false }
     }
 
-    /// Writes all that waits, where it may stand here.
+    /// Writes the queued interim responses, or discards them in the middle of a message.
     fn poll_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut queue = self.interim.queue();
-        if self.is_within {
-            // Its answer has begun.
+        if self.is_mid_message {
+            // The final response has already started.
             queue.bytes.clear();
         }
         while !queue.bytes.is_empty() {
@@ -146,7 +146,7 @@ impl<S: Write + Unpin> Write for Connection<S> {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_interim(cx))?;
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
-        self.is_within = true;
+        self.is_mid_message = true;
         Poll::Ready(Ok(written))
     }
 
@@ -157,7 +157,7 @@ impl<S: Write + Unpin> Write for Connection<S> {
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_interim(cx))?;
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts))?;
-        self.is_within = true;
+        self.is_mid_message = true;
         Poll::Ready(Ok(written))
     }
 
@@ -165,9 +165,9 @@ impl<S: Write + Unpin> Write for Connection<S> {
         self.stream.is_write_vectored()
     }
 
-    /// The library calls this with nothing left to write.
+    /// hyper flushes only once its write buffer is empty.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.is_within = false;
+        self.is_mid_message = false;
         ready!(self.poll_interim(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
@@ -205,7 +205,7 @@ mod tests {
         String::from_utf8(read).unwrap()
     }
 
-    /// A proxy in front of a backend that this test speaks for.
+    /// Starts a proxy in front of a listener on which the test acts as the backend.
     async fn start() -> (Listener, SocketAddr, TcpListener) {
         let backend = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let at = backend.local_addr().unwrap();
@@ -242,7 +242,7 @@ mod tests {
             let server = server.as_mut().unwrap();
             read_until(server, "\r\n\r\n").await;
             server.write_all(HINTS).await.unwrap();
-            // The answer is still to come.
+            // The interim responses arrive before the backend sends the final one.
             assert_eq!(read_until(&mut client, "rel=preload\r\n\r\n").await, HINTED);
             server.write_all(HINTS).await.unwrap();
             server.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nyes").await.unwrap();

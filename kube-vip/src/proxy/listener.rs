@@ -1,4 +1,4 @@
-//! Takes connections at one address.
+//! Accepts and serves HTTP connections on one address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,33 +21,33 @@ use super::upstream::Pool;
 use crate::host::{descriptors, tcp};
 use crate::plan::Proxy;
 
-/// A client gets so long for the head of its next request; after that its connection is closed.
-const HEAD: Duration = Duration::from_secs(60);
+/// A connection is closed if the next request's headers do not arrive within this time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough for every browser's cookies.
-const HEAD_BYTES: usize = 64 << 10;
-/// What the agent keeps for itself of its file descriptors.
-const RESERVED: usize = 320;
-/// More would not make it faster.
-const MOST: usize = 16_384;
+const MAX_HEADER_BYTES: usize = 64 << 10;
+/// File descriptors reserved for the rest of the agent.
+const RESERVED_FDS: usize = 320;
+/// Upper bound on concurrent connections; more would not increase throughput.
+const MAX_CONNECTIONS: usize = 16_384;
 
-/// Connections at once, over all listeners: each needs one socket here and one to a backend.
-static PLACES: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    let places = descriptors::allow_all().saturating_sub(RESERVED) / 2;
-    Arc::new(Semaphore::new(places.clamp(16, MOST)))
+/// Limits concurrent connections across all listeners. Each needs a client socket and a backend socket.
+static CONNECTION_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    let permits = descriptors::allow_all().saturating_sub(RESERVED_FDS) / 2;
+    Arc::new(Semaphore::new(permits.clamp(16, MAX_CONNECTIONS)))
 });
 
-/// What has gone through a listener.
+/// A listener's traffic counters.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Clients' connections that are open.
+    /// Open client connections.
     pub connections: AtomicU64,
-    /// Requests so far.
+    /// Total requests received.
     pub requests: AtomicU64,
-    /// Those that no backend has answered.
+    /// Requests that no backend answered.
     pub failed: AtomicU64,
 }
 
-/// An address that is listened at; dropped, it is not, and its connections end.
+/// A running listener. Dropping it closes the socket and all its connections.
 pub(super) struct Listener {
     proxy: watch::Sender<Arc<Proxy>>,
     traffic: Arc<Traffic>,
@@ -55,7 +55,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Listens. Clients are taken from when this returns.
+    /// Binds `address` before returning, and serves it on `runtime`.
     pub(super) fn start(address: SocketAddr, proxy: &Proxy, runtime: &Handle) -> io::Result<Self> {
         let _in_runtime = runtime.enter();
         let socket = tcp::bind(address)?;
@@ -69,7 +69,7 @@ impl Listener {
         self.proxy.borrow().name.clone()
     }
 
-    /// Other backends for the next request.
+    /// Applies a new configuration to subsequent requests.
     pub(super) fn update(&self, proxy: &Proxy) {
         self.proxy.send_if_modified(|current| {
             let changed = **current != *proxy;
@@ -91,18 +91,18 @@ impl Drop for Listener {
     }
 }
 
-/// Takes connections until it is aborted; they end with it.
+/// The accept loop. Aborting it also closes its connections.
 async fn serve(socket: TcpListener, proxy: watch::Receiver<Arc<Proxy>>, traffic: Arc<Traffic>) {
     let pool = Arc::new(Pool::default());
     let mut connections = JoinSet::new();
     loop {
-        // Who finds no place waits in the kernel's queue.
-        let Ok(place) = Arc::clone(&PLACES).acquire_owned().await else { return };
+        // At the connection limit, clients wait in the kernel's backlog.
+        let Ok(permit) = Arc::clone(&CONNECTION_PERMITS).acquire_owned().await else { return };
         let (stream, client) = tokio::select! {
             taken = socket.accept() => match taken {
                 Ok(taken) => taken,
                 Err(error) => {
-                    tracing::debug!("a connection was not taken: {error}");
+                    tracing::debug!(%error, "failed to accept a connection");
                     sleep(Duration::from_millis(50)).await;
                     continue;
                 }
@@ -117,7 +117,7 @@ async fn serve(socket: TcpListener, proxy: watch::Receiver<Arc<Proxy>>, traffic:
             interim: Interim::default(),
         };
         connections.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             connection(stream, exchange).await;
         });
     }
@@ -138,26 +138,26 @@ async fn connection(stream: TcpStream, exchange: Exchange) {
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
-        .max_buf_size(HEAD_BYTES)
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(stream, handle)
         .with_upgrades()
         .await;
     if let Err(error) = served {
-        tracing::debug!(client = %exchange.client, "connection: {error}");
+        tracing::debug!(client = %exchange.client, %error, "client connection failed");
     }
-    // Where the protocol was changed, the connection goes on.
+    // Wait for upgraded connections to finish.
     while tunnels.lock().await.join_next().await.is_some() {}
 }
 
-/// Finds out about clients that are gone without a word.
+/// Enables TCP keepalive to detect dead peers.
 pub(super) fn keep_alive(stream: &TcpStream) {
     let often = socket2::TcpKeepalive::new().with_time(Duration::from_secs(60));
     let often = often.with_interval(Duration::from_secs(15)).with_retries(4);
     let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&often);
 }
 
-/// Counts an open connection.
+/// Decrements the count of open connections when dropped.
 struct Open<'a>(&'a Traffic);
 
 impl Drop for Open<'_> {

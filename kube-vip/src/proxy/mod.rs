@@ -1,17 +1,6 @@
-//! The HTTP proxy: listens where the plan says, and passes requests on to backends.
+//! The HTTP reverse proxy.
 //!
-//! ```text
-//! listener    takes connections, as many as there are sockets for
-//! request     whether it may be passed on, and which ones end here
-//! exchange    one request's way: choose a backend, pass it on, pass the answer back
-//! interim     what a backend says before its answer
-//! upstream    connections to backends, kept for the next request
-//! watched     a body that tells when it has moved last
-//! headers     what must not be passed on, and what is told to the backend
-//! ```
-//!
-//! It has threads of its own: ten thousand requests a second must not delay the agent, which
-//! renews what this host owns every 40 ms.
+//! It has its own runtime, so that a high request rate cannot delay the agent's lease renewals (every 40 ms).
 
 mod exchange;
 #[cfg(feature = "testing")]
@@ -33,10 +22,10 @@ use self::listener::Listener;
 pub use self::listener::Traffic;
 use crate::plan::Proxy;
 
-/// Requests are mostly waited for.
+/// The proxy is I/O-bound, so few threads suffice.
 const THREADS: usize = 2;
 
-/// Everything that is listened on.
+/// All HTTP listeners and their runtime.
 #[derive(Default)]
 pub struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
@@ -44,14 +33,14 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    /// Listens where it is wanted and nowhere else; says what did not work. What is given up ends
-    /// with all its connections: their address belongs to another host now.
+    /// Starts, updates and stops listeners to match `wanted`, and returns the errors. Stopping a listener closes its
+    /// connections, since their address now belongs to another host.
     pub fn apply(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         let mut failures = Vec::new();
         self.listeners.retain(|address, listener| {
             let stays = wanted.get(address).is_some_and(|proxy| proxy.here);
             if !stays {
-                tracing::info!("{} does not listen at {address} any more", listener.name());
+                tracing::info!(proxy = %listener.name(), %address, "HTTP proxy stopped listening");
             }
             stays
         });
@@ -62,17 +51,19 @@ impl Proxies {
             }
             match self.listen(*address, proxy) {
                 Ok(listener) => {
-                    tracing::info!("{} listens at {address}", proxy.name);
+                    tracing::info!(proxy = %proxy.name, %address, "HTTP proxy listening");
                     self.listeners.insert(*address, listener);
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                     failures.push(format!(
-                        "{}: cannot listen at {address}: {error}; grant the capability NET_BIND_SERVICE",
+                        "{}: failed to listen on {address}: {error}; grant the capability \
+                         NET_BIND_SERVICE",
                         proxy.name
                     ));
                 }
                 Err(error) => failures.push(format!(
-                    "{}: cannot listen at {address}: {error}; no other program may use the port",
+                    "{}: failed to listen on {address}: {error}; check that no other program \
+                     uses the port",
                     proxy.name
                 )),
             }
@@ -80,7 +71,7 @@ impl Proxies {
         failures
     }
 
-    /// What has gone through, where it is listened on.
+    /// The counters of the listener on `address`, if there is one.
     pub fn traffic(&self, address: &SocketAddr) -> Option<Arc<Traffic>> {
         self.listeners.get(address).map(Listener::traffic)
     }
@@ -104,7 +95,7 @@ impl Drop for Proxies {
     fn drop(&mut self) {
         self.listeners.clear();
         if let Some(runtime) = self.runtime.take() {
-            // Waiting for it is not allowed where other tasks run.
+            // A normal drop would block, which tokio forbids in an async context.
             runtime.shutdown_background();
         }
     }

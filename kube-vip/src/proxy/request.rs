@@ -1,4 +1,4 @@
-//! Whether a request may be passed on, and which ones end here.
+//! Validates HTTP requests and handles `Max-Forwards`.
 
 use bytes::Bytes;
 use http_body_util::{Either, Full};
@@ -6,29 +6,29 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, Version};
 
-use super::exchange::{Answer, Failure};
+use super::exchange::{ProxyResponse, ProxyError};
 
-/// A request names one host (RFC 9112 §3.2), and its body is in no coding but the one that hyper takes off (§6.1).
-/// Of two lengths hyper has left one already (§6.3).
-pub(super) fn check<B>(request: &Request<B>) -> Result<(), Failure> {
+/// Requires one valid `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1), and rejects CONNECT.
+/// hyper has already resolved conflicting lengths (§6.3).
+pub(super) fn check<B>(request: &Request<B>) -> Result<(), ProxyError> {
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
     match (hosts.next(), hosts.next()) {
-        (Some(host), None) if names_host(host) => {}
+        (Some(host), None) if is_valid_host(host) => {}
         (None, _) if request.version() != Version::HTTP_11 => {}
-        (Some(_), None) => return Err(Failure::Refused("what it names is no host")),
-        _ => return Err(Failure::Refused("a request names one host")),
+        (Some(_), None) => return Err(ProxyError::Refused("invalid Host header")),
+        _ => return Err(ProxyError::Refused("expected exactly one Host header")),
     }
     if request.method() == Method::CONNECT {
-        return Err(Failure::Refused("CONNECT is for another kind of proxy"));
+        return Err(ProxyError::Refused("CONNECT is not supported"));
     }
     match is_plain(headers) {
         true => Ok(()),
-        false => Err(Failure::Coding),
+        false => Err(ProxyError::Coding),
     }
 }
 
-/// Whether a message has no transfer coding that would have to be taken off before it is passed on.
+/// Whether a message uses no transfer coding other than chunked.
 pub(super) fn is_plain(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::TRANSFER_ENCODING).iter();
     let codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
@@ -36,14 +36,14 @@ pub(super) fn is_plain(headers: &HeaderMap) -> bool {
     codings.all(|coding| coding.eq_ignore_ascii_case(b"chunked"))
 }
 
-/// An empty one is right where a target has no authority (RFC 9112 §3.2).
-fn names_host(host: &HeaderValue) -> bool {
+/// Whether a `Host` header is valid. It may be empty if the target has no authority (RFC 9112 §3.2).
+fn is_valid_host(host: &HeaderValue) -> bool {
     let authority = Authority::try_from(host.as_bytes());
     host.is_empty() || authority.is_ok_and(|authority| !authority.as_str().contains('@'))
 }
 
-/// The answer to a request that has come as far as it may (RFC 9110 §7.6.2). One that may go on is told how far.
-pub(super) fn last_stop<B>(request: &mut Request<B>) -> Option<Answer> {
+/// Decrements `Max-Forwards` on TRACE and OPTIONS, or returns the proxy's own response at zero (RFC 9110 §7.6.2).
+pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<ProxyResponse> {
     if !matches!(*request.method(), Method::TRACE | Method::OPTIONS) {
         return None;
     }
@@ -58,8 +58,8 @@ pub(super) fn last_stop<B>(request: &mut Request<B>) -> Option<Answer> {
     None
 }
 
-/// The request as it came here, without what is the client's secret (RFC 9110 §9.3.8).
-fn traced<B>(request: &Request<B>) -> Answer {
+/// Echoes a TRACE request without its credentials (RFC 9110 §9.3.8).
+fn traced<B>(request: &Request<B>) -> ProxyResponse {
     const SECRET: [header::HeaderName; 3] =
         [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
     let mut text = format!("TRACE {} {:?}\r\n", request.uri(), request.version()).into_bytes();
@@ -118,13 +118,13 @@ mod tests {
             request(method, &[("host", "a"), ("cookie", "secret"), ("max-forwards", left)])
         };
         let mut far = with("TRACE", "3");
-        assert!(last_stop(&mut far).is_none());
+        assert!(handle_max_forwards(&mut far).is_none());
         assert_eq!(far.headers()[header::MAX_FORWARDS], "2");
-        assert!(last_stop(&mut with("GET", "0")).is_none());
-        assert!(last_stop(&mut with("OPTIONS", "0")).is_some());
-        let answer = last_stop(&mut with("TRACE", "0")).unwrap();
+        assert!(handle_max_forwards(&mut with("GET", "0")).is_none());
+        assert!(handle_max_forwards(&mut with("OPTIONS", "0")).is_some());
+        let answer = handle_max_forwards(&mut with("TRACE", "0")).unwrap();
         assert_eq!(answer.headers()[header::CONTENT_TYPE], "message/http");
-        let Either::Right(body) = answer.into_body() else { panic!("a backend's") };
+        let Either::Right(body) = answer.into_body() else { panic!("expected a response from the proxy itself") };
         let body = body.collect().await.unwrap().to_bytes();
         assert_eq!(body, "TRACE /x HTTP/1.1\r\nhost: a\r\nmax-forwards: 0\r\n\r\n");
     }

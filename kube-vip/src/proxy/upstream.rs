@@ -1,4 +1,4 @@
-//! Connections to backends. One that is at rest is kept for the next request.
+//! The pool of keep-alive connections to backends.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,44 +19,43 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use kube_vip_common::mark::{PROBE_PRIORITY, PROBE_TTL};
 
-use super::idle_timeout::Watched;
+use super::idle_timeout::TrackedBody;
 use super::listener::keep_alive;
 use crate::config::{HttpBackend, Trust};
 use crate::host::tls;
 
-/// A backend that takes no connection for so long is passed over.
-const CONNECT: Duration = Duration::from_secs(3);
-/// Shorter than what servers keep a connection for; the usual least is five seconds.
-const REST: Duration = Duration::from_secs(4);
-/// A backend that acknowledges nothing for so long is gone.
-const UNHEARD: Duration = Duration::from_secs(5);
-/// Connections at rest, to each backend.
-const MOST_AT_REST: usize = 64;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Shorter than servers' keep-alive timeouts, which are usually at least 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged.
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of idle connections per backend.
+const MAX_IDLE: usize = 64;
 
-/// What is sent: a client's body, or none.
-pub(super) type Body = Either<Watched, Empty<Bytes>>;
+/// The request body sent to a backend; empty on a retry.
+pub(super) type Body = Either<TrackedBody, Empty<Bytes>>;
 
 /// A connection to a backend.
 pub(super) struct Connection {
     pub(super) sender: SendRequest<Body>,
-    /// It has carried a request before; its end may have gone unnoticed.
+    /// The connection came from the pool, so the backend may already have closed it.
     pub(super) used: bool,
 }
 
-/// A connection at rest, and since when.
-type Resting = (Instant, SendRequest<Body>);
+/// A pooled connection and the time at which it became idle.
+type IdleConnection = (Instant, SendRequest<Body>);
 
-/// Connections at rest.
+/// A listener's idle backend connections and TLS settings.
 #[derive(Default)]
 pub(super) struct Pool {
-    /// Whose turn it is.
+    /// The round-robin counter.
     pub(super) turn: AtomicUsize,
-    at_rest: Mutex<BTreeMap<HttpBackend, Vec<Resting>>>,
+    idle: Mutex<BTreeMap<HttpBackend, Vec<IdleConnection>>>,
     tls: Mutex<BTreeMap<Trust, tls::Settings>>,
 }
 
 impl Pool {
-    /// A connection, at rest until now or new.
+    /// Reuses an idle connection, or opens a new one.
     pub(super) async fn connection(
         &self,
         backend: &HttpBackend,
@@ -70,47 +69,47 @@ impl Pool {
         self.fresh(backend, trust).await
     }
 
-    /// A new connection.
+    /// Opens a new connection, bypassing the pool.
     pub(super) async fn fresh(
         &self,
         backend: &HttpBackend,
         trust: Option<&Trust>,
     ) -> io::Result<Connection> {
-        let opened = timeout(CONNECT, self.open(backend, trust)).await;
+        let opened = timeout(CONNECT_TIMEOUT, self.open(backend, trust)).await;
         let sender = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         Ok(Connection { sender, used: false })
     }
 
-    /// Keeps a connection for the next request, once its last answer has come.
+    /// Returns a connection to the pool once its response is complete.
     pub(super) fn keep(self: &Arc<Self>, backend: &HttpBackend, mut sender: SendRequest<Body>) {
         let (pool, backend) = (Arc::clone(self), backend.clone());
         tokio::spawn(async move {
             if sender.ready().await.is_err() {
                 return;
             }
-            let mut at_rest = pool.at_rest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
             let now = Instant::now();
-            // Also those of backends that the file does not name any more.
-            at_rest.retain(|_, list| {
-                list.retain(|(since, it)| now - *since < REST && !it.is_closed());
+            // Expire connections to all backends, including those no longer configured.
+            idle.retain(|_, list| {
+                list.retain(|(since, it)| now - *since < IDLE_TIMEOUT && !it.is_closed());
                 !list.is_empty()
             });
-            let list = at_rest.entry(backend).or_default();
-            if list.len() < MOST_AT_REST {
+            let list = idle.entry(backend).or_default();
+            if list.len() < MAX_IDLE {
                 list.push((now, sender));
             }
         });
     }
 
-    /// The one that rests for the shortest time.
+    /// Takes the most recently used idle connection.
     fn take(&self, backend: &HttpBackend) -> Option<SendRequest<Body>> {
-        let mut at_rest = self.at_rest.lock().unwrap_or_else(PoisonError::into_inner);
-        let (since, sender) = at_rest.get_mut(backend)?.pop()?;
-        if since.elapsed() < REST {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, sender) = idle.get_mut(backend)?.pop()?;
+        if since.elapsed() < IDLE_TIMEOUT {
             return Some(sender);
         }
-        // The others rest for longer.
-        at_rest.remove(backend);
+        // The remaining connections are older, so they have expired too.
+        idle.remove(backend);
         None
     }
 
@@ -120,7 +119,7 @@ impl Pool {
         trust: Option<&Trust>,
     ) -> io::Result<SendRequest<Body>> {
         let stream = connect(backend).await?;
-        let Some(trust) = trust.filter(|_| backend.tls) else { return shake_hands(stream).await };
+        let Some(trust) = trust.filter(|_| backend.tls) else { return http_handshake(stream).await };
         let settings = {
             let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
             let settings =
@@ -129,11 +128,11 @@ impl Pool {
         };
         let name = ServerName::try_from(backend.host().to_owned());
         let name = name.unwrap_or_else(|_| ServerName::from(backend.address.ip()));
-        shake_hands(TlsConnector::from(settings).connect(name, stream).await?).await
+        http_handshake(TlsConnector::from(settings).connect(name, stream).await?).await
     }
 }
 
-async fn shake_hands<S>(stream: S) -> io::Result<SendRequest<Body>>
+async fn http_handshake<S>(stream: S) -> io::Result<SendRequest<Body>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -141,13 +140,13 @@ where
         http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!("a backend's connection: {error}");
+            tracing::debug!(%error, "backend connection failed");
         }
     });
     Ok(sender)
 }
 
-/// Connects past the load balancers of this host and the backend's, as a health check does.
+/// Connects with the health checks' TTL and priority, which bypass the load balancers on both hosts.
 async fn connect(backend: &HttpBackend) -> io::Result<TcpStream> {
     let v4 = backend.address.is_ipv4();
     let socket = if v4 { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -157,7 +156,7 @@ async fn connect(backend: &HttpBackend) -> io::Result<TcpStream> {
     } else {
         options.set_unicast_hops_v6(PROBE_TTL.into())?;
     }
-    // Refused without CAP_NET_ADMIN, which an agent that has programs at cgroups has.
+    // Fails without `CAP_NET_ADMIN`, but then there are no cgroup programs to bypass.
     let _ = options.set_priority(PROBE_PRIORITY);
     let stream = socket.connect(backend.address).await?;
     if stream.local_addr()? == backend.address {
@@ -165,7 +164,7 @@ async fn connect(backend: &HttpBackend) -> io::Result<TcpStream> {
     }
     stream.set_nodelay(true)?;
     keep_alive(&stream);
-    // A host that is lost says nothing.
-    SockRef::from(&stream).set_tcp_user_timeout(Some(UNHEARD))?;
+    // A dead host sends no RST.
+    SockRef::from(&stream).set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
     Ok(stream)
 }

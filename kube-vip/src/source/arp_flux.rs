@@ -1,7 +1,7 @@
-//! Which other interfaces of this host answer ARP on an uplink's segment.
+//! Detects ARP flux: other interfaces of this host that answer ARP on an uplink's segment.
 //!
-//! Linux answers for any of its addresses on any interface (`arp_ignore`, Documentation/networking/ip-sysctl.rst).
-//! A second card on the same switch thus attracts a VIP's clients to where neither XDP program nor fence is.
+//! Linux answers for any of its addresses on any interface (`arp_ignore`, Documentation/networking/ip-sysctl.rst). A
+//! second NIC on the same switch thus attracts VIP traffic, bypassing the eBPF programs and the fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,24 +22,23 @@ use crate::view::{Link, Mac};
 /// RFC 5227 §2.1 forbids probing for ever.
 const PAUSES: [u64; 5] = [0, 1, 4, 30, 30];
 
-/// The time for answers.
-const WINDOW: Duration = Duration::from_millis(50);
+/// How long to wait for ARP replies.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// What there is to find out.
+/// The inputs of an ARP flux probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Question {
-    /// An address of this host's own, which the probes ask for.
+    /// The local address to probe for.
     address: Option<IpAddr>,
-    /// Number and Ethernet address of each uplink with a carrier.
+    /// Index and MAC address of each uplink with a carrier.
     uplinks: Vec<(u32, Mac)>,
     /// The interfaces that might answer.
     others: BTreeMap<String, Mac>,
-    /// Those below a macvlan uplink: they hear its clients, but not its probes.
+    /// Parents of macvlan uplinks. They receive clients' ARP requests but not our probes, so they always count.
     parents: BTreeSet<String>,
 }
 
 impl Question {
-    /// For a host with these uplinks.
     pub fn of(uplinks: &[&String], links: &Links) -> Self {
         let own = || uplinks.iter().filter_map(|name| links.get(*name));
         let network = |link: &Link| {
@@ -67,18 +66,18 @@ impl Question {
     }
 
     /// The interfaces that answer a probe on an uplink.
-    fn ask(&self) -> io::Result<BTreeSet<String>> {
+    fn responders(&self) -> io::Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
         let Some(address) = self.address.filter(|_| !self.others.is_empty()) else {
             return Ok(found);
         };
         let (mut socket, mut buffer) = (PacketSocket::open_for_claims()?, [0; 128]);
         for (index, mac) in &self.uplinks {
-            // A link that takes no frames has no clients either.
+            // Ignore send errors: a link that is down has no clients either.
             let _ = socket.send(*index, &frames::probe(*mac, address));
         }
         let is_to_uplink = |frame: &&[u8]| self.uplinks.iter().any(|it| frame.starts_with(&it.1.0));
-        let end = Instant::now() + WINDOW;
+        let end = Instant::now() + REPLY_TIMEOUT;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             let claim =
                 socket.receive(&mut buffer, left)?.filter(is_to_uplink).and_then(frames::claim);
@@ -89,8 +88,8 @@ impl Question {
     }
 }
 
-/// Follows the question until its sender is gone. An interface that has answered once counts while it has a carrier,
-/// since the remedy silences it.
+/// Probes whenever the inputs change, and publishes the interfaces that answer. An interface stays listed while it
+/// has a carrier, because the mitigation stops it from answering later probes.
 pub fn follow(mut asked: watch::Receiver<Question>) -> watch::Receiver<BTreeSet<String>> {
     let (found, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
@@ -110,9 +109,9 @@ async fn probe(question: Question, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
         let asked = question.clone();
-        let answered = spawn_blocking(move || asked.ask()).await.map_err(io::Error::other);
+        let answered = spawn_blocking(move || asked.responders()).await.map_err(io::Error::other);
         let mut now = answered.flatten().unwrap_or_else(|error| {
-            warn!("cannot ask whether other interfaces answer for the uplinks' addresses: {error}");
+            warn!(%error, "failed to probe for ARP flux");
             BTreeSet::new()
         });
         now.extend(question.parents.iter().cloned());

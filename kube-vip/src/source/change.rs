@@ -1,4 +1,4 @@
-//! How a source tells of a changed configuration.
+//! The interface through which a source delivers configuration updates.
 
 use std::sync::Arc;
 
@@ -6,23 +6,21 @@ use tokio::sync::mpsc;
 
 use crate::config::{Config, ConfigError, LoadBalancer, ServicePorts, TransportAddr};
 
-/// A configuration, and those that follow it.
+/// An initial configuration and a stream of updates.
 pub struct Source {
-    /// Its name in messages.
+    /// The source's name in messages.
     pub name: String,
-    /// The configuration to begin with.
     pub config: Config,
-    /// The ports of Services to begin with.
+    /// The initial Service ports.
     pub ports: ServicePorts,
-    /// The changes of both.
     pub changes: mpsc::Receiver<Result<Change, ConfigError>>,
 }
 
-/// What has become of what an agent goes by.
+/// A configuration update.
 #[derive(Debug)]
 pub enum Change {
-    /// There is another configuration, and these are all ports of Services.
+    /// Replaces the configuration and all Service ports.
     All(Box<Config>, ServicePorts),
-    /// Others serve these ports of Services. Nothing else is different.
+    /// Only the backends of these Service ports have changed.
     Ports(Vec<(TransportAddr, Arc<LoadBalancer>)>),
 }

@@ -1,16 +1,11 @@
-//! The interface of the default route, for whoever names none.
+//! Finds the default route's interface, which is used if none is configured.
 
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::host::netlink::{NetlinkError, Requests};
 
-/// The kernel's number of the interface that the IPv4 default route leads through, else the IPv6
-/// one; nothing where there is none.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// The interface index of the IPv4 default route, or else the IPv6 one. `None` if neither exists.
 pub async fn interface() -> Result<Option<u32>, NetlinkError> {
     let requests = Requests::open()?;
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -29,14 +24,14 @@ pub async fn interface() -> Result<Option<u32>, NetlinkError> {
     Ok(None)
 }
 
-/// Of several default routes the kernel takes the one with the lowest metric.
+/// The interface of the default route with the lowest metric.
 fn preferred<'a>(routes: impl Iterator<Item = &'a RouteMessage>) -> Option<u32> {
     let default = |route: &&RouteMessage| {
         let RouteHeader { destination_prefix_length, table, kind, .. } = route.header;
         (destination_prefix_length, table, kind)
             == (0, RouteHeader::RT_TABLE_MAIN, RouteType::Unicast)
     };
-    let ways = routes.filter(default).filter_map(|route| Some((metric(route), through(route)?)));
+    let ways = routes.filter(default).filter_map(|route| Some((metric(route), output_interface(route)?)));
     ways.min_by_key(|(metric, _)| *metric).map(|(_, index)| index)
 }
 
@@ -48,8 +43,8 @@ fn metric(route: &RouteMessage) -> u32 {
     route.attributes.iter().find_map(metric).unwrap_or(0)
 }
 
-/// The first next hop's where there are several.
-fn through(route: &RouteMessage) -> Option<u32> {
+/// The route's output interface; for a multipath route, that of the first next hop.
+fn output_interface(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
         RouteAttribute::MultiPath(hops) => hops.first().map(|hop| hop.interface_index),

@@ -1,7 +1,6 @@
-//! Where DNS names lead that stand for virtual IPs.
+//! Resolves VIPs that are configured as DNS names.
 //!
-//! Each name is looked up again and again, as this host's `/etc/nsswitch.conf` says: in `/etc/hosts` and by
-//! DNS. A lookup that fails changes nothing.
+//! Each name is resolved periodically with the system resolver. A failed lookup keeps the previous addresses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -17,48 +16,48 @@ use tracing::{info, warn};
 use crate::config::unfit_as_vip;
 use crate::settings::DnsMode;
 
-/// Between two lookups of a name.
+/// Interval between lookups of a name.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// An address stays for so long after the name has left it: clients and other nodes may know it still.
-const STAYS: Duration = Duration::from_secs(60);
+/// How long an address is retained after it disappears from DNS, since clients and other nodes may have cached it.
+const RETENTION: Duration = Duration::from_secs(60);
 
-/// Lookups under way at once for all namespaces. Each has a thread, for many seconds where no server answers.
-const AT_ONCE: usize = 128;
+/// Concurrent lookups across all namespaces. Each blocks a thread, for many seconds if no server answers.
+const MAX_LOOKUPS: usize = 128;
 
-/// Those for one namespace, and for the settings, whose names wait for nobody else's.
-const FOR_ONE: usize = 8;
+/// Concurrent lookups per namespace. Names from the settings have their own quota, outside the global limit.
+const MAX_LOOKUPS_PER_NAMESPACE: usize = 8;
 
-/// The names to look up, each with the namespace that wants it; nothing where the settings do.
+/// The names to resolve, each with the requesting namespace, or `None` if it comes from the settings.
 pub type Wanted = BTreeMap<String, Option<Arc<str>>>;
 
-/// Names, and where they lead.
+/// The current result for each DNS name.
 pub type Names = BTreeMap<String, Resolution>;
 
-/// Where a name leads; nothing is known before the first answer.
+/// The result of resolving a name; empty until the first lookup completes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resolution {
-    /// The addresses, those among them that it has left a moment ago.
+    /// The name's addresses, including recently removed ones.
     pub addresses: Vec<IpAddr>,
-    /// Why the last lookup found none.
+    /// The error of the last lookup, if it failed.
     pub trouble: Option<String>,
 }
 
-/// Looks the wanted names up until every receiver is gone.
+/// Resolves the wanted names periodically until all receivers are dropped.
 pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Receiver<Names> {
     let (names, receiver) = watch::channel(Names::new());
-    let mut followers = Followers {
+    let mut resolvers = Resolvers {
         mode,
         names: Arc::new(names),
-        slots: Arc::new(Semaphore::new(AT_ONCE)),
+        slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
         own_slots: HashMap::new(),
         tasks: BTreeMap::new(),
     };
     tokio::spawn(async move {
-        let names = Arc::clone(&followers.names);
+        let names = Arc::clone(&resolvers.names);
         loop {
             let now = wanted.borrow_and_update().clone();
-            followers.want(&now);
+            resolvers.want(&now);
             tokio::select! {
                 () = names.closed() => return,
                 changed = wanted.changed() => if changed.is_err() { return },
@@ -68,17 +67,17 @@ pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Rece
     receiver
 }
 
-struct Followers {
+struct Resolvers {
     mode: DnsMode,
     names: Arc<watch::Sender<Names>>,
     slots: Arc<Semaphore>,
-    /// Those of each who wants names.
+    /// The concurrency limit of each namespace.
     own_slots: HashMap<Option<Arc<str>>, Arc<Semaphore>>,
     tasks: BTreeMap<String, AbortHandle>,
 }
 
-impl Followers {
-    /// These are followed, and no others.
+impl Resolvers {
+    /// Starts and stops lookup tasks to match `wanted`.
     fn want(&mut self, wanted: &Wanted) {
         for (_, task) in self.tasks.extract_if(.., |name, _| !wanted.contains_key(name)) {
             task.abort();
@@ -95,7 +94,7 @@ impl Followers {
         for (name, who) in wanted {
             self.tasks.entry(name.clone()).or_insert_with(|| {
                 let own = self.own_slots.entry(who.clone());
-                let own = own.or_insert_with(|| Arc::new(Semaphore::new(FOR_ONE)));
+                let own = own.or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
                 let of_all = who.as_ref().map(|_| Arc::clone(&self.slots));
                 let slots = [Some(Arc::clone(own)), of_all].into_iter().flatten().collect();
                 let names = Arc::clone(&self.names);
@@ -105,7 +104,7 @@ impl Followers {
     }
 }
 
-impl Drop for Followers {
+impl Drop for Resolvers {
     fn drop(&mut self) {
         self.tasks.values().for_each(AbortHandle::abort);
     }
@@ -117,7 +116,7 @@ async fn follow_one(
     names: Arc<watch::Sender<Names>>,
     slots: Vec<Arc<Semaphore>>,
 ) {
-    let mut led = Led::default();
+    let mut history = AddressHistory::default();
     loop {
         let answer = {
             let mut turns = Vec::new();
@@ -127,11 +126,11 @@ async fn follow_one(
             }
             look_up(&name, mode).await
         };
-        let trouble = answer.map(|addresses| led.note(&addresses, Instant::now())).err();
-        let new = Resolution { addresses: led.addresses(), trouble };
+        let trouble = answer.map(|addresses| history.note(&addresses, Instant::now())).err();
+        let new = Resolution { addresses: history.addresses(), trouble };
         names.send_if_modified(|names| match names.get_mut(&name) {
             Some(place) if *place != new => {
-                tell(&name, place, &new);
+                log_change(&name, place, &new);
                 *place = new;
                 true
             }
@@ -141,7 +140,7 @@ async fn follow_one(
     }
 }
 
-/// The addresses that count, or why there are none.
+/// Resolves `name` and selects the usable addresses according to `mode`.
 async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     let found = lookup_host((name, 0)).await.map_err(|error| error.to_string())?;
     let found: BTreeSet<IpAddr> = found.map(|it| it.ip().to_canonical()).collect();
@@ -149,35 +148,35 @@ async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     let chosen = mode.choose(&fit);
     if chosen.is_empty() {
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-        return Err(format!("none of its addresses will do ({})", found.join(", ")));
+        return Err(format!("no usable address among {}", found.join(", ")));
     }
     Ok(chosen)
 }
 
-fn tell(name: &str, old: &Resolution, new: &Resolution) {
+fn log_change(name: &str, old: &Resolution, new: &Resolution) {
     let addresses: Vec<String> = new.addresses.iter().map(ToString::to_string).collect();
     let addresses = addresses.join(", ");
     match &new.trouble {
         Some(why) if addresses.is_empty() => {
-            warn!("{name} leads nowhere, and is looked up every {PERIOD:?}: {why}");
+            warn!(error = %why, "failed to resolve {name}; retrying every {PERIOD:?}");
         }
-        Some(why) => warn!("{name} is not found, {addresses} stays: {why}"),
-        None if old.addresses != new.addresses => info!("{name} leads to {addresses}"),
-        None => info!("{name} is found again"),
+        Some(why) => warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses"),
+        None if old.addresses != new.addresses => info!(%addresses, "resolved {name}"),
+        None => info!("resolved {name} again"),
     }
 }
 
-/// Where a name has led, and since when it does not any more.
+/// A name's recent addresses, each with the time at which it disappeared from DNS, if it has.
 #[derive(Default)]
-struct Led(BTreeMap<IpAddr, Option<Instant>>);
+struct AddressHistory(BTreeMap<IpAddr, Option<Instant>>);
 
-impl Led {
+impl AddressHistory {
     fn note(&mut self, addresses: &[IpAddr], now: Instant) {
         for (address, left) in &mut self.0 {
             *left = if addresses.contains(address) { None } else { left.or(Some(now)) };
         }
         self.0.extend(addresses.iter().map(|address| (*address, None)));
-        self.0.retain(|_, left| left.is_none_or(|left| now.duration_since(left) < STAYS));
+        self.0.retain(|_, left| left.is_none_or(|left| now.duration_since(left) < RETENTION));
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
@@ -212,13 +211,13 @@ mod tests {
 
     #[test]
     fn an_address_stays_for_a_while_after_the_name_has_left_it() {
-        let (mut led, start) = (Led::default(), Instant::now());
+        let (mut history, start) = (AddressHistory::default(), Instant::now());
         let mut at = |seconds, now: &[&str]| {
-            led.note(&addresses(now), start + Duration::from_secs(seconds));
-            led.addresses()
+            history.note(&addresses(now), start + Duration::from_secs(seconds));
+            history.addresses()
         };
         assert_eq!(at(0, &["10.0.0.9"]), addresses(&["10.0.0.9"]));
-        // Nothing was heard for long: it has not been left by anybody's word.
+        // Retention starts with the first answer that lacks the address, however long the gap before it.
         assert_eq!(at(600, &["10.0.0.8"]), addresses(&["10.0.0.8", "10.0.0.9"]));
         assert_eq!(at(659, &["10.0.0.8"]), addresses(&["10.0.0.8", "10.0.0.9"]));
         assert_eq!(at(660, &["10.0.0.8"]), addresses(&["10.0.0.8"]));
@@ -226,27 +225,26 @@ mod tests {
         assert_eq!(at(700, &["10.0.0.8"]), addresses(&["10.0.0.8", "10.0.0.9"]), "it is back");
     }
 
-    /// Names that are looked up for ever keep those of nobody else waiting.
     #[tokio::test]
     async fn one_namespace_with_many_names_keeps_no_other_waiting() {
         let (names, _receiver) = watch::channel(Names::new());
-        let mut followers = Followers {
+        let mut resolvers = Resolvers {
             mode: DnsMode::First,
             names: Arc::new(names),
-            slots: Arc::new(Semaphore::new(AT_ONCE)),
+            slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
             own_slots: HashMap::new(),
             tasks: BTreeMap::new(),
         };
         let who = [Some("many".into()), Some("few".into()), None];
         let many = (0..1000).map(|it| (format!("127.1.{}.{}", it / 250, it % 250), who[0].clone()));
         let few = [("localhost".to_owned(), who[1].clone()), ("127.0.0.1".to_owned(), None)];
-        followers.want(&many.chain(few).collect());
-        let free = |who| followers.own_slots[who].available_permits();
-        assert_eq!(who.each_ref().map(free), [FOR_ONE; 3]);
-        // Whoever is looking up now has a place of its own.
-        let taken = Arc::clone(&followers.own_slots[&who[0]]);
-        let _taken = taken.acquire_many(FOR_ONE as u32).await.unwrap();
-        let mut known = followers.names.subscribe();
+        resolvers.want(&many.chain(few).collect());
+        let free = |who| resolvers.own_slots[who].available_permits();
+        assert_eq!(who.each_ref().map(free), [MAX_LOOKUPS_PER_NAMESPACE; 3]);
+        // Occupy all lookup slots of the first namespace.
+        let taken = Arc::clone(&resolvers.own_slots[&who[0]]);
+        let _taken = taken.acquire_many(MAX_LOOKUPS_PER_NAMESPACE as u32).await.unwrap();
+        let mut known = resolvers.names.subscribe();
         let found = |names: &Names| {
             ["localhost", "127.0.0.1"].iter().all(|name| names[*name].trouble.is_some())
         };

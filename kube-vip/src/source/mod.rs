@@ -1,4 +1,5 @@
-//! What is learnt from outside. No source changes the host.
+//! The agent's inputs: configuration, interfaces, neighbours, DNS, health checks and peer probes. Sources do not
+//! modify the host.
 
 pub mod arp_flux;
 mod change;

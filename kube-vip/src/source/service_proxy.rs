@@ -1,4 +1,4 @@
-//! Whether a service proxy runs on this node: kube-proxy, or a network plugin that replaces it.
+//! Detects a service proxy on this node: kube-proxy, or a network plugin that replaces it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use tracing::info;
 /// Where kube-proxy serves `/healthz`, unless its `healthzBindAddress` is set.
 const HEALTH: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10256);
 
-/// Between two looks, and the time for one.
+/// The interval and timeout of detection attempts.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Turns true when one has been seen, and stays so: its rules outlive its restarts.
+/// Becomes true once a service proxy is detected, and stays true because the proxy's rules outlive its restarts.
 pub fn follow(server: Access) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
@@ -24,7 +24,9 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
         while !sender.is_closed() {
             if let Some(address) = answering(&server, &mut api).await {
                 info!(
-                    "a service proxy answers at {address}: it gets UDP from this node, and ports with Pods that kube-vip cannot reach directly"
+                    %address,
+                    "service proxy detected; it handles UDP from this node, and ports whose Pods \
+                     kube-vip cannot reach directly"
                 );
                 sender.send_replace(true);
                 return;
@@ -35,7 +37,8 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
     receiver
 }
 
-/// Only a service proxy makes a cluster IP answer. `api` keeps what the API server has said of its own.
+/// Tries kube-proxy's health port, then the API server's cluster IP, which only a service proxy makes reachable.
+/// `api` caches that cluster IP.
 async fn answering(server: &Access, api: &mut Option<Option<SocketAddr>>) -> Option<SocketAddr> {
     if accepts(HEALTH).await {
         return Some(HEALTH);

@@ -1,21 +1,21 @@
-//! How long a source rests after it has asked the kernel. Pure.
+//! Computes the pause between netlink dumps, to bound their CPU use.
 
 use std::time::Duration;
 
-/// So that a burst of events costs few looks. The first event is acted on at once.
+/// The minimum pause, which coalesces bursts of events. The first event is handled immediately.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Looks take at most one part in this many of a core, however many events there are.
-const SHARE: u32 = 20;
+/// The pause is this multiple of a dump's duration.
+const PAUSE_FACTOR: u32 = 20;
 
-/// The most work for one entry. The rest of a look is a wait for the RTNL lock, which all network namespaces share: the end
-/// of a Pod holds it for hundreds of milliseconds.
-const EACH: Duration = Duration::from_micros(250);
+/// The maximum time counted per entry. Any more is spent waiting for the RTNL lock, which all network namespaces
+/// share and which a Pod's teardown holds for hundreds of milliseconds.
+const MAX_TIME_PER_ENTRY: Duration = Duration::from_micros(250);
 
-/// The pause after a look at so many links, addresses or routes.
+/// The pause after dumping `entries` links, addresses or routes.
 pub(super) fn after(took: Duration, entries: usize) -> Duration {
-    let work = took.min(EACH.saturating_mul(entries.try_into().unwrap_or(u32::MAX)));
-    DEBOUNCE.max(work * SHARE)
+    let work = took.min(MAX_TIME_PER_ENTRY.saturating_mul(entries.try_into().unwrap_or(u32::MAX)));
+    DEBOUNCE.max(work * PAUSE_FACTOR)
 }
 
 #[cfg(test)]

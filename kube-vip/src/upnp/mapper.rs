@@ -1,4 +1,4 @@
-//! Keeps the mappings of one VIP in place.
+//! Creates, renews and deletes the UPnP port mappings of one VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -89,13 +89,13 @@ impl Mapper {
         for (port, mapping) in removed {
             match gateway.remove(&mapping.forward).await {
                 Err(error @ Error::Fault(_)) => {
-                    warn!(vip = %self.vip, port.number, "failed to delete a UPnP mapping: {error}");
+                    warn!(vip = %self.vip, port.number, %error, "failed to delete a UPnP mapping");
                 }
                 result => result?,
             }
         }
         self.external = gateway.external_address().await?;
-        // A restarted gateway has lost all of them, so asking for the oldest is enough.
+        // A restarted gateway loses all mappings, so checking the oldest is enough.
         let is_lost = match self.mappings.values().min_by_key(|it| it.added_at) {
             Some(oldest) => self.failures > 0 || !gateway.has(&oldest.forward).await?,
             None => false,

@@ -1,4 +1,4 @@
-//! Driver: has the gateway forward the ports of Services with `kube-vip.io/forwardUPNP`.
+//! Maintains UPnP port mappings on the gateway for Services with `kube-vip.io/forwardUPNP`.
 //!
 //! Mappings point to the VIP, so they survive a failover, and an agent that stops leaves them. They can only be deleted
 //! from the VIP, so [`Ports::configure`] sees each configuration before the rest of the agent does.
@@ -22,7 +22,7 @@ use self::mapper::Mapper;
 use crate::config::Config;
 use crate::plan::NetworkPlan;
 
-/// The longest that a gateway can delay a configuration.
+/// How long a configuration change waits for the gateway to delete mappings.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// VIPs that talk to the gateway at once. Home routers accept few connections.
@@ -42,7 +42,7 @@ struct Shared {
     requests: watch::Sender<BTreeMap<IpAddr, BTreeMap<Port, Request>>>,
     /// Has an entry for each running mapper.
     reports: watch::Sender<BTreeMap<IpAddr, Report>>,
-    /// By Service, once its gateway has answered.
+    /// Each Service's external address, once its gateway has answered.
     external: watch::Sender<BTreeMap<Name, Option<IpAddr>>>,
     turns: Semaphore,
     events: Events,
@@ -60,7 +60,7 @@ struct Request {
 pub struct Report {
     /// The gateway's address on the link.
     pub gateway: Option<IpAddr>,
-    /// Its external IPv4 address.
+    /// The gateway's external IPv4 address.
     pub external: Option<IpAddr>,
     /// Each port's Service and state.
     pub ports: BTreeMap<Port, (Name, State)>,
@@ -69,16 +69,16 @@ pub struct Report {
 /// The state of a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It is forwarded until then.
+    /// The port is forwarded; the mapping expires at this time.
     Mapped(Instant),
-    /// No gateway filters IPv6 under UPnP's control, which is no error.
+    /// The gateway has no UPnP-controlled IPv6 firewall. This is not an error.
     Unsupported,
     /// The last attempt failed.
     Failed(String),
 }
 
 impl Upnp {
-    /// Sends nothing yet.
+    /// Creates an idle driver.
     pub fn new(events: Events) -> Self {
         let (requests, reports, external) = Default::default();
         let shared =
@@ -86,7 +86,7 @@ impl Upnp {
         Self { ports: Ports(Arc::new(shared)), mappers: BTreeMap::new() }
     }
 
-    /// The handle that takes configurations.
+    /// The handle through which configurations are applied.
     pub fn ports(&self) -> Ports {
         self.ports.clone()
     }

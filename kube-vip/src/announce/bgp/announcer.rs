@@ -1,4 +1,4 @@
-//! One task for each router, and the offer that all of them announce.
+//! Runs one BGP session task per router and distributes the routes to announce.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bfd::Bfd;
 use super::listener::Listeners;
-use super::peering::{Farewell, Handle, LINGER, Order, SessionReport, Shared};
+use super::peering::{ShutdownReason, Handle, DRAIN_DELAY, DesiredRoutes, SessionReport, Shared};
 use crate::announce::Announcer;
 use crate::config::{Peering, Router, Speaker};
 use crate::plan::Announcements;
@@ -17,22 +17,22 @@ use crate::plan::Announcements;
 /// The BGP speaker.
 pub struct BgpAnnouncer {
     shared: Arc<Shared>,
-    order: watch::Sender<Order>,
+    desired_routes: watch::Sender<DesiredRoutes>,
     sessions: Vec<Handle>,
     listeners: Listeners,
-    /// How the sessions are to end, once the agent does.
-    farewell: Option<Farewell>,
+    /// Set once the agent starts shutting down.
+    shutdown_reason: Option<ShutdownReason>,
 }
 
 impl BgpAnnouncer {
-    /// Routes are withdrawn while `is_stalled` says that the agent does not keep the data plane up to date.
+    /// Routes are withdrawn while `is_stalled` returns true, because the data plane may then be out of date.
     pub fn new(is_stalled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
             shared: Arc::new(Shared { is_stalled: Box::new(is_stalled), bfd: Bfd::default() }),
-            order: watch::Sender::default(),
+            desired_routes: watch::Sender::default(),
             sessions: Vec::new(),
             listeners: Listeners::default(),
-            farewell: None,
+            shutdown_reason: None,
         }
     }
 
@@ -49,13 +49,13 @@ impl BgpAnnouncer {
                     None => Handle::start(
                         peering.clone(),
                         Arc::clone(&self.shared),
-                        self.order.subscribe(),
+                        self.desired_routes.subscribe(),
                     ),
                 },
             );
         }
         for gone in old {
-            tokio::spawn(gone.stop(Farewell::Deconfigured));
+            tokio::spawn(gone.stop(ShutdownReason::Deconfigured));
         }
         self.listeners.serve(self.sessions.iter().filter_map(Handle::passive).collect());
     }
@@ -71,19 +71,19 @@ fn is_same_session(old: &Peering, new: &Peering) -> bool {
 
 impl Announcer for BgpAnnouncer {
     fn apply(&mut self, desired: &Announcements) {
-        let Some(routing) = desired.routing.as_ref().filter(|_| self.farewell.is_none()) else {
+        let Some(routing) = desired.routing.as_ref().filter(|_| self.shutdown_reason.is_none()) else {
             return;
         };
-        self.order.send_if_modified(|order| {
-            let before = order.clone();
+        self.desired_routes.send_if_modified(|desired_routes| {
+            let before = desired_routes.clone();
             if routing.drained {
-                order.drain();
-            } else if routing.converged || order.routes.is_some() {
+                desired_routes.drain();
+            } else if routing.converged || desired_routes.routes.is_some() {
                 let routes =
                     if routing.converged { Arc::clone(&routing.bgp) } else { Arc::default() };
-                *order = Order { routes: Some(routes), drained_at: None };
+                *desired_routes = DesiredRoutes { routes: Some(routes), drained_at: None };
             }
-            *order != before
+            *desired_routes != before
         });
         self.peer_with(&routing.peerings);
     }
@@ -92,7 +92,7 @@ impl Announcer for BgpAnnouncer {
         let sessions = self.sessions();
         let is_heard = sessions.iter().any(|it| it.state == State::Established);
         let words = match sessions.len() {
-            0 => "no BGP router is named for this node yet",
+            0 => "no BGP router is configured for this node yet",
             _ => "no BGP session is established",
         };
         (!is_heard).then(|| words.to_owned())
@@ -108,24 +108,24 @@ impl Announcer for BgpAnnouncer {
 
     fn leave(&mut self, keeps_data_plane: bool) {
         let is_graceful = |it: &Handle| it.peering.speaker.restart_time.is_some();
-        let is_drained = self.order.borrow().drained_at.is_some();
+        let is_drained = self.desired_routes.borrow().drained_at.is_some();
         if keeps_data_plane && !is_drained && self.sessions.iter().any(is_graceful) {
-            self.farewell = Some(Farewell::Restart);
+            self.shutdown_reason = Some(ShutdownReason::Restart);
         } else {
-            self.farewell = Some(Farewell::Shutdown);
-            self.order.send_modify(Order::drain);
+            self.shutdown_reason = Some(ShutdownReason::Shutdown);
+            self.desired_routes.send_modify(DesiredRoutes::drain);
         }
     }
 
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            let drained_at = self.order.borrow().drained_at;
+            let drained_at = self.desired_routes.borrow().drained_at;
             if self.sessions().iter().any(|it| it.announced > 0) {
-                sleep_until(drained_at.map_or_else(Instant::now, |at| at + LINGER)).await;
+                sleep_until(drained_at.map_or_else(Instant::now, |at| at + DRAIN_DELAY)).await;
             }
             self.listeners = Listeners::default();
-            let farewell = *self.farewell.get_or_insert(Farewell::Shutdown);
-            join_all(self.sessions.drain(..).map(|session| session.stop(farewell))).await;
+            let shutdown_reason = *self.shutdown_reason.get_or_insert(ShutdownReason::Shutdown);
+            join_all(self.sessions.drain(..).map(|session| session.stop(shutdown_reason))).await;
         })
     }
 }

@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::socket::{NETWORK_CONTROL, set_ttl};
 
-/// Packets of all routers that may wait for their sessions.
-const QUEUE: usize = 64;
+/// Capacity of the received-packet queue, which the sessions of one local address share.
+const QUEUE_CAPACITY: usize = 64;
 
-/// After an error of the receiving socket.
+/// Delay after a receive error.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The thread, started with the first session.
+/// The BFD thread, started with the first session.
 #[derive(Default)]
 pub(super) struct Bfd(Mutex<Option<Thread>>);
 
@@ -37,15 +37,15 @@ struct Thread {
     _alive: oneshot::Sender<()>,
 }
 
-/// What a session says of its path.
+/// The path state that a BFD session reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Health {
     pub(super) state: State,
-    /// As [`Session::failures`].
+    /// See [`Session::failures`].
     pub(super) failures: u64,
 }
 
-/// A running session, which says `AdminDown` when this is dropped.
+/// Handle of a running BFD session. Dropping it sends `AdminDown`.
 pub(super) struct Monitor {
     ends: [IpAddr; 2],
     health: watch::Receiver<Health>,
@@ -53,10 +53,10 @@ pub(super) struct Monitor {
 }
 
 impl Bfd {
-    /// Starts a session between the ends of a TCP connection; their ports do not count.
+    /// Starts a BFD session between the endpoints of a TCP connection, ignoring their ports.
     ///
     /// # Errors
-    /// The port is another program's, or the kernel refuses a socket or a thread.
+    /// The BFD port is in use, or a socket or thread cannot be created.
     pub(super) fn monitor(
         &self,
         mut local: SocketAddr,
@@ -79,8 +79,8 @@ impl Bfd {
         thread.receivers.insert(local, Arc::downgrade(&receiver));
         let random = RandomState::new().hash_one(remote) as u32;
         let session = Session::new(timers, NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN));
-        let (sender, (told, health)) = (sender(local)?, watch::channel(Health::default()));
-        let task = thread.runtime.spawn(run(session, sender, receiver, remote, told));
+        let (sender, (health_sender, health)) = (sender(local)?, watch::channel(Health::default()));
+        let task = thread.runtime.spawn(run(session, sender, receiver, remote, health_sender));
         Ok(Monitor { ends: [local.ip(), remote.ip()], health, task })
     }
 }
@@ -105,7 +105,7 @@ impl Monitor {
         *self.health.borrow()
     }
 
-    /// Cancel safe.
+    /// Waits for the session's health to change. Cancel safe.
     pub(super) async fn changed(&mut self) {
         if self.health.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -130,7 +130,7 @@ async fn run(
     loop {
         let now = Instant::now().into_std();
         while let Some(packet) = session.tick(now) {
-            // A packet that cannot be sent is a lost one, which is what the router is to detect.
+            // A send error is packet loss, which the router is supposed to detect.
             let _ = sender.send_to(&packet.encode(), remote);
         }
         if session.state() == State::AdminDown {
@@ -164,14 +164,14 @@ impl Receiver {
             |error: io::Error| io::Error::new(error.kind(), format!("UDP {local}: {error}"));
         socket.bind(&local.into()).map_err(named)?;
         let (socket, packets) =
-            (UdpSocket::from_std(socket.into())?, broadcast::Sender::new(QUEUE));
-        let heard = packets.clone();
+            (UdpSocket::from_std(socket.into())?, broadcast::Sender::new(QUEUE_CAPACITY));
+        let received_packets = packets.clone();
         let task = tokio::spawn(async move {
             let mut buffer = [0; 256];
             loop {
                 match socket.recv_from(&mut buffer).await {
                     Ok((length, from)) => drop(
-                        Packet::decode(&buffer[..length]).map(|it| heard.send((from.ip(), it))),
+                        Packet::decode(&buffer[..length]).map(|it| received_packets.send((from.ip(), it))),
                     ),
                     Err(_) => sleep(RETRY).await,
                 }
@@ -199,7 +199,7 @@ fn from_this_link(v4: bool) -> [SockFilter; 4] {
     ]
 }
 
-/// A session's own socket, at the first free one of the source ports.
+/// Opens a session's sending socket on the first free port in `SOURCE_PORTS`.
 fn sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = datagrams(local)?;
     set_ttl(&SockRef::from(&socket), local.ip(), TTL)?;

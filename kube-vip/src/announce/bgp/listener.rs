@@ -1,4 +1,4 @@
-//! Accepts the connections of routers that dial this host.
+//! Accepts incoming connections for passive BGP sessions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,18 +14,18 @@ use tokio::time::sleep;
 use super::socket;
 use crate::config::Peering;
 
-/// Before a port is tried again: an earlier listener may be about to close it.
+/// The first retry comes quickly, because the previous listener may be about to release the port.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(2);
 
-/// A router's connection, or why there can be none.
-pub(super) type Arrival = Result<TcpStream, String>;
+/// An accepted connection, or the listener's error.
+pub(super) type AcceptResult = Result<TcpStream, String>;
 
-/// A router that dials.
+/// A passive session: the router opens the connection.
 pub(super) struct Passive {
     pub(super) address: IpAddr,
     pub(super) peering: Peering,
-    pub(super) arrivals: mpsc::Sender<Arrival>,
+    pub(super) arrivals: mpsc::Sender<AcceptResult>,
 }
 
 /// One listener for each port and family.
@@ -57,7 +57,7 @@ async fn run(routers: Vec<Passive>) {
         }
         let hint = match error.kind() {
             io::ErrorKind::PermissionDenied => {
-                "; grant NET_BIND_SERVICE, or take a port from 1024 on"
+                "; grant NET_BIND_SERVICE, or use a port of 1024 or above"
             }
             _ => "",
         };
@@ -68,7 +68,7 @@ async fn run(routers: Vec<Passive>) {
     }
 }
 
-/// Hands each connection to its router's task, and closes those of strangers.
+/// Passes each connection to its router's task, and closes connections from unknown addresses.
 async fn accept(listener: &TcpListener, routers: &[Passive]) -> io::Error {
     loop {
         let (stream, from) = match listener.accept().await {

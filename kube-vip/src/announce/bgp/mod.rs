@@ -1,4 +1,4 @@
-//! Announces VIPs to routers by BGP. The protocols are in `kube-vip-bgp`; here are their sockets and tasks.
+//! Announces VIPs over BGP: the sockets and tasks that drive the state machines in `kube-vip-bgp`.
 
 mod announcer;
 mod bfd;

@@ -13,7 +13,7 @@ use tracing::debug;
 use crate::config::Router;
 use crate::host::netlink::{Events, NetlinkError, Requests, local_address};
 
-/// An overflow is reported as an event too, which is all that is needed.
+/// A small netlink buffer suffices, because an overflow also triggers a refresh.
 const EVENT_BUFFER: usize = 16 << 10;
 
 /// Network managers remove and restore addresses when they restart, which a session survives.
@@ -49,7 +49,7 @@ impl Tracker {
                 self.select(&addresses);
                 self.events = events;
             }
-            Err(error) => debug!("failed to refresh the BGP next hops: {error}"),
+            Err(error) => debug!(%error, "failed to refresh the BGP next hops"),
         }
     }
 
@@ -67,7 +67,7 @@ impl Tracker {
         };
         match self.local {
             IpAddr::V4(own) => NextHops { v4: Some(own), v6: v6.or(found6), link_local: None },
-            // The router has no network on an unnumbered link in which it could look another address up.
+            // On an unnumbered link the router has no subnet in which to resolve any other next hop.
             IpAddr::V6(own) if own.is_unicast_link_local() => {
                 NextHops { v4, v6, link_local: Some(own) }
             }

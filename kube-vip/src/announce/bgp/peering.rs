@@ -1,4 +1,4 @@
-//! The task of one router: connects, runs a session, and connects again.
+//! The per-router task: connects, runs a BGP session, and reconnects with backoff.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -17,55 +17,55 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::bfd::{Bfd, Monitor};
-use super::listener::{Arrival, Passive};
+use super::listener::{AcceptResult, Passive};
 use super::next_hops::Tracker;
 use super::{socket, unnumbered};
 use crate::config::{Peering, RouterAddress};
 
 /// Time for routers to move to other paths before a drained host withdraws its own (RFC 8326 §4.2).
-pub(super) const LINGER: Duration = Duration::from_millis(500);
+pub(super) const DRAIN_DELAY: Duration = Duration::from_millis(500);
 
-/// The pause between attempts doubles from the first to the last. Routers with a listen range never dial.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The reconnect delay doubles up to the maximum. Routers with a listen range never initiate a connection.
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// A session that has lasted this long is dialled again at once.
-const STABLE: Duration = Duration::from_secs(5);
+/// A session that has lasted this long reconnects without backoff.
+const STABLE_UPTIME: Duration = Duration::from_secs(5);
 
-/// A host that was cut off has lost its peers too, and needs two of their probes before it forwards as they do.
+/// Delay before announcing after a partition: the host needs two peer probes to rebuild the same forwarding tables.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 
 /// Interval between checks of the agent's heartbeat and the host's addresses.
-const LOOK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time for the router to take the last messages.
-const PARTING: Duration = Duration::from_millis(300);
+/// How long to wait for the router to read the final messages.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What the tasks of all routers have in common.
+/// State shared by all router tasks.
 pub(super) struct Shared {
     pub(super) is_stalled: Box<dyn Fn() -> bool + Send + Sync>,
     pub(super) bfd: Bfd,
 }
 
-/// What all routers are to be told.
+/// The routes to announce to all routers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Order {
-    /// Nothing while the agent has yet to decide.
+pub(super) struct DesiredRoutes {
+    /// `None` until the agent has converged or is drained.
     pub(super) routes: Option<Arc<Routes>>,
-    /// From then on the routes carry `GRACEFUL_SHUTDOWN`, and after [`LINGER`] they are withdrawn.
+    /// When draining began. Routes then carry `GRACEFUL_SHUTDOWN`, and are withdrawn after [`DRAIN_DELAY`].
     pub(super) drained_at: Option<Instant>,
 }
 
-impl Order {
+impl DesiredRoutes {
     pub(super) fn drain(&mut self) {
         self.routes.get_or_insert_default();
         self.drained_at.get_or_insert_with(Instant::now);
     }
 
-    /// The offer at a moment, and when it changes by itself.
+    /// The routes to offer at `now`, and the time of their withdrawal if draining.
     fn at(&self, now: Instant) -> Option<(Offer, Option<Instant>)> {
         let routes = Arc::clone(self.routes.as_ref()?);
-        Some(match self.drained_at.map(|at| at + LINGER) {
+        Some(match self.drained_at.map(|at| at + DRAIN_DELAY) {
             Some(end) if end <= now => (Offer::default(), None),
             end => (Offer { routes, shutting_down: end.is_some() }, end),
         })
@@ -74,45 +74,45 @@ impl Order {
 
 /// Why this host ends a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Farewell {
-    /// The agent ends.
+pub(super) enum ShutdownReason {
+    /// The agent is stopping.
     Shutdown,
-    /// The agent ends, and the router is to keep its routes for the next one.
+    /// Graceful restart: the router should retain the routes for the next agent.
     Restart,
     /// The router is not in the configuration any more, or needs a new connection.
     Deconfigured,
 }
 
-/// How the session with a router is.
+/// The status of one BGP session.
 #[derive(Clone, Debug)]
 pub struct SessionReport {
-    /// The router, as the settings name it.
+    /// The router's configured address or interface.
     pub router: String,
-    /// Its address, where that is known, and the port that is dialled or listened at.
+    /// The router's IP address, if known, and the BGP port.
     pub address: (Option<IpAddr>, u16),
-    /// Its autonomous system, where that is known.
+    /// The router's AS number, if known.
     pub remote_as: Option<u32>,
-    /// The state of RFC 4271.
+    /// The session's FSM state (RFC 4271).
     pub state: State,
-    /// Since when it is established, or is not.
+    /// When the session last entered or left `Established`.
     pub since: Instant,
     /// Why the last attempt or session has failed.
     pub error: Option<String>,
-    /// The state of BFD, where that is on.
+    /// `None` if BFD is disabled.
     pub bfd: Option<bfd::State>,
-    /// The number of routes that the router has.
+    /// The number of routes announced to the router.
     pub announced: usize,
-    /// Why it has fewer than it should, or BFD does not run.
+    /// Reasons why routes are withheld or BFD is not running.
     pub obstacles: Vec<String>,
 }
 
-/// A running task.
+/// Handle of a running router task.
 pub(super) struct Handle {
     pub(super) peering: Peering,
     updates: watch::Sender<Peering>,
     report: watch::Receiver<SessionReport>,
-    farewell: watch::Sender<Option<Farewell>>,
-    arrivals: mpsc::Sender<Arrival>,
+    shutdown_reason: watch::Sender<Option<ShutdownReason>>,
+    arrivals: mpsc::Sender<AcceptResult>,
     task: JoinHandle<()>,
 }
 
@@ -120,7 +120,7 @@ impl Handle {
     pub(super) fn start(
         peering: Peering,
         shared: Arc<Shared>,
-        order: watch::Receiver<Order>,
+        desired_routes: watch::Receiver<DesiredRoutes>,
     ) -> Self {
         let router = &peering.router;
         let address = match router.address {
@@ -138,13 +138,13 @@ impl Handle {
             announced: 0,
             obstacles: Vec::new(),
         });
-        let ((farewell, told), (arrivals, arrived)) = (watch::channel(None), mpsc::channel(1));
+        let ((shutdown_reason, stop_request), (arrivals, arrived)) = (watch::channel(None), mpsc::channel(1));
         let updates = watch::Sender::new(peering.clone());
         let task = Task {
             peering: peering.clone(),
             updates: updates.subscribe(),
             shared,
-            order,
+            desired_routes,
             reports,
             arrived,
             monitor: None,
@@ -153,7 +153,7 @@ impl Handle {
             last_end: None,
             hold_down: Duration::ZERO,
         };
-        Self { peering, updates, report, farewell, arrivals, task: tokio::spawn(task.run(told)) }
+        Self { peering, updates, report, shutdown_reason, arrivals, task: tokio::spawn(task.run(stop_request)) }
     }
 
     /// Applies changes that need no new connection.
@@ -166,7 +166,7 @@ impl Handle {
         self.report.borrow().clone()
     }
 
-    /// What a listener needs, where the router dials.
+    /// The listener's entry for this session; `None` unless it is passive.
     pub(super) fn passive(&self) -> Option<Passive> {
         let Peering { router, .. } = &self.peering;
         let RouterAddress::Numbered(address) = router.address else { return None };
@@ -174,8 +174,8 @@ impl Handle {
         router.passive.then_some(Passive { address, peering, arrivals })
     }
 
-    pub(super) async fn stop(self, farewell: Farewell) {
-        self.farewell.send_replace(Some(farewell));
+    pub(super) async fn stop(self, shutdown_reason: ShutdownReason) {
+        self.shutdown_reason.send_replace(Some(shutdown_reason));
         let _ = self.task.await;
     }
 }
@@ -184,10 +184,10 @@ struct Task {
     peering: Peering,
     updates: watch::Receiver<Peering>,
     shared: Arc<Shared>,
-    order: watch::Receiver<Order>,
+    desired_routes: watch::Receiver<DesiredRoutes>,
     reports: watch::Sender<SessionReport>,
-    arrived: mpsc::Receiver<Arrival>,
-    /// It outlasts BGP sessions, so that the router sees the path come back.
+    arrived: mpsc::Receiver<AcceptResult>,
+    /// BFD outlives the BGP session, so that the router sees the path recover.
     monitor: Option<Monitor>,
     bfd_error: Option<String>,
     has_been_established: bool,
@@ -196,43 +196,43 @@ struct Task {
     hold_down: Duration,
 }
 
-/// Why a connection is over.
+/// Why a connection ended.
 enum Outcome {
-    Told(Farewell),
-    /// By a NOTIFICATION.
+    Stopped(ShutdownReason),
+    /// A NOTIFICATION was sent or received.
     Ended(End),
-    /// By the router, without one.
+    /// The router closed the connection without a NOTIFICATION.
     Closed,
-    /// The path is dead, or there never was a connection.
+    /// The connection failed or could not be established.
     Broken(String),
 }
 
-type Told = watch::Receiver<Option<Farewell>>;
+type ShutdownReceiver = watch::Receiver<Option<ShutdownReason>>;
 
-/// An announcer that is dropped has said nothing, as one that was killed.
-async fn farewell(told: &mut Told) -> Farewell {
-    told.wait_for(Option::is_some).await.ok().and_then(|it| *it).unwrap_or(Farewell::Restart)
+/// Waits for a stop request. Dropping the announcer counts as a restart: like a crash, it sends no NOTIFICATION.
+async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
+    stop_request.wait_for(Option::is_some).await.ok().and_then(|it| *it).unwrap_or(ShutdownReason::Restart)
 }
 
 impl Task {
-    async fn run(mut self, mut told: Told) {
+    async fn run(mut self, mut stop_request: ShutdownReceiver) {
         let mut pause = Duration::ZERO;
         loop {
             let connected = tokio::select! {
                 connected = self.connect(pause) => connected,
-                _ = farewell(&mut told) => break,
+                _ = stop_requested(&mut stop_request) => break,
             };
             let outcome = match connected {
-                Ok(stream) => self.converse(stream, &mut told).await,
+                Ok(stream) => self.run_session(stream, &mut stop_request).await,
                 Err(error) => Outcome::Broken(error),
             };
             let SessionReport { state, since, .. } = *self.reports.borrow();
             let Some(error) = self.explain(outcome, state) else { break };
-            let was_stable = state == State::Established && since.elapsed() >= STABLE;
+            let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
             pause = if was_stable {
                 Duration::ZERO
             } else {
-                (pause * 2).clamp(FIRST_PAUSE, LONGEST_PAUSE)
+                (pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF)
             };
             self.fail(error);
         }
@@ -241,7 +241,7 @@ impl Task {
         }
     }
 
-    /// Why a connection in that state is over, for people; nothing where this host has ended it for good.
+    /// The error message for a connection that ended in `state`; `None` if this host stopped the session.
     fn explain(&mut self, outcome: Outcome, state: State) -> Option<String> {
         // Anything but a deliberate Cease may mean that this host was cut off.
         let is_decided = matches!(
@@ -252,10 +252,10 @@ impl Task {
             self.hold_down = HOLD_DOWN;
         }
         Some(match (outcome, state) {
-            (Outcome::Told(_), _) => return None,
+            (Outcome::Stopped(_), _) => return None,
             (Outcome::Ended(end), _) => self.last_end.insert(end).to_string(),
             (Outcome::Closed, State::Established) => "the router closed the connection".to_owned(),
-            // Routers refuse connections for a while after an error, which is the thing to know.
+            // Routers refuse connections for a while after an error, so report that error.
             (Outcome::Closed, _) => match &self.last_end {
                 Some(end) => format!("{end}; since then the router refuses connections"),
                 None => {
@@ -270,7 +270,7 @@ impl Task {
     async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
             self.enter(State::Active);
-            return self.arrived.recv().await.unwrap_or_else(|| Err("nobody listens".to_owned()));
+            return self.arrived.recv().await.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
         }
         sleep(pause).await;
         self.enter(State::Connect);
@@ -284,7 +284,7 @@ impl Task {
     }
 
     /// Runs a session to its end.
-    async fn converse(&mut self, mut stream: TcpStream, told: &mut Told) -> Outcome {
+    async fn run_session(&mut self, mut stream: TcpStream, stop_request: &mut ShutdownReceiver) -> Outcome {
         let (local, remote) = match stream.local_addr().and_then(|it| Ok((it, stream.peer_addr()?)))
         {
             Ok(ends) => ends,
@@ -295,15 +295,15 @@ impl Task {
             Session::new(self.settings(local), NextHops::default(), Instant::now().into_std());
         let outcome = tokio::select! {
             outcome = self.exchange(&mut session, &mut stream, (local, remote)) => outcome,
-            farewell = farewell(told) => Outcome::Told(farewell),
+            shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
         };
         match outcome {
-            Outcome::Told(Farewell::Shutdown) => {
+            Outcome::Stopped(ShutdownReason::Shutdown) => {
                 session.offer(Offer::default());
                 session.tick(Instant::now().into_std());
                 session.close(Notification::SHUTDOWN);
             }
-            Outcome::Told(Farewell::Deconfigured) => session.close(Notification::DECONFIGURED),
+            Outcome::Stopped(ShutdownReason::Deconfigured) => session.close(Notification::DECONFIGURED),
             _ => {}
         }
         // Closing with unread input would send a reset, which may overtake the NOTIFICATION.
@@ -312,11 +312,11 @@ impl Task {
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
         };
-        let _ = timeout(PARTING, part).await;
+        let _ = timeout(CLOSE_TIMEOUT, part).await;
         outcome
     }
 
-    /// Moves bytes, offers and time between the session and the world. Cancel safe.
+    /// The session's event loop: socket I/O, route updates and timers. Cancel safe.
     async fn exchange(
         &mut self,
         session: &mut Session,
@@ -324,13 +324,13 @@ impl Task {
         (local, remote): (SocketAddr, SocketAddr),
     ) -> Outcome {
         let (mut reader, mut writer) = stream.split();
-        let (mut buffer, mut look) = (vec![0; 16 << 10], Instant::now());
-        let (mut failures, mut is_news) = (None, true);
+        let (mut buffer, mut next_check) = (vec![0; 16 << 10], Instant::now());
+        let (mut failures, mut needs_publish) = (None, true);
         let mut addresses = Tracker::new(local.ip());
         loop {
             let now = Instant::now();
-            if look <= now {
-                (look, is_news) = (now + LOOK, true);
+            if next_check <= now {
+                (next_check, needs_publish) = (now + CHECK_INTERVAL, true);
                 self.watch_path(local, remote);
                 addresses.refresh().await;
                 if addresses.is_local_removed() {
@@ -338,33 +338,33 @@ impl Task {
                 }
             }
             session.set_next_hops(addresses.next_hops(&self.peering.router));
-            let (offer, changes_at) = self.order.borrow_and_update().at(now).unzip();
+            let (offer, changes_at) = self.desired_routes.borrow_and_update().at(now).unzip();
             if let Some(offer) = offer {
                 session.offer(if (self.shared.is_stalled)() { Offer::default() } else { offer });
             }
             let counted = self.monitor.as_ref().map(|monitor| monitor.health().failures);
             if std::mem::replace(&mut failures, counted).is_some_and(|it| Some(it) < counted) {
                 session.close(Notification::BFD_DOWN);
-                return Outcome::Broken("BFD has found the path to the router dead".to_owned());
+                return Outcome::Broken("BFD detected a path failure".to_owned());
             }
             session.tick(now.into_std());
             if let Some(end) = session.end() {
                 return Outcome::Ended(end.clone());
             }
-            if std::mem::replace(&mut is_news, true)
+            if std::mem::replace(&mut needs_publish, true)
                 || session.state() != self.reports.borrow().state
             {
                 self.publish(session);
             }
             let deadlines = [session.deadline().map(Instant::from_std), changes_at.flatten()];
-            let wake = deadlines.into_iter().flatten().fold(look, Instant::min);
+            let wake = deadlines.into_iter().flatten().fold(next_check, Instant::min);
             tokio::select! {
                 read = reader.read(&mut buffer) => match read {
                     Ok(0) => return Outcome::Closed,
                     Ok(count) => {
                         session.receive(&buffer[..count], Instant::now().into_std());
-                        // The router's routes, by the hundred thousand, change nothing here.
-                        is_news = false;
+                        // Skip the status update: the router may send a full table, which is ignored.
+                        needs_publish = false;
                     }
                     Err(error) => return Outcome::broken(&error),
                 },
@@ -372,7 +372,7 @@ impl Task {
                     Ok(count) => session.sent(count, Instant::now().into_std()),
                     Err(error) => return Outcome::broken(&error),
                 },
-                Ok(()) = self.order.changed() => {}
+                Ok(()) = self.desired_routes.changed() => {}
                 Ok(()) = self.updates.changed() => {
                     self.peering = self.updates.borrow_and_update().clone();
                     session.set_attributes(&self.peering.router.attributes);
@@ -402,14 +402,14 @@ impl Task {
         }
     }
 
-    /// Has BFD run between the ends of the connection. BGP goes on without it where it cannot.
+    /// Ensures that BFD runs between the connection's endpoints. BGP continues if BFD fails to start.
     fn watch_path(&mut self, local: SocketAddr, remote: SocketAddr) {
         let Some(timers) = self.peering.router.bfd else { return };
         if self.monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
             return;
         }
         let started = self.shared.bfd.monitor(local, remote, timers);
-        let error = started.as_ref().err().map(|error| format!("BFD does not run: {error}"));
+        let error = started.as_ref().err().map(|error| format!("failed to start BFD: {error}"));
         if let Some(error) = error.as_ref().filter(|_| error != self.bfd_error) {
             warn!(router = %self.peering.router.address, "{error}");
         }
@@ -438,7 +438,7 @@ impl Task {
             it.state != State::Established && it.error.as_ref() == Some(&error)
         };
         if !is_known(&self.reports.borrow()) {
-            warn!(router = %self.peering.router.address, "no BGP session: {error}");
+            warn!(router = %self.peering.router.address, %error, "no BGP session");
         }
         self.reports.send_modify(|report| {
             (report.error, report.announced, report.obstacles) = (Some(error), 0, Vec::new());
@@ -463,7 +463,7 @@ impl Outcome {
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::NotConnected => Self::Closed,
-            _ => Self::Broken(format!("the connection broke: {error}")),
+            _ => Self::Broken(format!("connection lost: {error}")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! TCP sockets towards routers.
+//! Creates and configures the TCP sockets of BGP sessions.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,29 +11,27 @@ use tokio::time::timeout;
 use crate::config::{Peering, RouterAddress};
 use crate::host::tcp::sign_with_md5;
 
-/// Three SYNs.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Long enough for three SYNs.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// DSCP CS6, for network control (RFC 4594 §3.2).
 pub(super) const NETWORK_CONTROL: u32 = 0xc0;
 
-/// Opens a connection to a router.
-///
-/// # Errors
-/// What has happened, and its likely causes.
+/// Connects to a router. The error message includes likely causes.
 pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
     let socket = prepare(peering, remote).map_err(|error| error.to_string())?;
-    match timeout(PATIENCE, TcpSocket::from_std_stream(socket.into()).connect(remote)).await {
+    match timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(remote)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
         // The kernel drops a segment with a wrong, missing or unexpected signature silently (RFC 2385 §2).
         Err(_) => {
             let password = match peering.router.password {
                 Some(_) => "the password is wrong",
-                None => "it wants a password",
+                None => "it requires a password",
             };
             Err(format!(
-                "no answer from {remote}: it is down or filtered, more than a hop away, or {password}"
+                "timeout connecting to {remote}: it is down or filtered, more than a hop \
+                 away, or {password}"
             ))
         }
     }
@@ -52,13 +50,13 @@ fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Listens for routers of one family at one port, which all have the same speaker's source.
+/// Opens a listener for routers that share an address family, port and source address.
 pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener> {
     const BACKLOG: i32 = 16;
     let (first, peering) = peerings.first().ok_or(io::ErrorKind::InvalidInput)?;
     let socket = open(*first)?;
     socket.set_reuse_address(true)?;
-    // The handshake has to reach all of them, and to pass a TTL check (RFC 5082); each connection gets its own then.
+    // The SYN-ACK must reach every router and pass a TTL check (RFC 5082). The per-router TTL is set after accept.
     set_ttl(&SockRef::from(&socket), *first, u8::MAX)?;
     for (address, peering) in peerings {
         if let Some(password) = &peering.router.password {
@@ -70,7 +68,7 @@ pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener>
     TcpListener::from_std(socket.into())
 }
 
-/// Sets what each connection has, whoever has dialled.
+/// Sets TTL, `TCP_NODELAY` and DSCP on an outgoing or accepted connection.
 pub(super) fn tune(
     socket: &SockRef<'_>,
     Peering { speaker, router }: &Peering,

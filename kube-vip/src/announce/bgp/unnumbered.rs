@@ -1,4 +1,4 @@
-//! Finds the router at the other end of a point-to-point link, and lets it find this host.
+//! Router discovery for unnumbered BGP on a point-to-point link.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -18,17 +18,18 @@ const ECHO_REPLY: u8 = 129;
 const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The router's link-local address, with that port.
+/// Discovers the router on `interface` and returns its link-local address with `port`.
 ///
 /// # Errors
-/// The interface is not there or has no IPv6, or nobody answers.
+/// The interface is missing or has no IPv6, or no router replies.
 pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, String> {
-    match timeout(PATIENCE, ask(interface)).await {
+    match timeout(DISCOVERY_TIMEOUT, solicit(interface)).await {
         Ok(Ok((address, index))) => Ok(SocketAddrV6::new(address, port, 0, index).into()),
         Ok(Err(error)) => {
-            Err(format!("cannot look for a router on {interface}: {error}; is it up, with IPv6?"))
+            Err(format!("router discovery failed on {interface}: {error}; check that it is up and has \
+             IPv6 enabled"))
         }
         Err(_) => Err(format!(
             "no router on {interface} advertises itself or answers a ping to {ALL_ROUTERS}"
@@ -36,7 +37,7 @@ pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, Strin
     }
 }
 
-async fn ask(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
+async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     let index = if_nametoindex(interface)?;
     // The kernel fills the checksum in (RFC 3542 §3.1).
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
@@ -45,8 +46,8 @@ async fn ask(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     socket.set_multicast_loop_v6(false)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket.into())?;
-    // FRR takes no session from a host that has not advertised itself; a lifetime of 0 makes it nobody's default router.
-    // Routers that send no advertisements still answer a ping.
+    // FRR accepts a session only after a router advertisement; a lifetime of 0 keeps this host from becoming a
+    // default router. Routers that send no advertisements still answer a ping.
     let messages = [
         (ROUTER_ADVERTISEMENT, 16, ALL_NODES),
         (ROUTER_SOLICITATION, 8, ALL_ROUTERS),

@@ -1,4 +1,4 @@
-//! Real frames on a real link, in namespaces of their own.
+//! Tests of the announcer on a veth pair in private network namespaces.
 
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use crate::view::Mac;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// What came in at the other end: when, and what. Ends when nothing more has come for a second.
+/// Captures frames with their arrival times until the link has been idle for a second.
 fn capture(socket: &mut Socket, start: Instant) -> Vec<(Duration, Vec<u8>)> {
     socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let mut frames = Vec::new();
@@ -27,12 +27,12 @@ fn capture(socket: &mut Socket, start: Instant) -> Vec<(Duration, Vec<u8>)> {
 }
 
 fn listen() -> Socket {
-    // Unbound: every interface of the namespace, and there is but one besides loopback.
+    // The unbound socket captures on all interfaces; the namespace has only one besides loopback.
     let everything = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
     Socket::new(Domain::PACKET, Type::RAW, Some(everything)).unwrap()
 }
 
-/// (opcode or type, address) of what announces something.
+/// Parses an announcement into (ARP opcode or ICMPv6 type, address).
 fn announced(frame: &[u8]) -> Option<(u8, IpAddr)> {
     match (&frame[12..14], frame.len()) {
         ([8, 6], 60) => {
@@ -88,13 +88,13 @@ fn the_other_end_hears_a_burst_and_then_silence() {
         for (form, vip) in [(1, vips[0]), (2, vips[0]), (136, vips[1])] {
             let times: Vec<_> =
                 heard.iter().filter(|(_, what)| *what == (form, vip)).map(|(at, _)| *at).collect();
-            // Seven of the burst and two after it; a busy machine may leave some out.
+            // Seven burst rounds and two periodic ones; a busy machine may skip some.
             assert!((5..=9).contains(&times.len()), "{form}: {times:?}");
             assert!(times[0] < Duration::from_millis(400), "{form}: {times:?}");
             // Longer than a neighbour's locktime.
             assert!(times.last() > Some(&Duration::from_millis(1_500)), "{form}: {times:?}");
         }
-        // A capture is a moment later than what it captures.
+        // Allow for capture latency.
         assert!(heard.iter().all(|(at, _)| *at < removed + Duration::from_millis(100)));
         let sent = announcer.sent();
         assert_eq!(sent[&vips[0]] + sent[&vips[1]], heard.len() as u64);
@@ -108,7 +108,7 @@ fn a_neighbour_takes_the_new_address_at_once() {
         let peer = Peer::new("up0", "far0");
         peer.ip("addr add 192.0.2.2/24 dev far0");
         peer.ip("addr add 2001:db8::2/64 dev far0 nodad");
-        // What the old owner left in the neighbour's cache.
+        // Stale neighbour entries that point to the old owner.
         for vip in ["192.0.2.10", "2001:db8::10"] {
             peer.ip(&format!("neigh add {vip} lladdr 02:00:00:00:00:99 dev far0 nud reachable"));
         }

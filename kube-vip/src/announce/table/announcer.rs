@@ -1,4 +1,5 @@
-//! Keeps the table as it should be. A right route is never written again: FRR's `import-table` drops a replaced one.
+//! Reconciles the routing table. Correct routes are not rewritten, because FRR's `import-table` drops a replaced
+//! route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,40 +20,39 @@ use crate::config::RoutingTable;
 use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError, Requests};
 use crate::plan::{Announcements, Routing};
 
-/// An earlier agent's routes stay this long although they are not wanted: this one may be about to own them again.
+/// How long a previous agent's routes are retained, since this agent may be about to own their VIPs again.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// Between two looks without an event, and after a failure.
+/// Interval between reconciliations in the absence of events.
 const RESYNC: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Between two looks at least, so that a fight over a route stays cheap.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Minimum time between event-driven reconciliations, in case another program keeps changing a route.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for the daemon and its routers to follow the last withdrawal, while the data plane still serves.
-const PARTING: Duration = Duration::from_millis(300);
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(300);
 
-/// Requests that are under way together.
-const AT_ONCE: usize = 64;
+/// Maximum number of netlink requests in flight.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// `RTPROT_BOOT`, which routes by hand and those of old Go versions have.
+/// `RTPROT_BOOT`, the protocol of manually added routes and those of old Go kube-vip versions.
 const BOOT: u8 = 3;
 
-/// The writer of routes.
+/// Announces VIPs by writing host routes to a kernel routing table.
 pub struct TableAnnouncer {
-    /// Nothing until the first plan, and the task ends when it is dropped.
+    /// Dropping the sender makes the task remove its routes and exit.
     desired: Option<watch::Sender<Routing>>,
     trouble: watch::Receiver<Option<String>>,
     task: Option<JoinHandle<()>>,
 }
 
 impl TableAnnouncer {
-    /// # Errors
-    /// Netlink does not work.
+    /// Starts the route writer. Fails if it cannot subscribe to netlink events.
     pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
-        let ((desired, asked), (told, trouble)) =
+        let ((desired, updates), (error_sender, trouble)) =
             (watch::channel(Routing::default()), watch::channel(None));
         let ledger = Ledger::open(run_dir, instance);
         let writer = Writer {
@@ -65,7 +65,7 @@ impl TableAnnouncer {
         Ok(Self {
             desired: Some(desired),
             trouble,
-            task: Some(tokio::spawn(writer.run(asked, events, told))),
+            task: Some(tokio::spawn(writer.run(updates, events, error_sender))),
         })
     }
 }
@@ -99,10 +99,7 @@ impl Announcer for TableAnnouncer {
     }
 }
 
-/// Removes the routes that a killed agent has left. Returns a line for each.
-///
-/// # Errors
-/// What the kernel said.
+/// Removes the routes that a killed agent left behind, and returns a description of each.
 pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, NetlinkError> {
     let removed = clear(&mut Ledger::open(run_dir, instance)).await?;
     Ok(removed.iter().map(|it| format!("route to {} in table {}", it.address, it.table)).collect())
@@ -126,9 +123,9 @@ async fn clear(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
 struct Writer {
     table: RoutingTable,
     ledger: Ledger,
-    /// An earlier agent's routes that this one has not wanted yet.
+    /// A previous agent's routes that no plan has included yet.
     inherited: BTreeSet<Key>,
-    /// [`RoutingTable::cleans`] has yet to be done.
+    /// Whether the one-time cleanup of [`RoutingTable::cleans`] is still pending.
     cleans: bool,
     /// The realm of the last reassertion: 1 or 2.
     realm: u16,
@@ -153,22 +150,22 @@ impl Writer {
                 }
                 let error = self.write(&wanted, now >= grace_ends, reasserts).await.err();
                 if let Some(error) = error.as_ref().filter(|_| error != *trouble.borrow()) {
-                    warn!("{error}");
+                    warn!(%error, "failed to update the routing table");
                 }
                 let resync = now + if error.is_some() { RETRY } else { RESYNC };
                 trouble.send_replace(error);
                 let due = [reassert_at, Some(grace_ends).filter(|at| now < *at)];
                 tokio::select! {
                     changed = desired.changed() => if changed.is_err() { break },
-                    () = disturbed(&mut events, &wanted) => sleep_until(now + PAUSE).await,
+                    () = route_changed(&mut events, &wanted) => sleep_until(now + MIN_INTERVAL).await,
                     () = sleep_until(due.into_iter().flatten().fold(resync, Instant::min)) => {}
                 }
             }
         }
         match clear(&mut self.ledger).await {
             Ok(removed) if removed.is_empty() => {}
-            Ok(_) => sleep(PARTING).await,
-            Err(error) => warn!("routes stay behind: {error}"),
+            Ok(_) => sleep(WITHDRAWAL_DELAY).await,
+            Err(error) => warn!(%error, "failed to remove routes"),
         }
     }
 
@@ -180,7 +177,7 @@ impl Writer {
         routes.map(route).map(|route| (route.key, route)).collect()
     }
 
-    /// Adds what is missing, then removes what is stale. One failure stops nothing else; the first is returned.
+    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first.
     async fn write(
         &mut self,
         wanted: &BTreeMap<Key, Route>,
@@ -200,7 +197,8 @@ impl Writer {
             } else if ![ours.protocol, BOOT].contains(&protocol) && missing.remove(&ours).is_some()
             {
                 errors.push(format!(
-                    "table {table} has a route to {address} of protocol {protocol}, which stays"
+                    "table {table} has a route to {address} of protocol {protocol}; not \
+                     replacing it"
                 ));
             }
             let is_ours = self.ledger.keys().contains(&route.key)
@@ -210,11 +208,11 @@ impl Writer {
             }
         }
         let mut kept: BTreeSet<Key> = wanted.keys().chain(&self.inherited).copied().collect();
-        // Before the routes, in case of a crash in between.
+        // Record the routes before adding them, so that a crash cannot leak any.
         self.ledger.set(kept.iter().copied().chain(stale.iter().map(|it| it.key)).collect());
         let (missing, realm) =
             (Vec::from_iter(missing.into_values()), reasserts.then_some(self.realm));
-        for some in missing.chunks(AT_ONCE) {
+        for some in missing.chunks(MAX_CONCURRENT_REQUESTS) {
             let results = join_all(some.iter().map(|route| route.write(&requests, realm))).await;
             errors.extend(results.into_iter().filter_map(|result| Some(result.err()?.to_string())));
         }
@@ -231,7 +229,7 @@ impl Writer {
 
 /// Waits until a wanted route may be gone or different. The kernel drops the IPv4 routes of an interface that goes down,
 /// or loses its last address, without an event for them.
-async fn disturbed(events: &mut Events, wanted: &BTreeMap<Key, Route>) {
+async fn route_changed(events: &mut Events, wanted: &BTreeMap<Key, Route>) {
     let interfaces: BTreeSet<u32> = wanted.values().filter_map(|route| route.interface).collect();
     while let Some(event) = events.next().await {
         let Event::Message(message) = event else { return };

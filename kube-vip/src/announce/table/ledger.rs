@@ -1,6 +1,7 @@
-//! Which routes are this instance's, for the agent after a crash.
+//! Records this instance's routes in a file, for cleanup after a crash.
 //!
-//! A route cannot say so itself: instances and the Go program share table and protocol, and daemons read a metric as MED.
+//! The routes cannot be tagged: all instances and Go kube-vip share the table and protocol, and routing daemons
+//! export a metric as MED.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,7 +52,8 @@ impl Ledger {
         if let Err(error) = written
             && !(text.is_empty() && error.kind() == ErrorKind::NotFound)
         {
-            warn!("{}: {error}; routes stay behind if this agent is killed", self.path.display());
+            let path = self.path.display();
+            warn!(%path, %error, "failed to record routes; they will leak if this agent is killed");
         }
     }
 }

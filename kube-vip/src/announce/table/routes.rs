@@ -1,4 +1,4 @@
-//! Host routes as the kernel keeps them.
+//! Lists, adds and removes kernel host routes over netlink.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::host::netlink::{NetlinkError, Requests};
 
-/// What tells a route of kube-vip's from others.
+/// The fields that identify one of kube-vip's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) table: u32,
@@ -25,17 +25,17 @@ pub(super) struct Route {
     pub(super) key: Key,
     /// `rtm_type`.
     pub(super) kind: u8,
-    /// Nothing for the types that lead nowhere.
+    /// `None` for route types without an output interface, such as blackhole.
     pub(super) interface: Option<u32>,
 }
 
 impl Route {
     pub(super) fn new(key: Key, kind: u8, interface: u32) -> Self {
-        let leads = matches!(kind.into(), RouteType::Unicast | RouteType::Local);
-        Self { key, kind, interface: leads.then_some(interface) }
+        let has_interface = matches!(kind.into(), RouteType::Unicast | RouteType::Local);
+        Self { key, kind, interface: has_interface.then_some(interface) }
     }
 
-    /// Nothing for a route to a network.
+    /// Parses a host route; `None` for any other prefix length.
     pub(super) fn read(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
         let (mut table, mut address, mut interface) = (header.table.into(), None, 0);
@@ -56,7 +56,7 @@ impl Route {
         Some(Self::new(key, header.kind.into(), interface))
     }
 
-    /// Adds it, or replaces the table's route to its address. Only IPv4 routes keep a realm.
+    /// Adds the route, replacing any to the same address in its table. `realm` applies only to IPv4.
     pub(super) async fn write(
         &self,
         requests: &Requests,
@@ -78,7 +78,7 @@ impl Route {
 
     pub(super) async fn remove(&self, requests: &Requests) -> Result<(), NetlinkError> {
         let mut message = self.message();
-        // It stands for any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
+        // `NoWhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
         message.header.scope = RouteScope::NoWhere;
         let action =
             format!("remove the route to {} from table {}", self.key.address, self.key.table);

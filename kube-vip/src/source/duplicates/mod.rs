@@ -1,5 +1,5 @@
-//! Whether anybody has an address already that a Service is to get: duplicate address detection (RFC 5227 §2.1, RFC 4862
-//! §5.4). Routers and name servers are on no list, but whoever has an address answers for it.
+//! Duplicate address detection for new Service addresses (RFC 5227 §2.1, RFC 4862 §5.4). It protects hosts that
+//! Kubernetes does not know, such as routers and DNS servers.
 
 mod probe;
 mod state;
@@ -13,18 +13,18 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 pub(crate) use self::probe::ask;
-use self::state::Heard;
+use self::state::ProbeHistory;
 use crate::config::is_network;
 use crate::view::{Link, Mac};
 
-/// Where an address would be.
+/// The Ethernet segment on which to probe for an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
-    /// The interface's number.
+    /// The interface index.
     pub interface: u32,
-    /// Its Ethernet address.
+    /// The interface's MAC address.
     pub mac: Mac,
-    /// Its network that the address is in.
+    /// The interface's subnet that contains the address.
     pub network: IpNet,
 }
 
@@ -41,34 +41,34 @@ impl Segment {
     }
 }
 
-/// What is asked for.
+/// The inputs of duplicate address detection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Questions {
-    /// Addresses that Services are to get.
+    /// Addresses that Services request.
     pub addresses: BTreeMap<IpAddr, Segment>,
-    /// Those of other nodes, to know these by their answers.
+    /// Node addresses, probed to learn the nodes' MAC addresses.
     pub nodes: BTreeSet<IpAddr>,
 }
 
-/// Who has an address.
+/// The result of probing for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Nobody.
+    /// The address is free.
     Nobody,
-    /// Somebody who answers for it at this Ethernet address, and is no node: among those an agent may have been
-    /// faster.
+    /// The host with this MAC address uses the address. Nodes do not count, since another agent may already have
+    /// assigned it.
     Somebody(Mac),
 }
 
-/// What is known of the addresses; of one that is being asked for nothing is.
+/// Probe results. An address has no entry until its first probe completes.
 pub type Answers = BTreeMap<IpAddr, Answer>;
 
-/// Asks for addresses until every receiver is gone. One that was free is asked for once, one that was not until it has
+/// Probes addresses until all receivers are dropped. A free address is probed once; one in use is probed until it has
 /// been silent for long enough.
 pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers> {
     let (sender, receiver) = watch::channel(Answers::new());
     tokio::spawn(async move {
-        let mut known: BTreeMap<IpAddr, Heard> = BTreeMap::new();
+        let mut known: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
         loop {
             let questions = asked.borrow_and_update().clone();
             known.retain(|address, _| questions.addresses.contains_key(address));
@@ -79,7 +79,7 @@ pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers>
             if !due.is_empty() {
                 let answers = ask(due.clone(), questions.nodes.clone()).await;
                 let mut answers = answers.unwrap_or_else(|error| {
-                    warn!("cannot ask who has addresses that Services are to get: {error}");
+                    warn!(%error, "duplicate address detection failed");
                     BTreeMap::new()
                 });
                 let now = Instant::now();
@@ -95,7 +95,7 @@ pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers>
                 *old = answers;
                 changed
             });
-            let next = known.values().filter_map(Heard::due).min();
+            let next = known.values().filter_map(ProbeHistory::due).min();
             tokio::select! {
                 () = sender.closed() => return,
                 changed = asked.changed() => if changed.is_err() { return },

@@ -1,4 +1,4 @@
-//! Asks on the links who has which addresses, and collects the answers.
+//! Sends ARP and NDP probes and collects the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,42 +13,39 @@ use super::Segment;
 use crate::host::{PacketSocket, Wire as _, frames};
 use crate::view::Mac;
 
-/// How often each is asked for, and the time for answers after that. RFC 5227 §1.1 has seconds, for links on which
-/// hosts have yet to find each other; here they have, and clients wait.
+/// Probe count and reply timeout. RFC 5227 §1.1 waits for seconds, to allow for links that have just come up; here
+/// the link is already up and clients are waiting.
 const ROUNDS: u32 = 3;
 const PERIOD: Duration = Duration::from_millis(80);
 
-/// After so many questions there is a pause: each goes to everybody.
+/// Probes are broadcast, so pause after this many.
 const BURST: usize = 64;
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// So many further addresses are asked for where somebody has one: who answers for most of them answers for all, as
-/// some switches and routers do (RFC 1027), and has none.
-const OTHERS: u32 = 4;
+/// Number of random addresses probed to detect proxy ARP (RFC 1027). A host that answers for several of them is a
+/// proxy, and does not count as a conflict.
+const PROXY_ARP_SAMPLES: u32 = 4;
 
-/// Who has which of these addresses, but for the nodes.
-///
-/// # Errors
-/// No packet can be sent or received.
+/// Returns the addresses in use and their MAC addresses, ignoring replies from `nodes` and ARP proxies.
 pub(crate) async fn ask(
     addresses: BTreeMap<IpAddr, Segment>,
     nodes: BTreeSet<IpAddr>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     tokio::task::spawn_blocking(move || {
-        let mut found = look(&addresses)?;
+        let mut found = probe_all(&addresses)?;
         if found.is_empty() {
             return Ok(found);
         }
-        // They are on the same links.
+        // Identify the nodes and ARP proxies on each segment that had a reply.
         let places: BTreeSet<Segment> =
             found.keys().filter_map(|it| addresses.get(it)).copied().collect();
         for place in places {
             let is_near = |it: &&IpAddr| place.network.contains(*it);
             let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, place)).collect();
-            let of_nodes: BTreeSet<Mac> = look(&of_nodes)?.into_values().collect();
+            let of_nodes: BTreeSet<Mac> = probe_all(&of_nodes)?.into_values().collect();
             let others = others(&place.network).filter(|it| !addresses.contains_key(it));
             let others: Vec<Mac> =
-                look(&others.map(|it| (it, place)).collect())?.into_values().collect();
+                probe_all(&others.map(|it| (it, place)).collect())?.into_values().collect();
             let is_for_all = |mac: &Mac| others.iter().filter(|it| *it == mac).count() > 1;
             found.retain(|address, mac| {
                 addresses.get(address) != Some(&place)
@@ -60,11 +57,11 @@ pub(crate) async fn ask(
     .await?
 }
 
-/// Some addresses of a network, different ones each time.
+/// Random addresses in `network`.
 fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     let (network, random) = (*network, RandomState::new());
     let free = u32::from(network.max_prefix_len() - network.prefix_len());
-    (0..OTHERS).map(move |number| {
+    (0..PROXY_ARP_SAMPLES).map(move |number| {
         let host =
             u128::from(random.hash_one(number)) & !(u128::MAX.checked_shl(free).unwrap_or(0));
         match network.network() {
@@ -74,7 +71,7 @@ fn others(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     })
 }
 
-fn look(addresses: &BTreeMap<IpAddr, Segment>) -> io::Result<BTreeMap<IpAddr, Mac>> {
+fn probe_all(addresses: &BTreeMap<IpAddr, Segment>) -> io::Result<BTreeMap<IpAddr, Mac>> {
     if addresses.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -87,7 +84,8 @@ fn look(addresses: &BTreeMap<IpAddr, Segment>) -> io::Result<BTreeMap<IpAddr, Ma
             left.map(|(address, place)| (*address, *place)).collect();
         for some in left.chunks(BURST) {
             for (address, Segment { interface, mac, .. }) in some {
-                // Nobody is to be heard on a link that takes no frames, and a full queue is over in a moment.
+                // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next
+                // round.
                 let _ = socket.send(*interface, &frames::probe(*mac, *address));
             }
             if left.len() > BURST {

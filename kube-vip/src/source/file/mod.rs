@@ -1,4 +1,5 @@
-//! The file of a plain host, with flags and variables beside it. Its format is in [`kube_vip_config::file`].
+//! The configuration source for hosts without Kubernetes: a file ([`kube_vip_config::file`]), flags and environment
+//! variables.
 
 mod origin;
 mod watch;

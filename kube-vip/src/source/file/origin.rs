@@ -1,4 +1,4 @@
-//! Where a configuration comes from: a file, the command line, the environment.
+//! Loads a configuration from a file, the command line and the environment.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -15,19 +15,19 @@ use crate::text::{MAX_FILE_BYTES, host_name, read_file};
 /// Where a configuration comes from.
 #[derive(Clone, Debug, Default)]
 pub struct Origin {
-    /// The file. Without one everything is in words of the command line and the environment.
+    /// `None` if all settings come from flags and environment variables.
     pub file: Option<PathBuf>,
-    /// What counts besides.
+    /// Settings from flags and environment variables.
     pub given: Given,
 }
 
 impl Origin {
-    /// A file and nothing else.
+    /// A configuration file without overrides.
     pub fn file(path: &Path) -> Self {
         Self { file: Some(path.to_owned()), given: Given::default() }
     }
 
-    /// Its name, for people.
+    /// The origin's name in messages.
     pub fn name(&self) -> String {
         match &self.file {
             Some(path) => path.display().to_string(),
@@ -35,10 +35,7 @@ impl Origin {
         }
     }
 
-    /// Reads and checks everything.
-    ///
-    /// # Errors
-    /// Everything that is wrong, in one error, or that the file cannot be read.
+    /// Reads and validates the configuration. The error lists all problems.
     pub fn load(&self) -> Result<Config, ConfigError> {
         let bytes = match &self.file {
             Some(path) => read_file(path).map_err(|error| unreadable(&self.name(), &error))?,
@@ -47,10 +44,7 @@ impl Origin {
         self.parse(&bytes)
     }
 
-    /// As [`Origin::load`], with the file's content.
-    ///
-    /// # Errors
-    /// Everything that is wrong, in one error.
+    /// Like [`Origin::load`], with `bytes` as the file's content.
     pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
         let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
         if let Election::Quorum(quorum) = &config.election
@@ -62,12 +56,12 @@ impl Origin {
     }
 }
 
-/// The file's content, without waiting for a writer: a pipe or a device that has taken the file's place is refused.
+/// Reads a regular file. Pipes and devices are rejected, because reading them could block.
 pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
     let file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
     if !kind.is_file() && !kind.is_dir() {
-        return Err(std::io::Error::other("it is no regular file"));
+        return Err(std::io::Error::other("not a regular file"));
     }
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
@@ -75,11 +69,11 @@ pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 pub(super) fn unreadable(source: &str, error: &std::io::Error) -> ConfigError {
-    let way_out = match error.kind() {
-        std::io::ErrorKind::NotFound => "; `kube-vip sample config` prints one to begin with",
+    let remedy = match error.kind() {
+        std::io::ErrorKind::NotFound => "; `kube-vip sample config` prints an example",
         _ => "",
     };
-    ConfigError::whole(source, None, format!("cannot be read: {error}{way_out}"))
+    ConfigError::whole(source, None, format!("cannot be read: {error}{remedy}"))
 }
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
-//! The configuration file: tells when its content has changed.
+//! Watches the configuration file for changes.
 //!
-//! It looks twice a second instead of asking the kernel to be told: that sees every way in which a
-//! file changes, the swapped symbolic links of a Kubernetes `ConfigMap` and files on a network too.
+//! Polling is used instead of inotify, because it also works for the swapped symlinks of a Kubernetes `ConfigMap` and
+//! on network file systems.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,17 +19,16 @@ use super::origin::{self, Origin};
 use crate::config::{Config, ConfigError, ServicePorts};
 use crate::source::{Change, Source};
 
-/// Time between two looks.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A writer that truncates and writes is given this long to finish.
 const SETTLE: Duration = Duration::from_millis(50);
-/// A timestamp this young may stand for a later change too.
+/// A timestamp this recent is unreliable, because another write could get the same one.
 const FRESH: Duration = Duration::from_secs(2);
-/// An editor may remove a file and write it anew; this many looks in a row miss it before it is said.
-const MISSES: u32 = 3;
+/// Consecutive read failures before an error is reported, since editors may delete and recreate the file.
+const MAX_READ_FAILURES: u32 = 3;
 
-/// Watches a file, of which `config` is in force. SIGHUP makes it look at once. The watch ends with the source; where
-/// there is no file, nothing changes.
+/// Watches the file that `config` was loaded from, if any, until the source is dropped. SIGHUP triggers an immediate
+/// check.
 pub fn watch(origin: Origin, config: Config) -> Source {
     let name = origin.name();
     let changes = watch_every(INTERVAL, origin, Arc::new(config.clone()));
@@ -44,7 +43,7 @@ fn watch_every(
     let (sender, receiver) = mpsc::channel(1);
     let Some(path) = origin.file.clone() else {
         tokio::spawn(async move {
-            // It would end the process otherwise.
+            // Without a handler, SIGHUP would terminate the process.
             let _hangup = signal(SignalKind::hangup());
             sender.closed().await;
         });
@@ -52,13 +51,13 @@ fn watch_every(
     };
     tokio::spawn(async move {
         let mut hangup = signal(SignalKind::hangup())
-            .inspect_err(|error| tracing::warn!("SIGHUP has no effect: {error}"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to install the SIGHUP handler"))
             .ok();
         let mut watcher = Watcher { path, origin, seen: None, stamp: None, misses: 0 };
         let mut current = Some(current);
         loop {
-            if let Some(result) = watcher.look().await {
-                // The file may have changed between the start's look and the first one here.
+            if let Some(result) = watcher.poll().await {
+                // The first poll counts as a change only if the file differs from the one loaded at startup.
                 let known = current.take().is_some_and(|config| result.as_ref() == Ok(&*config));
                 let result = result.map(|it| Change::All(Box::new(it), ServicePorts::default()));
                 if !known && sender.send(result).await.is_err() {
@@ -74,7 +73,7 @@ fn watch_every(
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
                 _ = hung_up => {
-                    tracing::info!("SIGHUP: looking at {}", watcher.path.display());
+                    tracing::info!(path = %watcher.path.display(), "SIGHUP: rereading the configuration");
                     watcher.stamp = None;
                 }
                 () = sender.closed() => return,
@@ -87,9 +86,9 @@ fn watch_every(
 struct Watcher {
     path: PathBuf,
     origin: Origin,
-    /// What was sent last.
+    /// The content that was last reported.
     seen: Option<Content>,
-    /// The file's state when it was read last; none if that proves nothing.
+    /// The file's metadata at the last read; `None` forces a reread.
     stamp: Option<Stamp>,
     misses: u32,
 }
@@ -101,8 +100,8 @@ enum Content {
 }
 
 impl Watcher {
-    /// The configuration, if the content is another one than last time.
-    async fn look(&mut self) -> Option<Result<Config, ConfigError>> {
+    /// Parses the file if its content has changed.
+    async fn poll(&mut self) -> Option<Result<Config, ConfigError>> {
         let path = self.path.clone();
         let stamp = spawn_blocking(move || Stamp::of(&path)).await.ok().flatten();
         if stamp.is_some() && stamp == self.stamp {
@@ -111,7 +110,7 @@ impl Watcher {
         let (content, bytes) = self.settled().await;
         let known = self.seen.as_ref() == Some(&content);
         match &bytes {
-            Err(_) if !known && self.misses + 1 < MISSES && self.seen.is_some() => {
+            Err(_) if !known && self.misses + 1 < MAX_READ_FAILURES && self.seen.is_some() => {
                 self.misses += 1;
                 return None;
             }
@@ -151,7 +150,7 @@ impl Watcher {
     }
 }
 
-/// On a thread of its own: a mount whose server is gone holds up whoever reads there.
+/// Reads on a blocking thread, because an unreachable network mount hangs the reader.
 async fn read(path: &Path) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     let read = spawn_blocking(move || origin::read_regular(&path)).await;
@@ -303,7 +302,7 @@ mod tests {
         watched.nothing().await;
         fs::remove_file(watched.path()).unwrap();
         nix::unistd::mkfifo(&watched.path(), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        assert!(watched.vip().await.unwrap_err().contains("it is no regular file"));
+        assert!(watched.vip().await.unwrap_err().contains("not a regular file"));
         fs::remove_file(watched.path()).unwrap();
         fs::write(watched.path(), text("10.0.0.101")).unwrap();
         assert_eq!(watched.vip().await.unwrap(), "10.0.0.101");

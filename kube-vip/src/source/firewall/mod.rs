@@ -1,5 +1,5 @@
-//! Host filter rules that name a balanced VIP. They never match, because the destination is rewritten to a backend's
-//! before netfilter sees the packet.
+//! Warns about host firewall rules that match on a balanced VIP. They have no effect, because the destination is
+//! rewritten to a backend's before netfilter sees the packet.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,12 +29,11 @@ const MANAGED_TABLES: [&str; 7] =
 const MANAGED_CHAINS: [&str; 8] =
     ["KUBE-", "cali-", "CILIUM", "FLANNEL", "CNI-", "WEAVE", "ANTREA", "OVN-"];
 
-/// What is balanced on this host.
+/// The frontends to check the firewall rules against.
 #[derive(Clone, Default, PartialEq)]
 pub struct Balanced {
-    /// The planned frontends.
     pub frontends: CowMap<TransportAddr, Arc<Frontend>>,
-    /// nftables balances, so conntrack knows the VIP as the original destination.
+    /// Whether the nftables data plane is in use, in which case conntrack has the VIP as the original destination.
     pub by_nftables: bool,
 }
 
@@ -66,7 +65,7 @@ pub fn follow(mut balanced: watch::Receiver<Balanced>) -> watch::Receiver<Warnin
                 // The kernel has no nf_tables, or a set was deleted during the scan.
                 Err(error) => {
                     scanned = None;
-                    debug!("failed to list the host's filter rules: {error}");
+                    debug!(%error, "failed to list the host's filter rules");
                 }
             }
             sleep(INTERVAL.max(cost * PAUSE_FACTOR)).await;
@@ -100,7 +99,7 @@ fn publish(warnings: &watch::Sender<Warnings>, found: Warnings) {
     });
 }
 
-/// The ruleset's generation and its warnings, unless it is still the `known` one.
+/// Returns the ruleset's generation and warnings, or `None` if the generation is still `known`.
 fn rescan(
     balanced: &Balanced,
     known: Option<u32>,

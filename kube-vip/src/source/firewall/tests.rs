@@ -1,4 +1,4 @@
-//! Rules written by the real tools, each test in its own network namespace.
+//! Tests of the firewall scan against rules loaded by `nft` and `iptables`, in private network namespaces.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};

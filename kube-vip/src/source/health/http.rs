@@ -1,14 +1,13 @@
-//! As much of HTTP/1.1 as a probe needs: one GET, and the status of its answer (RFC 9112 §3, §4).
+//! A minimal HTTP/1.1 client for health checks: sends one GET and reads the status (RFC 9112 §3, §4).
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// A status line is read no further than this; the rest of the answer is not read at all.
-const LONGEST: usize = 256;
+/// Maximum number of response bytes read while looking for the status line.
+const MAX_STATUS_LINE: usize = 256;
 
-/// The request; both texts were checked to be visible ASCII. The server is to close the connection unless it
-/// is `held`.
+/// Builds the request, with keep-alive if `held`. `path` and `host` have been validated as visible ASCII.
 pub(super) fn request(path: &str, host: &str, held: bool) -> Vec<u8> {
     let connection = if held { "keep-alive" } else { "close" };
     format!(
@@ -20,32 +19,32 @@ pub(super) fn request(path: &str, host: &str, held: bool) -> Vec<u8> {
 }
 
 /// Sends the request and reads the status.
-pub(super) async fn ask(
+pub(super) async fn perform(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     request: &[u8],
 ) -> Result<u16, String> {
-    let in_words = |error: io::Error| super::probe::in_words(&error);
-    stream.write_all(request).await.map_err(in_words)?;
-    stream.flush().await.map_err(in_words)?;
-    let mut line = Vec::with_capacity(LONGEST);
-    while !line.contains(&b'\n') && line.len() < LONGEST {
-        let room = (LONGEST - line.len()) as u64;
-        if stream.take(room).read_buf(&mut line).await.map_err(in_words)? == 0 {
+    let error_text = |error: io::Error| super::probe::error_text(&error);
+    stream.write_all(request).await.map_err(error_text)?;
+    stream.flush().await.map_err(error_text)?;
+    let mut line = Vec::with_capacity(MAX_STATUS_LINE);
+    while !line.contains(&b'\n') && line.len() < MAX_STATUS_LINE {
+        let room = (MAX_STATUS_LINE - line.len()) as u64;
+        if stream.take(room).read_buf(&mut line).await.map_err(error_text)? == 0 {
             break;
         }
     }
     status(&line).ok_or_else(|| match line.first() {
-        None => "closed without an answer".to_owned(),
-        Some(_) => "the answer is not HTTP".to_owned(),
+        None => "connection closed without a response".to_owned(),
+        Some(_) => "invalid HTTP response".to_owned(),
     })
 }
 
-/// The status in an answer's first line.
+/// Parses the status code from a response's first line.
 pub(crate) fn status(answer: &[u8]) -> Option<u16> {
     let line = &answer[..answer.iter().position(|byte| *byte == b'\n')?];
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let [minor, b' ', digits @ ..] = line.strip_prefix(b"HTTP/1.")? else { return None };
-    // The reason may be missing, and often its space is too.
+    // Servers may omit the reason phrase and the space before it.
     let (digits, rest) = digits.split_at_checked(3)?;
     let all = minor.is_ascii_digit() && digits.iter().all(u8::is_ascii_digit);
     if !all || !matches!(rest, [] | [b' ', ..]) {

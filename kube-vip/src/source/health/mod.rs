@@ -1,12 +1,10 @@
-//! Whether backends serve: each is asked again and again, from this host.
+//! Runs periodic health checks against backends.
 //!
-//! One task per check; checks that two load balancers share are made once. A backend is up until
-//! it has failed often enough, so the start of an agent drops nothing that worked. What says more
-//! about this host than about the backend (no file descriptor left, a CA file that cannot be read,
-//! an agent that got no processor time) counts neither way.
+//! Each distinct check has one task. Backends start as up, so restarting the agent drops no working backend. Local
+//! problems (no file descriptors, an unreadable CA file, CPU starvation) count as neither success nor failure.
 //!
-//! Servers that this host knows to have room for it are held on to from one look to the next: the end of
-//! one is noticed when its connections end, and a refusal leaves no doubt.
+//! A `held` check keeps its connection open between probes. It probes early when the server closes the connection,
+//! and marks the backend down as soon as a connection is refused.
 
 mod http;
 mod probe;
@@ -25,24 +23,23 @@ use tracing::{info, warn};
 
 pub(crate) use self::http::status as http_status;
 use self::probe::{Outcome, Prober};
-use self::schedule::Pace;
-use self::threshold::{Change, Tally};
+use self::schedule::Schedule;
+use self::threshold::{Change, Threshold};
 use crate::view::{Check, Health};
 
-/// Probes under way at once: each is a socket, and an agent has about a thousand file descriptors.
-/// When thousands of backends hang at once, rounds take longer.
-const AT_ONCE: usize = 512;
+/// Each probe needs a socket, and the agent has about a thousand file descriptors. If thousands of backends hang at
+/// once, probes are delayed.
+const MAX_CONCURRENT_PROBES: usize = 512;
 
-/// What is known of each check.
+/// The current result of each health check.
 pub type Healths = BTreeMap<Check, Health>;
 
-/// Makes the wanted checks until every receiver is gone. A receiver wakes when a backend goes up
-/// or down.
+/// Runs the wanted checks until all receivers are dropped. Receivers are notified when a backend goes up or down.
 pub fn follow(mut wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
     let (healths, receiver) = watch::channel(Healths::new());
     let mut watchers = Watchers {
         healths: Arc::new(healths),
-        slots: Arc::new(Semaphore::new(AT_ONCE)),
+        slots: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)),
         tasks: BTreeMap::new(),
     };
     tokio::spawn(async move {
@@ -66,7 +63,7 @@ struct Watchers {
 }
 
 impl Watchers {
-    /// These are made, and no others.
+    /// Starts and stops check tasks to match `wanted`.
     fn want(&mut self, wanted: &BTreeSet<Check>) {
         let mut before = BTreeMap::new();
         self.tasks.retain(|check, task| {
@@ -74,15 +71,15 @@ impl Watchers {
             if !stays {
                 task.abort();
                 let health = self.healths.borrow().get(check).cloned();
-                before.extend(health.map(|health| (question(check), health)));
+                before.extend(health.map(|health| (probe_key(check), health)));
             }
             stays
         });
         let now = Instant::now();
         let mut new = Healths::new();
         for check in wanted.iter().filter(|check| !self.tasks.contains_key(check)) {
-            // Other times for the same question: what is known stays known.
-            let known = before.get(&question(check)).cloned();
+            // Keep the health state if only the check's timing or thresholds changed.
+            let known = before.get(&probe_key(check)).cloned();
             new.insert(check.clone(), known.unwrap_or_else(|| Health::unknown(now)));
         }
         let started: Vec<_> =
@@ -94,7 +91,7 @@ impl Watchers {
         });
         for (check, up) in started {
             let watch =
-                watch_over(check.clone(), up, Arc::clone(&self.healths), Arc::clone(&self.slots));
+                run_check(check.clone(), up, Arc::clone(&self.healths), Arc::clone(&self.slots));
             self.tasks.insert(check, tokio::spawn(watch).abort_handle());
         }
     }
@@ -106,22 +103,22 @@ impl Drop for Watchers {
     }
 }
 
-/// What is asked of whom, however often.
-fn question(check: &Check) -> (std::net::SocketAddr, crate::config::Probe) {
+/// Identifies a check by address and probe, ignoring its timing.
+fn probe_key(check: &Check) -> (std::net::SocketAddr, crate::config::Probe) {
     (check.address(), check.how.probe.clone())
 }
 
-/// Asks one backend until the task is aborted.
-async fn watch_over(
+/// Probes one backend until the task is aborted.
+async fn run_check(
     check: Check,
     up: bool,
     healths: Arc<watch::Sender<Healths>>,
     slots: Arc<Semaphore>,
 ) {
     let mut prober = Prober::new(&check);
-    let mut tally = Tally::new(up, check.how.fall, check.how.rise);
-    let mut pace = Pace::new(check.how.period, Instant::now() + phase(check.how.period));
-    let mut trouble = None;
+    let mut tally = Threshold::new(up, check.how.fall, check.how.rise);
+    let mut pace = Schedule::new(check.how.period, Instant::now() + phase(check.how.period));
+    let mut local_error = None;
     loop {
         let is_lost = tokio::select! {
             () = sleep_until(pace.next()) => false,
@@ -137,33 +134,33 @@ async fn watch_over(
         let (begun, was_held) = (Instant::now(), prober.is_holding());
         let outcome = prober.probe().await;
         let is_refused = check.how.held && matches!(outcome, Outcome::Refused(_));
-        // A server that is ending may take one more connection, and end it without an answer.
-        // That may be a look by the period, before the end of the held connection is known.
+        // A server that is shutting down may accept one more connection and close it without responding. A periodic
+        // probe can run into that before the loss of the held connection is noticed.
         let is_dropped = was_held && !prober.is_holding() && begun.elapsed() < check.how.timeout;
         let is_ending = (is_lost || is_dropped) && matches!(outcome, Outcome::Failed(_));
-        pace.looked(begun, is_refused || is_ending);
+        pace.probed(begun, is_refused || is_ending);
         let error = match outcome {
             Outcome::Passed => None,
             Outcome::Failed(error) | Outcome::Refused(error) => Some(error),
             Outcome::Unknown(error) => {
-                if trouble.as_ref() != Some(&error) {
-                    warn!("{check} could not be made, its last result stays: {error}");
-                    trouble = Some(error);
+                if local_error.as_ref() != Some(&error) {
+                    warn!(%error, "{check} could not run; keeping its last result");
+                    local_error = Some(error);
                 }
                 continue;
             }
         };
-        trouble = None;
-        let change = if is_refused { tally.refute() } else { tally.take(error.is_none()) };
+        local_error = None;
+        let change = if is_refused { tally.force_down() } else { tally.take(error.is_none()) };
         if change == Some(Change::Up) {
-            pace.is_back();
+            pace.recovered();
         }
         match (change, &error) {
             (Some(Change::Down), Some(error)) if is_refused => {
-                warn!("{check} is refused, the backend is down: {error}");
+                warn!(%error, "{check} was refused, the backend is down");
             }
             (Some(Change::Down), Some(error)) => {
-                warn!("{check} has failed {} times, the backend is down: {error}", check.how.fall);
+                warn!(%error, "{check} has failed {} times, the backend is down", check.how.fall);
             }
             (Some(Change::Up), _) => {
                 info!("{check} has passed {} times, the backend is up again", check.how.rise);

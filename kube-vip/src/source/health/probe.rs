@@ -1,4 +1,4 @@
-//! One look at one backend.
+//! Performs a single TCP, HTTP or HTTPS health probe.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,29 +17,28 @@ use crate::config::{HttpProbe, Probe};
 use crate::host::tls;
 use crate::view::Check;
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Passed,
     Failed(String),
-    /// Nobody listens there.
+    /// The connection was refused.
     Refused(String),
-    /// Something here did not work, so nothing is known of the backend.
+    /// A local error prevented the probe, so the backend's state is unknown.
     Unknown(String),
 }
 
-/// A probe that ended this much after its time did not get the processor in time: the backend may
-/// have answered long before.
-const LATE: Duration = Duration::from_millis(500);
+/// A probe that overruns its timeout by this much was starved of CPU, so its failure is inconclusive.
+const MAX_OVERRUN: Duration = Duration::from_millis(500);
 
-/// A connection on which an answer came.
+/// A probe's connection, which may be kept open until the next probe.
 type Held = Box<dyn Connection>;
 
 trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-/// Makes the probes of one check.
+/// Runs the probes of one health check.
 pub(super) struct Prober {
     address: SocketAddr,
     timeout: Duration,
@@ -64,15 +63,15 @@ impl Prober {
         Self { address, timeout: check.how.timeout, http, holds: check.how.held, held: None }
     }
 
-    /// Whether the connection of the last look is held.
+    /// Whether the last probe's connection is still open.
     pub(super) fn is_holding(&self) -> bool {
         self.held.is_some()
     }
 
-    /// Ends when the server ends the connection of the last look, if that is held.
+    /// Waits until the server closes the held connection. Never returns if there is none.
     pub(super) async fn lost(&mut self) {
         let Some(held) = &mut self.held else { return std::future::pending().await };
-        // What is left of the answer.
+        // Discard the rest of the response.
         let mut rest = [0; 1024];
         while held.read(&mut rest).await.is_ok_and(|length| length > 0) {}
         self.held = None;
@@ -89,14 +88,14 @@ impl Prober {
         let mut stage = crate::view::Health::CONNECT;
         let started = Instant::now();
         let limit = self.timeout;
-        let work = ask(self.address, self.http.as_ref(), settings, &mut stage);
+        let work = perform(self.address, self.http.as_ref(), settings, &mut stage);
         let (outcome, connection) = match timeout(limit, work).await {
-            Ok(looked) => looked,
-            Err(_) => (Outcome::Failed(format!("{stage}: nothing within {limit:?}")), None),
+            Ok(probed) => probed,
+            Err(_) => (Outcome::Failed(format!("{stage}: timeout after {limit:?}")), None),
         };
         self.held = connection.filter(|_| self.holds);
         match outcome {
-            Outcome::Failed(_) if started.elapsed() > limit + LATE => {
+            Outcome::Failed(_) if started.elapsed() > limit + MAX_OVERRUN => {
                 Outcome::Unknown("this host is too busy".into())
             }
             outcome => outcome,
@@ -117,7 +116,7 @@ impl Http {
     }
 }
 
-async fn ask(
+async fn perform(
     address: SocketAddr,
     http: Option<&Http>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
@@ -135,14 +134,14 @@ async fn ask(
             match connector.connect(name, stream).await {
                 Ok(stream) => Box::new(stream),
                 Err(error) => {
-                    return (Outcome::Failed(format!("{stage}: {}", in_words(&error))), None);
+                    return (Outcome::Failed(format!("{stage}: {}", error_text(&error))), None);
                 }
             }
         }
     };
     *stage = "http";
     let (first, last) = http.status;
-    let outcome = match http::ask(&mut stream, &http.request).await {
+    let outcome = match http::perform(&mut stream, &http.request).await {
         Ok(status) if (first..=last).contains(&status) => Outcome::Passed,
         Ok(status) => Outcome::Failed(format!("{stage}: status {status}")),
         Err(error) => Outcome::Failed(format!("{stage}: {error}")),
@@ -151,17 +150,17 @@ async fn ask(
 }
 
 fn unconnected(error: &io::Error, stage: &str) -> Outcome {
-    if is_of_this_host(error) {
-        return Outcome::Unknown(in_words(error));
+    if is_local_error(error) {
+        return Outcome::Unknown(error_text(error));
     }
-    let why = format!("{stage}: {}", in_words(error));
+    let why = format!("{stage}: {}", error_text(error));
     match error.kind() {
         io::ErrorKind::ConnectionRefused => Outcome::Refused(why),
         _ => Outcome::Failed(why),
     }
 }
 
-/// Connects; the connection ends with RST, which leaves no TIME-WAIT behind for thousands of them.
+/// Connects with zero linger, so that thousands of probes leave no TIME-WAIT sockets.
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -172,20 +171,20 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         SocketAddr::V4(_) => options.set_ttl_v4(PROBE_TTL.into())?,
         SocketAddr::V6(_) => options.set_unicast_hops_v6(PROBE_TTL.into())?,
     }
-    // Refused without CAP_NET_ADMIN, which an agent that has programs at cgroups has.
+    // Fails without `CAP_NET_ADMIN`, but then there are no cgroup programs to bypass.
     let _ = options.set_priority(PROBE_PRIORITY);
     socket.set_zero_linger()?;
     let stream = socket.connect(address).await?;
-    // Where nobody listens on a port of this host that is free for clients, a socket may meet
-    // itself (RFC 9293 §3.5, simultaneous open).
+    // A socket can connect to itself if the target is a closed local port in the ephemeral range (RFC 9293 §3.5,
+    // simultaneous open).
     if stream.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
     Ok(stream)
 }
 
-/// It has run out of something.
-fn is_of_this_host(error: &io::Error) -> bool {
+/// Whether `error` indicates resource exhaustion on this host.
+fn is_local_error(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(
@@ -199,8 +198,8 @@ fn is_of_this_host(error: &io::Error) -> bool {
     )
 }
 
-/// What people know it by, without its number.
-pub(super) fn in_words(error: &io::Error) -> String {
+/// The error message in lower case, without the errno suffix.
+pub(super) fn error_text(error: &io::Error) -> String {
     let text = error.to_string();
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }

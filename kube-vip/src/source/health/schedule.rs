@@ -1,63 +1,64 @@
-//! When to look at a backend next. Pure.
+//! Schedules a backend's health probes. Performs no I/O.
 //!
-//! Mostly that is once a period. A server whose connection has ended is looked at early, and one that has
-//! refused a connection often: it may be back soon.
+//! Probes normally run once per period. They run early after a held connection closes, and at a faster rate after a
+//! refusal, since the server may be restarting.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// From one look to the next at a server that may be back any moment.
-const OFTEN: Duration = Duration::from_millis(250);
+/// Probe interval while a server may be restarting.
+const FAST_INTERVAL: Duration = Duration::from_millis(250);
 
-/// For so long after a refusal.
-const SOON: Duration = Duration::from_secs(60);
+/// How long the fast interval applies after a refusal.
+const FAST_DURATION: Duration = Duration::from_secs(60);
 
-/// Some servers end every connection: early looks that find nothing wrong come later each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+/// Early probes back off from this delay, because some servers close every connection.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct Schedule {
     period: Duration,
     next: Instant,
-    /// Before the next early look.
+    /// Delay before the next early probe.
     pause: Duration,
-    /// Until then it may be back any moment.
+    /// The end of fast probing.
     expected: Option<Instant>,
 }
 
-impl Pace {
+impl Schedule {
     pub(super) fn new(period: Duration, first: Instant) -> Self {
         Self { period, next: first, pause: Duration::ZERO, expected: None }
     }
 
-    /// When to look.
+    /// When the next probe is due.
     pub(super) fn next(&self) -> Instant {
         self.next
     }
 
-    /// The server has ended the connection of the last look.
+    /// Schedules an early probe because the server closed the held connection.
     pub(super) fn lost(&mut self, now: Instant) {
         self.next = self.next.min(now + self.pause);
-        self.pause = (self.pause * 2).clamp(FIRST_PAUSE, self.period.max(FIRST_PAUSE));
+        self.pause = (self.pause * 2).clamp(MIN_BACKOFF, self.period.max(MIN_BACKOFF));
     }
 
-    /// It has not until the next look.
+    /// Resets the backoff because the connection stayed open until the next probe.
     pub(super) fn kept(&mut self) {
         self.pause = Duration::ZERO;
     }
 
-    /// A look that began then has ended; by what came of it the server is gone, or about to be.
-    pub(super) fn looked(&mut self, begun: Instant, is_gone: bool) {
+    /// Schedules the probe after the one started at `begun`. `is_gone` means that the server has stopped or is
+    /// stopping.
+    pub(super) fn probed(&mut self, begun: Instant, is_gone: bool) {
         if is_gone {
-            self.expected = Some(begun + SOON);
+            self.expected = Some(begun + FAST_DURATION);
         }
         let is_expected = self.expected.is_some_and(|until| begun < until);
-        self.next = begun + if is_expected { OFTEN.min(self.period) } else { self.period };
+        self.next = begun + if is_expected { FAST_INTERVAL.min(self.period) } else { self.period };
     }
 
-    /// It is back.
-    pub(super) fn is_back(&mut self) {
+    /// Ends fast probing because the backend has recovered.
+    pub(super) fn recovered(&mut self) {
         self.expected = None;
     }
 }
@@ -71,33 +72,33 @@ mod tests {
     #[test]
     fn who_has_refused_is_asked_often_until_he_is_back_or_given_up() {
         let begun = Instant::now();
-        let mut pace = Pace::new(PERIOD, begun);
-        pace.looked(begun, true);
-        assert_eq!(pace.next(), begun + OFTEN);
-        pace.looked(begun + OFTEN, false);
-        assert_eq!(pace.next(), begun + 2 * OFTEN, "it listens, and is not ready yet");
-        pace.looked(begun + SOON, false);
-        assert_eq!(pace.next(), begun + SOON + PERIOD);
-        pace.looked(begun, true);
-        pace.is_back();
-        pace.looked(begun, false);
+        let mut pace = Schedule::new(PERIOD, begun);
+        pace.probed(begun, true);
+        assert_eq!(pace.next(), begun + FAST_INTERVAL);
+        pace.probed(begun + FAST_INTERVAL, false);
+        assert_eq!(pace.next(), begun + 2 * FAST_INTERVAL, "it listens, and is not ready yet");
+        pace.probed(begun + FAST_DURATION, false);
+        assert_eq!(pace.next(), begun + FAST_DURATION + PERIOD);
+        pace.probed(begun, true);
+        pace.recovered();
+        pace.probed(begun, false);
         assert_eq!(pace.next(), begun + PERIOD);
     }
 
     #[test]
     fn a_server_that_ends_every_connection_is_asked_hardly_more_often_than_others() {
         let begun = Instant::now();
-        let (mut pace, mut now, mut looks) = (Pace::new(PERIOD, begun), begun, 0);
+        let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, begun), begun, 0);
         while now < begun + 20 * PERIOD {
-            pace.looked(now, false);
+            pace.probed(now, false);
             pace.lost(now);
             now = pace.next();
             looks += 1;
         }
         assert!((20..32).contains(&looks), "{looks}");
         pace.kept();
-        pace.looked(now, false);
-        pace.lost(now + OFTEN);
-        assert_eq!(pace.next(), now + OFTEN, "this end is news again");
+        pace.probed(now, false);
+        pace.lost(now + FAST_INTERVAL);
+        assert_eq!(pace.next(), now + FAST_INTERVAL, "the backoff was reset");
     }
 }

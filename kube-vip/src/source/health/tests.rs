@@ -29,7 +29,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Answers each connection with what stands there, until aborted.
+/// Responds to each connection with the current value of `answer`, or hangs if it is empty.
 fn serve(listener: TcpListener, answer: watch::Receiver<&'static str>) -> AbortHandle {
     let serve = async move {
         loop {
@@ -83,7 +83,7 @@ async fn the_end_of_a_server_that_is_held_on_to_is_known_long_before_the_next_lo
     (check.how.held, check.how.period) = (true, Duration::from_secs(4));
     let (_wanted, asked) = watch::channel([check.clone()].into());
     let mut health = follow(asked);
-    let connection = listener.accept().await.expect("the first look");
+    let connection = listener.accept().await.expect("the first probe");
     drop((listener, connection));
     let ended = Instant::now();
     let down = until(&mut health, &check, false).await;
@@ -102,12 +102,12 @@ async fn a_server_that_takes_one_more_connection_as_it_ends_is_soon_known_to_be_
     (check.how.held, check.how.period) = (true, Duration::from_secs(4));
     let (_wanted, asked) = watch::channel([check.clone()].into());
     let mut health = follow(asked);
-    let (mut first, _) = listener.accept().await.expect("the first look");
+    let (mut first, _) = listener.accept().await.expect("the first probe");
     first.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("an answer");
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop(first);
     let ended = Instant::now();
-    drop(listener.accept().await.expect("an early look"));
+    drop(listener.accept().await.expect("an early probe"));
     drop(listener);
     until(&mut health, &check, false).await;
     assert!(ended.elapsed() < Duration::from_secs(2), "after {:?}", ended.elapsed());
@@ -120,9 +120,9 @@ async fn a_server_that_ends_during_a_periodic_look_is_soon_known_to_be_gone() {
     (check.how.held, check.how.period) = (true, Duration::from_secs(3));
     let (_wanted, asked) = watch::channel([check.clone()].into());
     let mut health = follow(asked);
-    let (mut first, _) = listener.accept().await.expect("the first look");
+    let (mut first, _) = listener.accept().await.expect("the first probe");
     first.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("an answer");
-    drop(listener.accept().await.expect("the second look"));
+    drop(listener.accept().await.expect("the second probe"));
     drop(listener);
     let ended = Instant::now();
     until(&mut health, &check, false).await;
@@ -139,8 +139,8 @@ async fn only_a_good_status_is_up() {
     let mut health = follow(asked);
     for (bad, error) in [
         ("HTTP/1.1 503 Service Unavailable\r\n\r\n", "http: status 503"),
-        ("SSH-2.0-x\r\n", "http: the answer is not HTTP"),
-        ("", "http: nothing within 500ms"),
+        ("SSH-2.0-x\r\n", "http: invalid HTTP response"),
+        ("", "http: timeout after 500ms"),
     ] {
         answer.send_replace(bad);
         assert_eq!(until(&mut health, &check, false).await.error.as_deref(), Some(error));

@@ -1,6 +1,6 @@
-//! When a backend is down, and when up again: as many results of a kind in a row as it takes.
+//! Applies a health check's `fall` and `rise` thresholds to consecutive probe results.
 
-/// What became of a backend.
+/// A health state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Up,
@@ -9,20 +9,20 @@ pub(super) enum Change {
 
 /// The state of one check.
 #[derive(Clone, Debug)]
-pub(super) struct Tally {
+pub(super) struct Threshold {
     up: bool,
-    /// Results in a row that speak against the state.
+    /// Consecutive results that contradict `up`.
     against: u32,
     fall: u32,
     rise: u32,
 }
 
-impl Tally {
+impl Threshold {
     pub(super) fn new(up: bool, fall: u32, rise: u32) -> Self {
         Self { up, against: 0, fall, rise }
     }
 
-    /// Takes in a result.
+    /// Records a probe result and returns the transition, if any.
     pub(super) fn take(&mut self, passed: bool) -> Option<Change> {
         if passed == self.up {
             self.against = 0;
@@ -38,8 +38,8 @@ impl Tally {
         Some(change)
     }
 
-    /// Takes in a failure that leaves no doubt.
-    pub(super) fn refute(&mut self) -> Option<Change> {
+    /// Marks the backend down immediately, bypassing the threshold.
+    pub(super) fn force_down(&mut self) -> Option<Change> {
         self.against = 0;
         std::mem::replace(&mut self.up, false).then_some(Change::Down)
     }
@@ -51,8 +51,8 @@ mod tests {
 
     use super::*;
 
-    /// As the words say it: down once the last `fall` results are failures, up once the last
-    /// `rise` are successes; what came before the last change does not count again.
+    /// Reference model: down after `fall` consecutive failures and up after `rise` consecutive successes, counted
+    /// since the last transition.
     fn by_definition(results: &[bool], fall: usize, rise: usize) -> Vec<bool> {
         let (mut up, mut since) = (true, 0);
         let mut states = Vec::new();
@@ -76,13 +76,13 @@ mod tests {
             fall in 1u32..6,
             rise in 1u32..6,
         ) {
-            let mut tally = Tally::new(true, fall, rise);
+            let mut tally = Threshold::new(true, fall, rise);
             let mut up = true;
             let states: Vec<_> = results
                 .iter()
                 .map(|passed| {
                     if let Some(change) = tally.take(*passed) {
-                        prop_assert_ne!(change == Change::Up, up, "a change to what it was");
+                        prop_assert_ne!(change == Change::Up, up, "a transition must change the state");
                         up = change == Change::Up;
                     }
                     Ok(up)
@@ -95,7 +95,7 @@ mod tests {
         fn fewer_failures_than_it_takes_change_nothing(
             runs in proptest::collection::vec(0u32..3, 1..50),
         ) {
-            let mut tally = Tally::new(true, 3, 2);
+            let mut tally = Threshold::new(true, 3, 2);
             for run in runs {
                 for _ in 0..run {
                     prop_assert_eq!(tally.take(false), None);

@@ -1,23 +1,23 @@
-//! Where a Service is to be found.
+//! Determines a Service's addresses from its annotation, spec and status.
 
 use std::net::IpAddr;
 
 use kube_vip_kubernetes::services::{Ingress, Service};
 
-use super::quota::{NAMES_OF_NAMESPACE, counted as annotated};
+use super::quota::{MAX_NAMES_PER_NAMESPACE, counted as annotated};
 use crate::config::{Trouble, unfit_as_vip};
 use crate::source::dns::Names;
 use crate::text::{looks_like_a_name, quote};
 
-/// The DNS names that count in its annotation.
+/// The DNS names in the Service's `loadbalancerIPs` annotation.
 pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
     annotated(service).filter(|word| word.parse::<IpAddr>().is_err() && looks_like_a_name(word))
 }
 
-/// Its addresses: by its annotation; without one by its own word, and by its status for the IP version that
-/// this does not name. None yet where nobody has given it one.
+/// The Service's addresses: from the annotation if present, otherwise from `spec.loadBalancerIP` and, for families
+/// that it does not cover, the status. Empty if none has been allocated yet.
 ///
-/// A name that is not found is a trouble, and for it the Service stays where its status says.
+/// If a name does not resolve, the addresses in the status are used and the error is returned with them.
 pub(super) fn of(
     service: &Service,
     names: &Names,
@@ -30,7 +30,7 @@ pub(super) fn of(
     let (mut vips, mut lost): (Vec<IpAddr>, _) = (Vec::new(), None);
     for word in words {
         let found = match word.parse::<IpAddr>() {
-            // An IPv4 address may be written as one of IPv6.
+            // Normalise IPv4-mapped IPv6 addresses.
             Ok(vip) => vec![check(vip.to_canonical())?],
             Err(_) if is_annotated && looks_like_a_name(word) => {
                 let place = names.get(word).cloned().unwrap_or_default();
@@ -41,7 +41,7 @@ pub(super) fn of(
             }
             Err(_) => {
                 return Err(refused(format!(
-                    "{} is neither an IP address nor a name",
+                    "invalid address {}: expected an IP address or a DNS name",
                     quote(word)
                 )));
             }
@@ -53,17 +53,18 @@ pub(super) fn of(
         }
     }
     if !is_annotated || lost.is_some() {
-        let told = service.ingress.iter().filter_map(Ingress::address);
-        let told =
-            told.filter(|it| Some(*it) != external(service)).map(|address| address.to_canonical());
+        let in_status = service.ingress.iter().filter_map(Ingress::address);
+        let in_status =
+            in_status.filter(|it| Some(*it) != external(service)).map(|address| address.to_canonical());
         let given = vips.clone();
-        vips.extend(told.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
+        vips.extend(in_status.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
     }
     vips.shrink_to_fit();
     Ok((vips, lost))
 }
 
-/// The UPnP gateway's address in its status, which must never become a VIP. Go kube-vip writes no annotation for it.
+/// The UPnP gateway's address in the Service's status, which must never become a VIP. Go kube-vip writes no
+/// annotation for it.
 pub(super) fn external(service: &Service) -> Option<IpAddr> {
     let annotated =
         service.annotations.get("upnp-external-ip").and_then(|it| it.parse::<IpAddr>().ok());
@@ -80,8 +81,8 @@ pub(super) fn external(service: &Service) -> Option<IpAddr> {
         .last()
 }
 
-/// What is left of the status of a Service that is not served: an address that stands nowhere else would be
-/// lost. Nothing where all of it stays, or where others have written it.
+/// The status to write for an unserved Service: only the addresses that are recorded nowhere else. `None` if nothing
+/// would be removed, or if another controller wrote the status.
 pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
     service.annotations.get("vipHost")?;
     let is_annotated = annotated(service).next().is_some();
@@ -114,9 +115,9 @@ fn refused(why: String) -> Trouble {
 
 fn not_found(name: &str, why: Option<String>) -> Trouble {
     let waits = why.is_none();
-    let none = || format!("no answer yet; {NAMES_OF_NAMESPACE} names of a namespace are looked up");
+    let none = || format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved");
     let why = why.unwrap_or_else(none);
-    Trouble { reason: "NameNotFound", text: format!("{name} leads to no address: {why}"), waits }
+    Trouble { reason: "NameNotFound", text: format!("failed to resolve {name}: {why}"), waits }
 }
 
 #[cfg(test)]
@@ -132,11 +133,11 @@ mod tests {
         known.iter().map(|(name, led)| ((*name).to_owned(), place(led))).collect()
     }
 
-    fn service(annotation: &str, told: &[&str]) -> Service {
+    fn service(annotation: &str, in_status: &[&str]) -> Service {
         let entry = |it: &&str| Ingress { place: (*it).into(), ports: Vec::new() };
         Service {
             annotations: [("loadbalancerIPs", annotation)].into(),
-            ingress: told.iter().map(entry).collect(),
+            ingress: in_status.iter().map(entry).collect(),
             ..Service::default()
         }
     }
@@ -153,7 +154,7 @@ mod tests {
         assert_eq!(of("fd00::9, 10.0.0.9", Some("10.0.0.1"), &["10.0.0.2"]), "fd00::9 10.0.0.9");
         assert_eq!(of("", Some("10.0.0.1"), &["10.0.0.2", "fd00::2"]), "10.0.0.1 fd00::2");
         assert_eq!(of("", None, &["10.0.0.2", "a.example"]), "10.0.0.2");
-        // In whatever spelling.
+        // All IPv4-mapped spellings are normalised.
         let mapped = ["::ffff:10.0.0.2", "::ffff:a00:2", "0:0:0:0:0:FFFF:10.0.0.2"];
         for text in mapped {
             assert_eq!(of(text, None, &[]), "10.0.0.2");
@@ -187,7 +188,7 @@ mod tests {
     fn a_service_is_where_its_names_lead_or_where_it_was_last() {
         let names = names(&[("web.example", Ok("10.0.0.9")), ("lost.example", Err("gone"))]);
         let (known, lost) = ("web.example", "lost.example");
-        for (annotation, told, expected, trouble) in [
+        for (annotation, in_status, expected, trouble) in [
             (known, &["10.0.0.5"][..], &["10.0.0.9"][..], None),
             ("10.0.0.9,web.example", &[], &["10.0.0.9"], None),
             ("fd00::9,web.example", &[], &["fd00::9", "10.0.0.9"], None),
@@ -201,7 +202,7 @@ mod tests {
             ),
             ("new.example", &[], &[], Some(true)),
         ] {
-            let (found, why) = of(&service(annotation, told), &names).unwrap();
+            let (found, why) = of(&service(annotation, in_status), &names).unwrap();
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             assert_eq!(found, expected, "{annotation}");
             assert_eq!(why.map(|why| why.waits), trouble, "{annotation}");

@@ -1,11 +1,11 @@
-//! Annotations of Services that say nothing, though somebody has written them to say something.
+//! Reports Service annotations that have no effect: unknown names and invalid booleans.
 
 use kube_vip_kubernetes::services::{Annotations, Service, boolean};
 
 use crate::config::Trouble;
 use crate::text::{nearest, quote};
 
-/// Those that say yes or no.
+/// The boolean annotations.
 const SWITCHES: [&str; 11] = [
     "allow-reconcile-without-endpoints",
     "announce-only",
@@ -20,8 +20,8 @@ const SWITCHES: [&str; 11] = [
     "ignore-service-security",
 ];
 
-/// What is wrong with them.
-pub(super) fn odd(service: &Service) -> impl Iterator<Item = Trouble> {
+/// One warning for each unknown or invalid annotation.
+pub(super) fn warnings(service: &Service) -> impl Iterator<Item = Trouble> {
     let unknown = service.unknown.iter().map(|name| {
         let why = match nearest(name, Annotations::NAMES) {
             Some(meant) => format!("is not known; did you mean kube-vip.io/{meant}?"),
@@ -51,7 +51,7 @@ mod tests {
                 annotations: annotations.iter().copied().collect(),
                 ..Service::default()
             };
-            odd(&service).map(|trouble| trouble.text).collect::<Vec<_>>()
+            warnings(&service).map(|trouble| trouble.text).collect::<Vec<_>>()
         };
         assert_eq!(of(&[], &[("ignore", "True"), ("flush-conntrack", "0")]), [] as [&str; 0]);
         for (name, expected) in [

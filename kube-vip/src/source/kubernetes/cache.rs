@@ -1,5 +1,4 @@
-//! What Services came to last time. When one of them changes the others stay what they are, which spares all that
-//! comes after from looking at them.
+//! Caches the evaluation result of each Service. Unchanged Services keep their `Arc`s, so later stages can skip them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -10,26 +9,26 @@ use super::ports::backends;
 use crate::config::{self, LoadBalancer, Protocol, TransportAddr};
 use crate::host::memory::pack;
 
-/// All of them.
+/// The cached results of all Services.
 #[derive(Default)]
-pub(super) struct Memory {
-    services: BTreeMap<Name, Remembered>,
-    /// Room for so many more backends. Nothing where some Service goes without: any change may make room for it.
+pub(super) struct Cache {
+    services: BTreeMap<Name, CacheEntry>,
+    /// Remaining backend capacity. `None` if a Service did not fit, since any change may then free capacity for it.
     spare: Option<usize>,
 }
 
-/// A Service, who served it, and what they came to.
-pub(super) struct Remembered {
+/// A Service, its endpoint slices, and the load balancers derived from them.
+pub(super) struct CacheEntry {
     pub(super) service: Arc<Service>,
     pub(super) slices: Box<[Arc<Slice>]>,
     pub(super) balancers: Box<[Arc<LoadBalancer>]>,
-    /// What is said of it; nothing where it has to be looked at each time, as something is wrong or hangs on
-    /// more than the Service itself.
-    pub(super) told: Option<Arc<config::Service>>,
+    /// The evaluated Service. `None` if it must be re-evaluated every time, because it has errors or depends on other
+    /// state.
+    pub(super) evaluated: Option<Arc<config::Service>>,
 }
 
-impl Remembered {
-    /// Whether it came from this Service with these slices, and from no others.
+impl CacheEntry {
+    /// Whether this entry was derived from exactly these objects.
     pub(super) fn is_of(&self, service: &Arc<Service>, slices: &[Arc<Slice>]) -> bool {
         Arc::ptr_eq(&self.service, service)
             && self.slices.len() == slices.len()
@@ -37,16 +36,15 @@ impl Remembered {
     }
 }
 
-impl Memory {
-    /// What a Service came to last time.
-    pub(super) fn of(&self, name: &Name) -> Option<&Remembered> {
+impl Cache {
+    pub(super) fn of(&self, name: &Name) -> Option<&CacheEntry> {
         self.services.get(name)
     }
 
-    /// Takes up what has changed, and forgets all but these Services. There is room for `spare` more backends.
+    /// Stores the `changed` entries and the `spare` backend capacity, and evicts Services that are not in `ours`.
     pub(super) fn learn(
         &mut self,
-        changed: Vec<(Name, Remembered)>,
+        changed: Vec<(Name, CacheEntry)>,
         ours: &[(&Name, &Arc<Service>)],
         spare: Option<usize>,
     ) {
@@ -62,33 +60,33 @@ impl Memory {
         self.spare = spare;
     }
 
-    /// Takes out what is remembered of these Services.
+    /// Moves the entries of these Services into a separate cache.
     pub(super) fn split_off<'a>(&mut self, names: impl Iterator<Item = &'a Name>) -> Self {
         let services = names.filter_map(|name| self.services.remove_entry(name)).collect();
         Self { services, spare: None }
     }
 
-    /// Takes it back; they have so many `backends` now at most.
+    /// Reverses [`Self::split_off`]. `backends` is an upper bound on the backends that `part` now uses.
     pub(super) fn merge(&mut self, part: Self, backends: usize) {
         self.services.extend(part.services);
         self.spare = self.spare.and_then(|spare| spare.checked_sub(backends));
     }
 
-    /// What the ports of a Service come to with other slices. Nothing where more than that would change: one that
-    /// nobody serves has no address, for one.
+    /// Applies new endpoint slices to a Service and returns its changed ports. `None` if more than backends would
+    /// change, for example because the last endpoint is gone.
     pub(super) fn follow(
         &mut self,
         name: &Name,
         slices: &[Arc<Slice>],
     ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
-        // It is none that this agent serves.
+        // This agent does not serve the Service.
         let Some(known) = self.services.get_mut(name) else { return Some(Vec::new()) };
-        let told = known.told.as_ref()?;
+        let evaluated = known.evaluated.as_ref()?;
         let is_balanced = |it: &Arc<LoadBalancer>| it.protocol != Protocol::Sctp;
         if !slices.iter().any(|it| it.serves()) || !known.balancers.iter().all(is_balanced) {
             return None;
         }
-        // A slice that is left out is a trouble of its Service.
+        // A rejected slice must be reported on its Service, which takes a full evaluation.
         if slices.iter().any(|it| matches!(it.lacks, Some(Lack::Sense(_) | Lack::Room))) {
             return None;
         }
@@ -102,7 +100,7 @@ impl Memory {
             spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
             let place = |vip| ((vip, balancer.port, balancer.protocol), Arc::clone(balancer));
-            changed.extend(told.vips.iter().copied().map(place));
+            changed.extend(evaluated.vips.iter().copied().map(place));
         }
         self.spare = Some(spare);
         (known.slices, known.balancers) = (slices.into(), balancers);

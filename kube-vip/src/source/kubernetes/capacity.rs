@@ -1,4 +1,4 @@
-//! Room for Services in maps, whose sizes stay as they were when the agent started.
+//! Sizes the eBPF maps for Services and accounts for their capacity, which is fixed at startup.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -9,46 +9,45 @@ use kube_vip_kubernetes::services::{Services, Slices};
 use super::ports::TABLE_SIZE;
 use crate::config::{Backend, Limits, LoadBalancer, Protocol, TableSize, TransportAddr};
 
-/// As many ports and backends as maps have room for, unless the settings come to more, or three quarters of it
-/// are taken at the start: other maps are other programs, which the kernel has to look at once more. A map of counters
-/// costs it two microseconds for each backend.
-const FRONTENDS: u32 = 4096;
-const BACKENDS: u32 = 16384;
+/// Default map capacities, used unless the settings need more or Services fill three quarters at startup. Other sizes
+/// require loading and verifying the programs again, and a counter map takes 2 µs per backend to create.
+const DEFAULT_FRONTENDS: u32 = 4096;
+const DEFAULT_BACKENDS: u32 = 16384;
 
-/// So many of one namespace have room made for them at the start, or the memory of all nodes would be anybody's.
-const FRONTENDS_OF_ONE: usize = 1 << 15;
-const BACKENDS_OF_ONE: usize = 1 << 17;
+/// Caps one namespace's contribution to the map sizes, so that a tenant cannot exhaust every node's memory.
+const MAX_FRONTENDS_PER_NAMESPACE: usize = 1 << 15;
+const MAX_BACKENDS_PER_NAMESPACE: usize = 1 << 17;
 
-/// The backends of all ports together are so many times what there is room for: Services may have the same ones.
-const SHARED: usize = 16;
+/// Services may share backends, so the sum over all ports may exceed the backend capacity by this factor.
+const MAX_SHARING_FACTOR: usize = 16;
 
-/// Connections to API servers that a node may have, of each kind. Five thousand nodes with a few each, on
-/// the last of three servers, have fewer; the maps take half of the memory that they take otherwise.
-const OF_API_SERVERS: u32 = 32768;
+/// Size of each flow table when only API servers are balanced. It fits a few connections from each of 5,000 nodes on
+/// a single server, and halves the maps' memory use.
+const CONTROL_PLANE_FLOWS: u32 = 32768;
 
-/// What helps where they are not enough.
-pub(super) const MORE: &str =
-    "an agent that is restarted makes room for twice as many as there are";
+/// The remedy included in capacity errors.
+pub(super) const CAPACITY_HINT: &str =
+    "restart the agent to size its maps for twice the current usage";
 
-/// Slots that the larger ones among the Services' tables have beyond the usual ones. Each takes eight bytes of the
-/// kernel's memory on each node.
-pub(super) const SLOTS: usize = 1 << 24;
+/// Total budget for Maglev slots beyond the default table size. Each slot takes 8 bytes of kernel memory on every
+/// node.
+pub(super) const MAX_EXTRA_SLOTS: usize = 1 << 24;
 
-/// Those of one table.
+/// The slots by which one table exceeds the default size.
 pub(super) fn larger(size: TableSize) -> usize {
     size.slots().saturating_sub(TABLE_SIZE.slots()) as usize
 }
 
-/// Those of a port on all of its addresses.
+/// The extra slots that a port needs across all its addresses.
 pub(super) fn slots(balancer: &LoadBalancer) -> usize {
     larger(balancer.table_size) * balancer.vips.as_ref().map_or(0, Vec::len)
 }
 
-/// What there is room for where nobody knows of any Service yet.
+/// The default limits, used before any Service is known.
 pub(super) fn usual(limits: &Limits) -> Limits {
     Limits {
-        frontends: limits.frontends.max(FRONTENDS),
-        backends: limits.backends.max(BACKENDS + FRONTENDS),
+        frontends: limits.frontends.max(DEFAULT_FRONTENDS),
+        backends: limits.backends.max(DEFAULT_BACKENDS + DEFAULT_FRONTENDS),
         ..limits.clone()
     }
 }
@@ -58,13 +57,13 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
     limits.backends.saturating_sub(limits.frontends) as usize
 }
 
-/// What there is room for where no Services are served.
+/// The limits for an agent that serves no Services.
 pub(super) fn of_api_servers(limits: &Limits) -> Limits {
-    let most = OF_API_SERVERS;
-    Limits { flows: most, half_open: most, nat: most, ..limits.clone() }
+    let total = CONTROL_PLANE_FLOWS;
+    Limits { flows: total, half_open: total, nat: total, ..limits.clone() }
 }
 
-/// As [`usual`], or twice as much as those need that there are, where they would leave little of it.
+/// Like [`usual`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
 pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
     let limits = usual(limits);
     let Some((services, slices)) = known else { return limits };
@@ -72,29 +71,28 @@ pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits
     for (name, service) in services.iter() {
         let served = slices.of(name).iter().map(|slice| slice.ports.len() * slice.backends.len());
         let (ports, backends) = all.entry(&name.namespace).or_default();
-        // Each may have an address of either IP version.
+        // Assume dual-stack.
         *ports += 2 * service.ports.len();
         *backends += served.sum::<usize>();
     }
-    let ports = all.values().map(|(ports, _)| (*ports).min(FRONTENDS_OF_ONE)).sum();
-    let backends = all.values().map(|(_, backends)| (*backends).min(BACKENDS_OF_ONE)).sum();
-    let room = |usual: u32, need: usize| match need > usual as usize / 4 * 3 {
+    let ports = all.values().map(|(ports, _)| (*ports).min(MAX_FRONTENDS_PER_NAMESPACE)).sum();
+    let backends = all.values().map(|(_, backends)| (*backends).min(MAX_BACKENDS_PER_NAMESPACE)).sum();
+    let capacity = |usual: u32, need: usize| match need > usual as usize / 4 * 3 {
         true => u32::try_from((2 * need).next_power_of_two()).unwrap_or(u32::MAX),
         false => usual,
     };
-    let frontends = room(limits.frontends, ports);
-    let backends = room(for_pods(&limits) as u32, backends).saturating_add(frontends);
+    let frontends = capacity(limits.frontends, ports);
+    let backends = capacity(for_pods(&limits) as u32, backends).saturating_add(frontends);
     Limits { frontends, backends, ..limits }
 }
 
-/// The backends so far. Several Services may have the same, which is looked at only where they would be too many
-/// otherwise.
+/// Counts the backends in use. Shared backends are deduplicated only once the plain sum reaches the capacity.
 #[derive(Default)]
 pub(super) struct Backends {
-    /// Of all ports together.
-    most: usize,
+    /// The sum over all ports, including duplicates.
+    total: usize,
     different: Option<HashSet<Server>>,
-    /// What the Service has added that is being looked at.
+    /// The current Service's additions, for rollback.
     new: New,
 }
 
@@ -102,7 +100,7 @@ type Server = (Protocol, SocketAddr);
 
 #[derive(Default)]
 struct New {
-    most: usize,
+    total: usize,
     ports: Vec<(Protocol, Arc<[Backend]>)>,
     different: Vec<Server>,
 }
@@ -112,27 +110,28 @@ fn servers(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = Server> 
 }
 
 impl Backends {
-    /// Room for so many more, whatever others have.
-    pub(super) fn spare(&self, room: usize) -> usize {
-        if self.different.is_some() { 0 } else { room.saturating_sub(self.most + 1) }
+    /// A lower bound on the remaining capacity.
+    pub(super) fn spare(&self, capacity: usize) -> usize {
+        if self.different.is_some() { 0 } else { capacity.saturating_sub(self.total + 1) }
     }
 
-    /// Adds those of one more port, unless there is no room; `others` are the ports of Services that have been added.
+    /// Reserves a port's backends, or returns false if they do not fit. `others` are the ports of Services already
+    /// added.
     pub(super) fn take(
         &mut self,
         port: &LoadBalancer,
         others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
-        room: usize,
+        capacity: usize,
     ) -> bool {
         let (protocol, all, new) = (port.protocol, &port.backends, &mut self.new);
-        let most = self.most + all.len();
-        if self.different.is_none() && most < room {
-            self.most = most;
-            new.most += all.len();
+        let total = self.total + all.len();
+        if self.different.is_none() && total < capacity {
+            self.total = total;
+            new.total += all.len();
             new.ports.push((protocol, Arc::clone(all)));
             return true;
         }
-        if most >= SHARED * room {
+        if total >= MAX_SHARING_FACTOR * capacity {
             return false;
         }
         let different = self.different.get_or_insert_with(|| {
@@ -144,21 +143,21 @@ impl Backends {
         });
         let more: Vec<Server> =
             servers(protocol, all).filter(|it| !different.contains(it)).collect();
-        if different.len() + more.len() >= room {
+        if different.len() + more.len() >= capacity {
             return false;
         }
         different.extend(&more);
         new.different.extend(more);
-        self.most = most;
-        new.most += all.len();
+        self.total = total;
+        new.total += all.len();
         true
     }
 
-    /// A Service has been looked at: it stays, or what it has added goes again.
+    /// Commits the current Service's reservations if `stays`, and otherwise rolls them back.
     pub(super) fn end(&mut self, stays: bool) {
-        let New { most, different, .. } = std::mem::take(&mut self.new);
+        let New { total, different, .. } = std::mem::take(&mut self.new);
         if !stays {
-            self.most -= most;
+            self.total -= total;
             if let Some(all) = &mut self.different {
                 for server in &different {
                     all.remove(server);
@@ -187,7 +186,7 @@ mod tests {
         };
         let frontends = |count| of(&limits, Some((&services(count), &Slices::default()))).frontends;
         assert_eq!(of(&limits, None), usual(&limits));
-        assert_eq!([10, 1536, 1537].map(frontends), [FRONTENDS, FRONTENDS, 2 * FRONTENDS]);
+        assert_eq!([10, 1536, 1537].map(frontends), [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]);
         assert_eq!([10_000, 100_000].map(frontends), [65_536, 65_536], "they are one namespace's");
     }
 
@@ -203,13 +202,13 @@ mod tests {
                     loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
         let mut balancer = Config::parse(text, "test", "a").unwrap().load_balancers[0].clone();
         balancer.backends = (0..50).map(backend).collect();
-        let (mut backends, mut others, room) = (Backends::default(), BTreeMap::new(), 100);
+        let (mut backends, mut others, capacity) = (Backends::default(), BTreeMap::new(), 100);
         let mut count = 0;
-        while backends.take(&balancer, &others, room) {
+        while backends.take(&balancer, &others, capacity) {
             count += 1;
             let vip = std::net::Ipv4Addr::from(count).into();
             others.insert((vip, 80, Protocol::Tcp), Arc::new(balancer.clone()));
         }
-        assert_eq!(count as usize, SHARED * room / 50 - 1);
+        assert_eq!(count as usize, MAX_SHARING_FACTOR * capacity / 50 - 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes as peers, and the control plane's virtual IP with the API servers as its backends.
+//! Builds the base configuration: nodes as peers, and the control-plane VIP with the API servers as backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,22 +21,22 @@ use crate::source::dns::Names;
 /// The name of this source in messages.
 pub(super) const NAME: &str = "Kubernetes";
 
-/// Between two looks at this node's own API server, and how many have to fail, unless the settings say more.
+/// Default interval and failure threshold of the local API server's health check.
 const PERIOD: Duration = Duration::from_secs(2);
 const FALL: u32 = 2;
 
-/// This node, as it sees itself.
+/// This node's local network settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     /// The first uplink.
     pub(crate) interface: String,
-    /// Its addresses there, virtual ones left out.
+    /// The uplink's addresses, excluding VIPs.
     pub(crate) addresses: Vec<IpAddr>,
     /// `vip_interface`, where that is a device like `lo` which only holds addresses.
     pub(crate) device: Option<String>,
 }
 
-/// Where the control plane's names lead.
+/// The addresses that the control plane's DNS names resolve to.
 pub(super) fn named(manager: &Manager, names: &Names) -> Vec<IpAddr> {
     let plane = manager.control_plane.iter();
     let places = plane.flat_map(|plane| &plane.names).filter_map(|name| names.get(name));
@@ -44,11 +44,8 @@ pub(super) fn named(manager: &Manager, names: &Names) -> Vec<IpAddr> {
     found.into_iter().collect()
 }
 
-/// The configuration without Services. `nodes` are those that are known; as long as there are none, the first node of
-/// a cluster is on its own, and has to be reached all the same.
-///
-/// # Errors
-/// As [`Config::checked`].
+/// Builds and validates the configuration without Services. `nodes` may be empty, because the VIP must work while the
+/// first node bootstraps the cluster.
 pub(super) fn config(
     manager: &Manager,
     vips: &[IpAddr],
@@ -85,7 +82,7 @@ pub(super) fn config(
         vips: vips.iter().map(vip).collect(),
         election,
         remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
-        start_as_leader: raft.is_some_and(|raft| begins(manager, raft, nodes)),
+        start_as_leader: raft.is_some_and(|raft| may_bootstrap(manager, raft, nodes)),
         load_balancers: balancer.into_iter().collect(),
         local_server: local_server(manager, host),
         conflict_detection: manager.conflict_detection,
@@ -118,7 +115,7 @@ fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<
     all.filter(|peer| peer.id != manager.node && !peer.addresses.is_empty()).collect()
 }
 
-/// An API server that lets nobody in without credentials answers 401 or 403, and is there.
+/// The default API server probe. 401 and 403 count as healthy, since anonymous access may be disabled.
 fn readyz() -> HttpProbe {
     HttpProbe {
         path: "/readyz".to_owned(),
@@ -128,8 +125,7 @@ fn readyz() -> HttpProbe {
     }
 }
 
-/// How this node's API server is looked at, where the kernel leads the virtual IP's clients to it or the node's route
-/// depends on it.
+/// The local API server's health check. Needed if the VIP is not balanced, or if this node's route depends on it.
 fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
     let plane = manager
         .control_plane
@@ -139,7 +135,7 @@ fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthChe
     let mut http = readyz();
     let (mut period, mut timeout, mut fall) = (PERIOD, PERIOD / 2, FALL);
     if let Some(wanted) = &plane.health {
-        // Other names are not this node's. A route is about this node, which is then asked by that name.
+        // A host name may resolve to another node. For a routed VIP, probe this node with that name as `Host`.
         let url: Uri = wanted.url.parse().ok()?;
         let tls = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if tls { 443 } else { 80 });
@@ -162,7 +158,7 @@ fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthChe
     Some((address, HealthCheck { probe, port: None, period, timeout, fall, rise: 1, held: true }))
 }
 
-/// The addresses of a node's Pods: one range of each family at most, and no virtual IP among them.
+/// A node's Pod CIDRs: at most one per family, excluding any that contains a VIP.
 fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
     let of = |v4: bool| {
         let fits = |it: &&IpNet| {
@@ -175,10 +171,9 @@ fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
     [of(true), of(false)].into_iter().flatten().collect()
 }
 
-/// Whether this node may begin the cluster of those that agree. The first node of all is told to. Where
-/// the API knows nodes it is the oldest one's: all nodes see the same one there, and the quorum asks the
-/// others whether they know of a cluster.
-fn begins(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
+/// Whether this node may bootstrap the Raft cluster: a lone node with `vip_startleader`, or else the oldest Node, on
+/// which all agents agree. The quorum still checks for an existing cluster first.
+fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
     let oldest = nodes.iter().min_by_key(|(name, node)| (&node.created, *name));
     match oldest {
         Some((name, _)) if nodes.len() > 1 || !raft.first => *name == manager.node,
@@ -186,8 +181,8 @@ fn begins(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
     }
 }
 
-/// The nodes, each address with one of them and none of them virtual. A node that was made again under
-/// another name leaves its old object behind for a while: the newer one counts.
+/// Removes VIPs and duplicates from the nodes' addresses. The newest Node keeps a duplicate, because a node that was
+/// recreated under another name leaves its old object behind for a while.
 fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> Nodes {
     let mut taken: BTreeSet<IpAddr> = vips.iter().chain(&host.addresses).copied().collect();
     let mut newest: Vec<_> = nodes.iter().collect();
@@ -203,7 +198,7 @@ fn distinct(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> N
     distinct
 }
 
-/// What of a node's addresses this host can speak to: those of families that it has itself.
+/// The node's addresses in the families that this host also has.
 fn reached(node: &Node, host: &Host) -> Vec<IpAddr> {
     let has = |it: &&IpAddr| host.addresses.iter().any(|own| own.is_ipv4() == it.is_ipv4());
     node.addresses.iter().filter(has).copied().collect()
@@ -216,7 +211,7 @@ fn balance(
     host: &Host,
     nodes: &Nodes,
 ) -> LoadBalancer {
-    // While a cluster is being made no node is ready: its network comes later.
+    // During bootstrap no node is Ready, because the CNI plugin is installed later.
     let serving = || nodes.iter().filter(|(_, node)| node.control_plane);
     let any_ready = serving().any(|(_, node)| node.ready);
     let mut servers: Vec<(IpAddr, bool)> = Vec::new();
@@ -238,7 +233,7 @@ fn balance(
         probe: Probe::Http(readyz()),
         period: balancer.interval,
         timeout: HealthCheck::TCP.timeout.min(balancer.interval),
-        // API servers have room for a connection of each node.
+        // API servers can afford one open connection per node.
         held: true,
         ..HealthCheck::TCP
     };
@@ -318,7 +313,7 @@ mod tests {
         }
     }
 
-    /// Made one after the other, n3 first.
+    /// Nodes created in the order n3, n1, n2.
     fn aged(names: &[&str]) -> Nodes {
         let object = |name: &str| {
             let age = ["n3", "n1", "n2"].iter().position(|it| *it == name).unwrap();
@@ -336,20 +331,20 @@ mod tests {
         let raft = ("vip_leaderelectiontype", "raft");
         let first = manager(&[raft, ("vip_startleader", "true")]);
         let later = manager(&[raft, ("vip_peers", "n2:10.0.0.2,n4:10.0.0.4:10001")]);
-        for (manager, known, begins) in [
+        for (manager, known, may_bootstrap) in [
             (&first, &[][..], true),
             (&first, &["n1"], true),
-            // There are others, and the oldest one's may begin: this one has been made again.
+            // n1 was recreated: only the oldest node may bootstrap.
             (&first, &["n1", "n2", "n3"], false),
             (&later, &[], false),
             (&later, &["n1"], true),
             (&later, &["n1", "n2"], true),
             (&later, &["n1", "n2", "n3"], false),
-            // Whoever does not know itself there knows too little.
+            // A node that is not registered yet must not bootstrap.
             (&later, &["n2"], false),
         ] {
             let config = config(manager, &aged(known));
-            assert_eq!(config.start_as_leader, begins, "{known:?}");
+            assert_eq!(config.start_as_leader, may_bootstrap, "{known:?}");
             assert_eq!(config.load_balancers.len(), 1, "always balanced");
         }
         let config = config(&later, &aged(&["n1", "n2", "n3"]));
@@ -363,7 +358,7 @@ mod tests {
         let manager = manager(&[("lb_enable", "true")]);
         let alone = [("10.0.0.1:6443".to_owned(), false), ("[fd00::1]:6443".to_owned(), false)];
         assert_eq!(served(&config(&manager, &Nodes::new())), alone);
-        // While its network is missing it is not ready, and serves all the same.
+        // A node that is not Ready for lack of a CNI plugin is still a backend.
         let first = nodes(&[("n1", &["10.0.0.1", "fd00::1"], false)]);
         assert_eq!(served(&config(&manager, &first)), alone);
     }

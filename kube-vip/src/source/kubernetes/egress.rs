@@ -62,7 +62,7 @@ pub(super) fn add(
 fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, Trouble> {
     let networks = |key| list(service, key, "networks like 192.0.2.0/24", words::network);
     let ports = |key| list(service, key, "ports like tcp:443,udp:53,sctp:3868", port);
-    // Go kube-vip takes any text for true here.
+    // Go kube-vip treats any non-empty value as true here.
     let is_set = |key| {
         service.annotations.get(key).is_some_and(|it| boolean(it).unwrap_or(!it.trim().is_empty()))
     };

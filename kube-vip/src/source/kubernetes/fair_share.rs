@@ -1,8 +1,7 @@
-//! Who goes without where there is not room for all Services.
+//! Shares capacity fairly between namespaces when not all Services fit.
 //!
-//! As long as there is room everybody gets what he asks for. Where there is not, room is given to one namespace as to
-//! another, so those go without first whose namespace has most before them. What a Service is to a namespace follows from
-//! the Services alone, so all nodes come to the same, whatever they knew before.
+//! Services of the namespace with the largest share are dropped first. The order depends only on the current
+//! Services, so all nodes agree on it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,31 +10,31 @@ use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::services::{Name, Service, Slice};
 
-use super::capacity::{self, SLOTS};
+use super::capacity::{self, MAX_EXTRA_SLOTS};
 use super::ports::table_size;
 use crate::config::Limits;
 
-/// What a Service asks for of each kind of room, in millionths of what there is.
+/// A Service's demand for each resource, in millionths of the capacity.
 pub(super) type Need = [u64; 5];
 
-/// Addresses, ports, backends, source ranges and slots of larger tables.
+/// Counts of addresses, ports, backends, source ranges and extra Maglev slots.
 pub(super) type Amounts = [usize; 5];
 
-/// The place of backends among those.
+/// The index of backends in [`Amounts`].
 pub(super) const BACKENDS: usize = 2;
 
-/// The room that there is.
-pub(super) fn room(limits: &Limits) -> Amounts {
-    [LEASES, limits.frontends as usize, capacity::for_pods(limits), RANGES, SLOTS]
+/// The total capacity of each resource.
+pub(super) fn totals(limits: &Limits) -> Amounts {
+    [LEASES, limits.frontends as usize, capacity::for_pods(limits), RANGES, MAX_EXTRA_SLOTS]
 }
 
-/// The share of it that a Service with so many addresses asks for.
+/// The share of the capacity that a Service with `vips` addresses needs.
 pub(super) fn need(service: &Service, vips: usize, slices: &[Arc<Slice>], limits: &Limits) -> Need {
-    let (asked, all) = (demand(service, vips, slices), room(limits));
+    let (asked, all) = (demand(service, vips, slices), totals(limits));
     std::array::from_fn(|kind| asked[kind] as u64 * 1_000_000 / all[kind].max(1) as u64)
 }
 
-/// The most that a Service with so many addresses takes.
+/// An upper bound on the resources that a Service with `vips` addresses uses.
 pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> Amounts {
     let ports = vips * service.ports.len();
     let serving = |slice: &Arc<Slice>| {
@@ -47,9 +46,9 @@ pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> A
     [vips, ports, backends, ports * service.source_ranges.len(), ports * slots]
 }
 
-/// The same Services in the order in which they get room: by how much their namespace has once they have theirs, of
-/// whatever it has most. Within a namespace the order stays.
-pub(super) fn in_turn<'a>(
+/// Sorts Services by their namespace's cumulative share of its dominant resource. The order within a namespace is
+/// preserved.
+pub(super) fn fair_order<'a>(
     ours: &[(&'a Name, &'a Arc<Service>)],
     need: impl Fn(&Name, &Service) -> Need,
 ) -> Vec<(&'a Name, &'a Arc<Service>)> {
@@ -75,7 +74,7 @@ mod tests {
     #[test]
     fn who_has_most_goes_without_first() {
         let service = Arc::new(Service::default());
-        // Each with the part of one kind of room that it needs, the oldest first.
+        // (namespace, address share, backend share), oldest first.
         let all =
             [("big", 90, 0), ("a", 10, 0), ("b", 0, 30), ("a", 10, 10), ("big", 1, 0), ("b", 5, 1)];
         let names = all.iter().enumerate().map(|(number, (namespace, ..))| Name {
@@ -88,7 +87,7 @@ mod tests {
             let (_, one, other) = all[name.name.parse::<usize>().unwrap()];
             [one, 0, other, 0, 0]
         };
-        let turns = in_turn(&ours, need);
+        let turns = fair_order(&ours, need);
         let turns: Vec<&str> = turns.iter().map(|(name, _)| &*name.name).collect();
         assert_eq!(turns, ["1", "3", "2", "5", "0", "4"]);
     }

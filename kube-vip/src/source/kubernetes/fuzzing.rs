@@ -1,4 +1,4 @@
-//! What nodes, Services and those who serve them come to, whatever their objects say.
+//! Fuzz target for the evaluation of arbitrary Nodes, Services and endpoint slices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use kube_vip_kubernetes::fuzzing::Cluster;
 use kube_vip_kubernetes::nodes::Nodes;
 
-use super::cache::Memory;
+use super::cache::Cache;
 use super::control_plane::{self, Host};
 use super::watches::Snapshot;
 use super::{link_addresses, services};
@@ -16,13 +16,13 @@ use crate::config::{Config, LoadBalancer, ServicePorts, TransportAddr};
 use crate::settings::{Manager, resolve};
 use crate::source::dns::Names;
 
-/// Where this node is.
+/// This node's addresses.
 const OWN: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// An agent that balances over the control plane and serves Services.
+/// Settings with control-plane load balancing and Services enabled.
 static MANAGER: LazyLock<Manager> = LazyLock::new(|| {
     let words = [
         ("vip_arp", "true"),
@@ -34,18 +34,17 @@ static MANAGER: LazyLock<Manager> = LazyLock::new(|| {
         ("vip_nodename", "n1"),
     ];
     let words = words.map(|(name, text)| (name.to_owned(), text.to_owned()));
-    resolve(&Vec::new(), &words.into(), None).manager().expect("they go together")
+    resolve(&Vec::new(), &words.into(), None).manager().expect("valid settings")
 });
 
-/// What it goes by before it knows of any node.
+/// The configuration before any Node is known.
 static ALONE: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()));
 
-/// Objects of the API, a line each, as a watch tells of them. What is remembered from one to the next must make
-/// no difference.
+/// Applies one API object per line, and checks that cached and uncached evaluation agree.
 pub fn cluster(bytes: &[u8]) {
-    let (mut cluster, mut memory) = (Cluster::default(), Memory::default());
+    let (mut cluster, mut memory) = (Cluster::default(), Cache::default());
     let (mut nodes, mut plain) = (Nodes::new(), ALONE.clone());
-    let mut known = look(&cluster, plain.clone(), &mut memory);
+    let mut known = evaluate(&cluster, plain.clone(), &mut memory);
     for object in bytes.split(|byte| *byte == b'\n') {
         let changes = cluster.slices.changes();
         if !cluster.hear(object) {
@@ -57,19 +56,19 @@ pub fn cluster(bytes: &[u8]) {
         }
         match follow(&cluster, &mut memory, changes) {
             Some(ports) => known.1.extend(ports),
-            None => known = look(&cluster, plain.clone(), &mut memory),
+            None => known = evaluate(&cluster, plain.clone(), &mut memory),
         }
-        let (config, ports) = look(&cluster, plain.clone(), &mut Memory::default());
+        let (config, ports) = evaluate(&cluster, plain.clone(), &mut Cache::default());
         assert_eq!(known.0, config);
         assert!(known.1 == ports, "{:?} instead of {ports:?}", known.1);
         check(&cluster, &config, &ports);
     }
 }
 
-/// What has changed of ports, where only those who serve them have since there were so many changes.
+/// The updated ports, if only endpoints have changed since the slice counter was `changes`.
 fn follow(
     cluster: &Cluster,
-    memory: &mut Memory,
+    memory: &mut Cache,
     changes: u64,
 ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
     let slices = &cluster.slices;
@@ -78,7 +77,7 @@ fn follow(
     Some(ports.collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
 }
 
-/// No node keeps the others from being known.
+/// Builds the base configuration, which no Node object may cause to fail.
 fn without_services(nodes: &Nodes) -> Config {
     let manager = &*MANAGER;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);
@@ -89,18 +88,18 @@ fn without_services(nodes: &Nodes) -> Config {
     config
 }
 
-fn look(cluster: &Cluster, mut config: Config, memory: &mut Memory) -> (Config, ServicePorts) {
+fn evaluate(cluster: &Cluster, mut config: Config, memory: &mut Cache) -> (Config, ServicePorts) {
     let (Cluster { nodes, services, slices }, names) = (cluster, Names::new());
     let known = Snapshot::new(nodes, Some((services, slices)), &names);
-    let rules = MANAGER.services.as_ref().expect("it serves them");
+    let rules = MANAGER.services.as_ref().expect("Services are enabled");
     let ports = services::add(&mut config, (rules, Holding::Interface), &[], &known, memory);
     (config, ports)
 }
 
-/// One Service that is wrong is left out and says why.
+/// Checks that no port uses a node's address, and that each skipped Service has a printable error.
 fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
-    let told = link_addresses::told(&cluster.nodes, &BTreeMap::new());
-    assert!(told.keys().all(|name| cluster.nodes.contains_key(name)));
+    let published = link_addresses::published(&cluster.nodes, &BTreeMap::new());
+    assert!(published.keys().all(|name| cluster.nodes.contains_key(name)));
     let of_nodes: BTreeSet<&IpAddr> =
         cluster.nodes.values().flat_map(|node| &node.addresses).collect();
     for ((vip, ..), balancer) in ports.iter() {

@@ -1,4 +1,4 @@
-//! The Lease that a setting names, which depends on the Pod's namespace.
+//! Resolves a configured Lease name, whose namespace defaults to the Pod's.
 
 use kube_vip_kubernetes::client;
 use kube_vip_kubernetes::lease::LeaseName;

@@ -1,5 +1,5 @@
-//! The addresses of nodes that their objects do not have: those on another link than the nodes' own network.
-//! Agents tell each other, so that each knows the others on all links that virtual IPs are on.
+//! Node addresses on additional interfaces, which the Node status lacks. Agents publish them in an annotation, so
+//! that they can reach each other on every link that has VIPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,8 +12,8 @@ use crate::config::{Config, Peer, is_network};
 use crate::peer_annotation;
 use crate::source::links::Links;
 
-/// A node tells of so many at most.
-const MOST: usize = 16;
+/// Maximum number of addresses that a node publishes.
+const MAX_ADDRESSES: usize = 16;
 
 /// The addresses that this node publishes. An interface for Services may be added while the agent runs.
 pub(super) fn follow_own(
@@ -36,27 +36,27 @@ fn own(local: &Peer, links: &Links) -> Vec<IpAddr> {
     let Peer { addresses, pods, .. } = local;
     let is_further =
         |ip: &IpAddr| !addresses.contains(ip) && !pods.iter().any(|it| it.contains(ip));
-    networks(links).map(IpNet::addr).filter(is_further).take(MOST).collect()
+    networks(links).map(IpNet::addr).filter(is_further).take(MAX_ADDRESSES).collect()
 }
 
-/// Addresses on further links, by the node that has them.
-pub(super) type Told = BTreeMap<String, Vec<IpAddr>>;
+/// Addresses on additional interfaces, by node name.
+pub(super) type LinkAddresses = BTreeMap<String, Vec<IpAddr>>;
 
-/// What all have told. An agent takes its word back when it ends; what it has told `before` counts on, since its data
-/// plane may stay for the next one.
-pub(super) fn told(nodes: &Nodes, before: &Told) -> Told {
+/// The addresses that all nodes have published. A stopping agent removes its annotation but may leave its data plane
+/// running, so its addresses in `before` are retained.
+pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses {
     let of = |(name, node): (&String, &Node)| {
-        let told = peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
-        Some((name.clone(), told))
+        let published = peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
+        Some((name.clone(), published))
     };
     nodes.iter().filter_map(of).collect()
 }
 
-/// What the others have told, as far as it is on a link with this node.
-pub(super) fn of_others(config: &Config, links: &Links, told: &Told) -> Told {
+/// The peers' published addresses that are in one of this node's subnets.
+pub(super) fn of_others(config: &Config, links: &Links, published: &LinkAddresses) -> LinkAddresses {
     let is_near = |ip: &IpAddr| networks(links).any(|it| it.contains(ip) && it.addr() != *ip);
     let of = |peer: &Peer| {
-        let near = told.get(&peer.id)?.iter().copied().filter(is_near);
+        let near = published.get(&peer.id)?.iter().copied().filter(is_near);
         Some((peer.id.clone(), near.collect()))
     };
     config.remote_peers.iter().filter_map(of).collect()
@@ -92,20 +92,20 @@ mod tests {
 
     #[test]
     fn a_node_tells_what_its_object_does_not_have() {
-        let told: Vec<_> =
+        let published: Vec<_> =
             own(&config().local_peer, &links()).iter().map(ToString::to_string).collect();
-        assert_eq!(told, ["10.1.0.1", "fd01::1"]);
+        assert_eq!(published, ["10.1.0.1", "fd01::1"]);
     }
 
     #[test]
     fn what_others_told_counts_on_links_in_common_until_they_tell_otherwise() {
         let key = Keys::random().unwrap().public();
         let nodes = |addresses: Option<&str>| {
-            let card = |told| format!(r#"{{"port":10001,"key":"{key}","addresses":[{told}]}}"#);
-            let peers = addresses.map(|told| (SERVICES_PEER, card(told))).into_iter().collect();
+            let card = |published| format!(r#"{{"port":10001,"key":"{key}","addresses":[{published}]}}"#);
+            let peers = addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
             Nodes::from([("n2".to_owned(), Node { peers, ..Node::default() })])
         };
-        let known = |now, before: &_| of_others(&config(), &links(), &told(&nodes(now), before));
+        let known = |now, before: &_| of_others(&config(), &links(), &published(&nodes(now), before));
         let first = known(Some(r#""10.1.0.2","192.0.2.1","10.1.0.1""#), &BTreeMap::new());
         assert_eq!(first["n2"], ["10.1.0.2".parse::<IpAddr>().unwrap()]);
         assert_eq!(known(None, &first), first, "its agent has ended");

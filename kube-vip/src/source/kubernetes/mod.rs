@@ -1,5 +1,4 @@
-//! What `kube-vip manager` goes by: its settings and what the cluster says, as one configuration
-//! after the other.
+//! The configuration source of `kube-vip manager`: combines its settings with Kubernetes objects.
 
 mod addresses;
 mod annotations;

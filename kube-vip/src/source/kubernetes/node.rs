@@ -1,4 +1,4 @@
-//! This node's configuration, from the settings and from what the cluster says at each moment.
+//! Builds this node's configuration from the settings and the cluster state, and keeps it up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,15 +13,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::catalog::{Catalog, Terms};
-use super::claims::{Claims, Grounds};
+use super::catalog::{Catalog, EvaluationInputs};
+use super::claims::{Claims, AdmissionInputs};
 use super::control_plane::{self, Host, NAME};
-use super::link_addresses::{self, Told};
+use super::link_addresses::{self, LinkAddresses};
 use super::reserved::Reserved;
 use super::routing::{self, SecretRouters};
-use super::throttle::Pace;
+use super::throttle::Throttle;
 use super::uplink::{self, Uplinks};
-use super::watches::{Following, Since, Snapshot};
+use super::watches::{ClusterWatches, Delta, Snapshot};
 use super::{capacity, egress, network, own_links, services, wireguard};
 use crate::config::{
     Config, ConfigError, DhcpBindings, Limits, Mirror, ServicePorts, VipInterface, is_link_local,
@@ -33,25 +33,25 @@ use crate::source::links::{self, Links};
 use crate::source::{Change, Source};
 use crate::view::{Link, Mac};
 
-/// What the source follows and other parts of the agent read too, so that the API server has one watch of each kind.
+/// Watches shared with other parts of the agent, so that each resource is watched only once.
 pub struct Watches {
-    /// The Nodes, where the settings need them.
+    /// `None` if the settings do not need Nodes.
     pub nodes: Option<watch::Receiver<Option<Nodes>>>,
-    /// The Services, where any are served.
+    /// `None` if Services are disabled.
     pub services: Option<watch::Receiver<Option<Services>>>,
     /// The addresses that no pool may give out.
     pub reserved: Reserved,
-    /// The addresses of this node that its object does not have.
+    /// This node's addresses on additional interfaces, at startup.
     pub link_addresses: Vec<IpAddr>,
-    /// The same, as interfaces come and go.
+    /// Updates to `link_addresses`.
     pub link_address_updates: watch::Receiver<Vec<IpAddr>>,
 }
 
-/// Follows the cluster. It begins without the API server: the first one of a cluster may only come up once its virtual
-/// IP is there. `leases` are the Leases of Services' addresses, where the control plane has another one.
+/// Starts the Kubernetes source. With a control-plane VIP it does not require the API server, which may itself depend
+/// on that VIP. `leases` are the Leases that Service addresses are sharded over.
 ///
 /// # Errors
-/// The settings do not fit this host.
+/// The settings are invalid for this host.
 pub async fn follow(
     manager: Manager,
     server: &Access,
@@ -63,7 +63,7 @@ pub async fn follow(
 /// Like [`follow`], with the leases from [`Dhcp::bindings`](crate::dhcp::Dhcp::bindings).
 ///
 /// # Errors
-/// The settings do not fit this host.
+/// The settings are invalid for this host.
 pub async fn follow_with_dhcp(
     mut manager: Manager,
     server: &Access,
@@ -98,11 +98,12 @@ pub async fn follow_with_dhcp(
         } else if let Some(VipInterface::Named(name)) = &services.interface
             && uplink::is_local_device(name, &links.borrow())
         {
-            warn!("vip_servicesinterface: no client is on {name}; Services are on {interface}");
+            warn!("vip_servicesinterface: {name} is a loopback or dummy interface; using \
+             {interface} for Services");
             services.interface = None;
         }
     }
-    let mut following = Following::start(server, &manager);
+    let mut following = ClusterWatches::start(server, &manager);
     let mut node = Node {
         claims: Claims::start(server, &manager, following.nodes()),
         server: server.clone(),
@@ -115,7 +116,7 @@ pub async fn follow_with_dhcp(
         links,
         bindings,
         wireguard: wireguard::Input::default(),
-        room: OnceLock::new(),
+        map_limits: OnceLock::new(),
         catalog: Mutex::default(),
     };
     // The Services that an earlier agent's data plane serves must be in the first configuration.
@@ -127,12 +128,12 @@ pub async fn follow_with_dhcp(
     };
     let mut tunnels = wireguard::follow(server, &node.manager, networks).await;
     node.wireguard = tunnels.borrow_and_update().clone();
-    let names = following.look(|known, _| node.names(known));
+    let names = following.evaluate(|known, _| node.names(known));
     following.find(names);
     following.found().await;
-    let (mut config, mut ports) = node.look(&mut following, &BTreeMap::new())?;
+    let (mut config, mut ports) = node.evaluate(&mut following, &BTreeMap::new())?;
     if node.claims.answered().await {
-        (config, ports) = node.look(&mut following, &BTreeMap::new())?;
+        (config, ports) = node.evaluate(&mut following, &BTreeMap::new())?;
     }
     let link_address_updates =
         link_addresses::follow_own(config.local_peer.clone(), node.links.clone());
@@ -153,7 +154,7 @@ pub async fn follow_with_dhcp(
     Ok((Source { name: NAME.to_owned(), config, ports, changes }, watches))
 }
 
-/// The sizes of the maps that an agent needs whatever the cluster says.
+/// The minimum map sizes for these settings, regardless of the cluster's size.
 pub fn least_limits(manager: &Manager) -> Limits {
     match manager.services {
         Some(_) => capacity::usual(&Limits::default()),
@@ -161,33 +162,31 @@ pub fn least_limits(manager: &Manager) -> Limits {
     }
 }
 
-/// What addresses are said to hang on; nothing stands for the Lease for all.
+/// The Lease of each shard; `None` means the agent's default Lease.
 fn keys(manager: &Manager, leases: &Several) -> Vec<Option<LeaseName>> {
     let is_for_all = |name: &LeaseName| manager.control_plane.is_none() && *name == leases.first;
     leases.names().map(|name| (!is_for_all(&name)).then_some(name)).collect()
 }
 
-/// This node, and what it is told to do.
+/// The state from which this node's configuration is built.
 struct Node {
     manager: Manager,
-    /// The Leases that Services' addresses are spread over; nothing is the one for all VIPs.
+    /// The Leases that Service addresses are sharded over; `None` means the agent's default Lease.
     leases: Vec<Option<LeaseName>>,
     interface: String,
-    /// As in [`Uplinks`].
+    /// See [`Uplinks::device`].
     device: Option<String>,
     default_route: Option<String>,
     secret_routers: SecretRouters,
-    /// Without virtual IPs.
+    /// This node's interfaces, with VIPs filtered out.
     links: watch::Receiver<Links>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
     wireguard: wireguard::Input,
-    /// Sizes of the maps, which stay as they were at the start.
-    room: OnceLock<Limits>,
-    /// What Services came to last time.
+    /// The map sizes, fixed by the first evaluation.
+    map_limits: OnceLock<Limits>,
+    /// The state of the last Service evaluation.
     catalog: Mutex<Catalog>,
-    /// What Services may ask for.
     claims: Claims,
-    /// The way to the API server.
     server: Access,
 }
 
@@ -195,15 +194,15 @@ impl Node {
     async fn follow(
         mut self,
         mut current: (Config, ServicePorts),
-        mut following: Following,
+        mut following: ClusterWatches,
         mut tunnels: watch::Receiver<wireguard::Input>,
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
-        let (mut pace, mut ended) = (Pace::default(), Instant::now());
+        let (mut pace, mut ended) = (Throttle::default(), Instant::now());
         let mut news = self.claims.news();
         let (mut links, mut bindings) = (self.links.clone(), self.bindings.clone());
         loop {
-            let concerns_all = tokio::select! {
+            let affects_all = tokio::select! {
                 () = changes.closed() => return,
                 () = following.changed() => false,
                 all = self.claims.changed(&mut news) => all,
@@ -215,11 +214,11 @@ impl Node {
                 Ok(()) = bindings.changed() => true,
             };
             let begun = Instant::now();
-            let few = following.look(|known, since| {
-                self.look_at_few(known, &since.filter(|_| !concerns_all)?, &current)
+            let few = following.evaluate(|known, since| {
+                self.evaluate_incremental(known, &since.filter(|_| !affects_all)?, &current)
             });
             let change = few.map(Ok).unwrap_or_else(|| {
-                let (config, ports) = self.look(&mut following, &current.0.link_addresses)?;
+                let (config, ports) = self.evaluate(&mut following, &current.0.link_addresses)?;
                 Ok(Change::All(Box::new(config), ports))
             });
             let is_news = match &change {
@@ -236,48 +235,47 @@ impl Node {
             if is_news && changes.send(change).await.is_err() {
                 return;
             }
-            // Those that come meanwhile are taken up together.
+            // Changes that arrive during the pause are batched.
             let pause = pace.pause(begun - ended, begun.elapsed());
             ended = Instant::now();
             sleep(pause).await;
         }
     }
 
-    /// What it comes to now. Names that are new are looked up from now on. `told` is what agents on other nodes have
-    /// said of their addresses so far.
-    fn look(
+    /// Evaluates the full configuration and starts resolving new DNS names. `published` holds the extra addresses
+    /// that other nodes have published so far.
+    fn evaluate(
         &self,
-        following: &mut Following,
-        told: &Told,
+        following: &mut ClusterWatches,
+        published: &LinkAddresses,
     ) -> Result<(Config, ServicePorts), ConfigError> {
         self.catalog().invalidate();
         let (names, config) =
-            following.look(|known, _| (self.names(known), self.config(known, told)));
+            following.evaluate(|known, _| (self.names(known), self.config(known, published)));
         following.find(names);
         config
     }
 
-    /// What has become of `current`, where only some Services or their Pods have changed; nothing where all have to be
-    /// looked at.
-    fn look_at_few(
+    /// Updates `current` incrementally for changed Services or endpoints. `None` if a full evaluation is needed.
+    fn evaluate_incremental(
         &self,
         known: &Snapshot<'_>,
-        since: &Since<'_>,
+        since: &Delta<'_>,
         current: &(Config, ServicePorts),
     ) -> Option<Change> {
         let (services, slices) = known.services?;
-        let (mut catalog, unjudged) = (self.catalog(), self.claims.take_news());
-        if unjudged.is_empty()
+        let (mut catalog, dirty_addresses) = (self.catalog(), self.claims.take_dirty_addresses());
+        if dirty_addresses.is_empty()
             && since.services == *services
             && let Some(ports) = catalog.follow_pods(slices, &since.slices)
         {
             return Some(Change::Ports(ports));
         }
         let (links, vips) = (self.links.borrow().clone(), self.control_plane(known.names));
-        let told = link_addresses::told(known.nodes, &current.0.link_addresses);
-        let terms = self.terms(known, (&links, &told), &vips)?;
+        let published = link_addresses::published(known.nodes, &current.0.link_addresses);
+        let terms = self.terms(known, (&links, &published), &vips)?;
         let (mut config, ports) =
-            catalog.revise(current, &terms, (services, slices), since, &unjudged)?;
+            catalog.revise(current, &terms, (services, slices), since, &dirty_addresses)?;
         config.limits.ipv6 = config.vips.has_ipv6();
         Some(Change::All(Box::new(config), ports))
     }
@@ -286,17 +284,17 @@ impl Node {
         self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What Services are evaluated by, where any are served.
+    /// The inputs for evaluating Services; `None` if Services are disabled.
     fn terms<'a>(
         &'a self,
         known: &Snapshot<'a>,
-        (links, told): (&'a Links, &'a Told),
+        (links, published): (&'a Links, &'a LinkAddresses),
         control_plane: &'a [IpAddr],
-    ) -> Option<Terms<'a>> {
-        let grounds = Grounds {
+    ) -> Option<EvaluationInputs<'a>> {
+        let admission_inputs = AdmissionInputs {
             rules: self.manager.services.as_ref()?,
             nodes: known.nodes,
-            told,
+            published,
             links,
             interface: &self.interface,
             control_plane,
@@ -305,7 +303,7 @@ impl Node {
             wireguard: self.wireguard.wireguard.as_deref(),
         };
         let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
-        Some(Terms { claims: &self.claims, grounds, holding, leases: &self.leases })
+        Some(EvaluationInputs { claims: &self.claims, admission_inputs, holding, leases: &self.leases })
     }
 
     /// The virtual IPs of the control plane.
@@ -326,7 +324,7 @@ impl Node {
         vips
     }
 
-    /// The DNS names that lead to virtual IPs.
+    /// The DNS names to resolve to VIPs.
     fn names(&self, known: &Snapshot<'_>) -> Wanted {
         let services = self.manager.services.iter().zip(known.services);
         let mut wanted: Wanted =
@@ -339,7 +337,7 @@ impl Node {
     fn config(
         &self,
         known: &Snapshot<'_>,
-        told: &Told,
+        published: &LinkAddresses,
     ) -> Result<(Config, ServicePorts), ConfigError> {
         let (nodes, vips) = (known.nodes, self.control_plane(known.names));
         let links = &self.links.borrow().clone();
@@ -347,24 +345,24 @@ impl Node {
         let host =
             Host { interface: self.interface.clone(), addresses, device: self.device.clone() };
         if !nodes.is_empty() && !nodes.contains_key(&self.manager.node) {
-            warn!("the API knows no node called {}", self.manager.node);
+            warn!(node = %self.manager.node, "this host's Node object was not found");
         }
         let mut config = control_plane::config(&self.manager, &vips, &host, nodes)?;
         self.wireguard.apply(&mut config);
         let device = self.device.as_ref();
         routing::add(&mut config, &self.manager, device, (known, links), &self.secret_routers)?;
         let (mut ports, bindings) = (ServicePorts::default(), self.bindings.borrow().clone());
-        let told = link_addresses::told(nodes, told);
-        if let Some(terms) = self.terms(known, (links, &told), &vips) {
+        let published = link_addresses::published(nodes, published);
+        if let Some(terms) = self.terms(known, (links, &published), &vips) {
             services::prepare(&mut config);
             config.mirror = self.mirror();
-            let room = || capacity::of(&config.limits, known.services);
-            config.limits = self.room.get_or_init(room).clone();
+            let map_limits = || capacity::of(&config.limits, known.services);
+            config.limits = self.map_limits.get_or_init(map_limits).clone();
             if let Some((services, slices)) =
                 known.services.filter(|_| !self.wireguard.is_pending())
             {
                 let context = network::Context {
-                    rules: terms.grounds.rules,
+                    rules: terms.admission_inputs.rules,
                     dhcp: self.manager.dhcp,
                     nodes,
                     interface: &self.interface,
@@ -397,8 +395,8 @@ impl Node {
         let routed = routed.filter(|name| *name != self.interface && links.contains_key(name));
         let uplinks: BTreeSet<_> = uplinks.chain(routed).collect();
         config.uplinks.extend(uplinks);
-        // Known before there is a Service on such a link: its owner is to be no stranger there.
-        config.link_addresses = link_addresses::of_others(&config, links, &told);
+        // Peers must be known on a link before the first Service uses it.
+        config.link_addresses = link_addresses::of_others(&config, links, &published);
         Ok((config, ports))
     }
 
@@ -411,7 +409,7 @@ impl Node {
         Some(Mirror { source: source.clone(), target: services.mirror.clone()? })
     }
 
-    /// The interface on which the other nodes are, where it is not the one that virtual IPs are on.
+    /// The interface with this node's address, if it has peers and that is not the VIP interface.
     fn home(&self, links: &Links, config: &Config) -> Option<String> {
         let known_by =
             config.local_peer.addresses.first().filter(|_| !config.remote_peers.is_empty())?;
@@ -422,8 +420,8 @@ impl Node {
         Some(name.clone()).filter(|name| *name != self.interface)
     }
 
-    /// The interface that the settings name for Services, if this node has it: packets may arrive there as soon as
-    /// another node knows of a Service.
+    /// `vip_servicesinterface`, if it exists and is not the first uplink. It is always an uplink, because packets may
+    /// arrive there as soon as another node sees a Service.
     fn of_services(&self, links: &Links) -> Option<String> {
         let named = match &self.manager.services.as_ref()?.interface {
             Some(VipInterface::Named(name)) if *name != self.interface => name,
@@ -433,8 +431,7 @@ impl Node {
         link.map(|_| named.clone())
     }
 
-    /// One address of each family: the one that the others know this node by, else the first that
-    /// its uplink has.
+    /// This node's address in each family: from its Node object, or else the first on its uplink.
     fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
         let on = |link: &Link| link.addresses.iter().map(ipnet::IpNet::addr).collect::<Vec<_>>();
         let here: Vec<IpAddr> = links.values().flat_map(on).collect();

@@ -1,5 +1,4 @@
-//! This node's interfaces as they are without virtual IPs, now and whenever that changes: a node may get another
-//! address while its agent runs.
+//! Tracks this node's interfaces with VIPs filtered out, so that adding a VIP does not trigger a re-evaluation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ use crate::view::Link;
 /// The /32 and /128 addresses of each interface.
 type Singles = BTreeMap<String, BTreeSet<IpNet>>;
 
-/// Follows them, as `links` has all of it.
+/// Publishes `links` without VIPs and link state.
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
     let all = links.borrow_and_update().clone();
     let on = |(name, link): (&String, &Link)| {
@@ -37,14 +36,14 @@ pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links
     receiver
 }
 
-/// Virtual IPs come and go as single addresses; one that was there at the start may be the node's own.
+/// Removes /32 and /128 addresses as VIPs, except those present at startup, which may be the node's own.
 fn own(links: &Links, first: &Singles) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {
         let before = first.get(name).filter(|it| !it.is_empty());
         link.addresses.retain(|it| !is_single(it) || before.is_some_and(|all| all.contains(it)));
         link.addresses.shrink_to_fit();
-        // What becomes of a link's signal is not for Services to know.
+        // Link state does not affect Service evaluation.
         (link.up, link.carrier) = (true, true);
     }
     links
@@ -66,7 +65,7 @@ mod tests {
         let mut own = follow(all);
         let mut seen = async |addresses: &[&str]| {
             sender.send_replace(links(addresses));
-            // The task has its turn.
+            // Let the task run.
             tokio::task::yield_now().await;
             tokio::task::yield_now().await;
             let news = own.has_changed().unwrap();

@@ -1,4 +1,4 @@
-//! What a port of a Service comes to: who serves it, and how it is balanced.
+//! Converts a Service port and its endpoints into a load balancer.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,11 +14,11 @@ use crate::config::{
 use crate::settings::Services;
 use crate::text::quote;
 
-/// Slots of a Service's tables, unless its annotation says another number: there may be thousands of them, and
-/// the kernel's memory for them counts against the Pod's limit.
+/// The default Maglev table size for Services. It is small because there may be thousands of tables, and their kernel
+/// memory counts against the Pod's limit.
 pub(super) const TABLE_SIZE: TableSize = TableSize::S953;
 
-/// The size of a Service's tables, and what is wrong with the annotation.
+/// The Service's table size, and an error message if its annotation is invalid.
 pub(super) fn table_size(service: &Service) -> (TableSize, Option<String>) {
     let Some(text) = service.annotations.get("table-size") else { return (TABLE_SIZE, None) };
     match text.trim().parse().ok().and_then(TableSize::from_slots) {
@@ -39,7 +39,7 @@ pub(super) fn is_announce_only(rules: &Services, service: &Service) -> bool {
     service.annotations.get("announce-only").and_then(boolean).unwrap_or(rules.announce_only)
 }
 
-/// A Service's port on these addresses.
+/// Builds the load balancer for one Service port on `vips`.
 pub(super) fn balancer(
     (name, service): (&Name, &Service),
     (port, protocol): (&Port, Protocol),
@@ -48,7 +48,7 @@ pub(super) fn balancer(
     source_ranges: Option<Vec<IpNet>>,
 ) -> LoadBalancer {
     let backends = backends(port, slices);
-    // kube-proxy serves it too, by the owner.
+    // SCTP with a different target port is left to kube-proxy on the VIP's owner.
     let left = remaps_sctp(protocol, port.port, &backends);
     LoadBalancer {
         name: match &*port.name {
@@ -66,7 +66,7 @@ pub(super) fn balancer(
         },
         affinity_timeout: service.client_affinity.unwrap_or_default(),
         forwarding: if left { Forwarding::Bypass } else { Forwarding::Auto },
-        // That is what Pods are promised.
+        // `externalTrafficPolicy: Local` guarantees that the client address is preserved.
         nat_source: if &*service.policy == "Local" { NatSource::Nobody } else { NatSource::Vip },
         health_check: None,
         all_down: AllDown::default(),
@@ -85,13 +85,13 @@ fn remaps_sctp(protocol: Protocol, port: u16, backends: &[Backend]) -> bool {
 pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<Trouble> {
     let LoadBalancer { protocol, port, backends, .. } = balancer;
     remaps_sctp(*protocol, *port, backends).then(|| {
-        let why = "SCTP is balanced only where Pods listen at the same port";
+        let why = "SCTP is balanced only if port and targetPort are equal";
         Trouble::new(Trouble::DELEGATED, format!("port {port} is left to kube-proxy: {why}"))
     })
 }
 
-/// Who serves a port. Those that end keep what they have; new connections come to them only where there is
-/// nobody else of their IP version, as with kube-proxy.
+/// The backends of a port. As in kube-proxy, terminating endpoints keep their connections, and get new ones only if
+/// their address family has no ready endpoint.
 pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     let served: Vec<Arc<[Backend]>> = slices.iter().filter_map(|slice| slice.of(port)).collect();
     let all = match &served[..] {
@@ -107,7 +107,7 @@ pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     all.iter().map(|it| Backend { weight: takes(it).into(), ..*it }).collect()
 }
 
-/// Those of several slices. While one moves from slice to slice it may be in two.
+/// Merges the backends of several slices. An endpoint may briefly be in two; the ready entry wins.
 fn merged(served: &[Arc<[Backend]>]) -> Arc<[Backend]> {
     let mut all = BTreeMap::new();
     for backend in served.iter().flat_map(|backends| backends.iter()) {

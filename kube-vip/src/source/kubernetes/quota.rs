@@ -1,5 +1,4 @@
-//! How much of what a Service wishes for counts: nodes answer for each address, and look up each DNS name every few
-//! seconds.
+//! Limits the addresses and DNS names that a Service may request, since nodes must announce or resolve each one.
 
 use std::net::IpAddr;
 
@@ -8,26 +7,24 @@ use kube_vip_kubernetes::services::Service;
 use crate::config::Trouble;
 use crate::text::{looks_like_a_name, words};
 
-/// So many addresses and DNS names of a Service count.
-const WISHES: usize = 64;
+/// Maximum number of addresses and DNS names per Service.
+const MAX_ENTRIES: usize = 64;
 
-/// So many DNS names of a Service.
-const NAMES: usize = 8;
+const MAX_NAMES_PER_SERVICE: usize = 8;
 
-/// So many DNS names of a namespace.
-pub(super) const NAMES_OF_NAMESPACE: usize = 256;
+pub(super) const MAX_NAMES_PER_NAMESPACE: usize = 256;
 
-/// All addresses and DNS names that its annotation says.
+/// All entries of the `loadbalancerIPs` annotation.
 fn all(service: &Service) -> impl Iterator<Item = &str> {
     words::list(service.annotations.get("loadbalancerIPs").unwrap_or_default())
 }
 
-/// Those that count.
+/// The `loadbalancerIPs` entries that are within the quota.
 pub(super) fn counted(service: &Service) -> impl Iterator<Item = &str> {
     let mut names = 0;
-    all(service).take(WISHES).filter(move |word| {
+    all(service).take(MAX_ENTRIES).filter(move |word| {
         names += usize::from(is_name(word));
-        names <= NAMES || !is_name(word)
+        names <= MAX_NAMES_PER_SERVICE || !is_name(word)
     })
 }
 
@@ -35,21 +32,21 @@ fn is_name(word: &str) -> bool {
     word.parse::<IpAddr>().is_err() && looks_like_a_name(word)
 }
 
-/// What is wrong with an annotation that says more than counts.
+/// The warning for a `loadbalancerIPs` annotation that exceeds the quota.
 pub(super) fn excess(service: &Service) -> Option<Trouble> {
-    // Mostly it says one.
-    all(service).nth(NAMES)?;
-    let (wishes, names) = (all(service).count(), all(service).filter(|it| is_name(it)).count());
-    let which = if wishes > WISHES {
-        format!("{WISHES} of {wishes} addresses and names")
-    } else if names > NAMES {
-        format!("{NAMES} of {names} DNS names")
+    // Fast path: a short list is within both limits.
+    all(service).nth(MAX_NAMES_PER_SERVICE)?;
+    let (requests, names) = (all(service).count(), all(service).filter(|it| is_name(it)).count());
+    let which = if requests > MAX_ENTRIES {
+        format!("{MAX_ENTRIES} of {requests} addresses and names")
+    } else if names > MAX_NAMES_PER_SERVICE {
+        format!("{MAX_NAMES_PER_SERVICE} of {names} DNS names")
     } else {
         return None;
     };
     let why = format!(
-        "only the first {which} count in the annotation kube-vip.io/loadbalancerIPs; other Services \
-         may have more"
+        "only the first {which} in the annotation kube-vip.io/loadbalancerIPs are used; move \
+         the rest to other Services"
     );
     Some(Trouble::new("TooMany", why))
 }
@@ -62,7 +59,7 @@ mod tests {
     fn a_service_has_a_few_names_and_some_addresses() {
         let names = |count| (0..count).map(|it| format!("a{it}.example")).collect::<Vec<_>>();
         let addresses = |count| (0..count).map(|it| format!("10.0.1.{it}")).collect::<Vec<_>>();
-        for (wishes, expected, excess) in [
+        for (requests, expected, excess) in [
             (vec![], 0, None),
             (names(8), 8, None),
             (names(9), 8, Some("8 of 9 DNS names")),
@@ -71,7 +68,7 @@ mod tests {
             (addresses(65), 64, Some("64 of 65 addresses and names")),
             ([names(20), addresses(9)].concat(), 17, Some("8 of 20 DNS names")),
         ] {
-            let annotation = wishes.join(",");
+            let annotation = requests.join(",");
             let annotations = [("loadbalancerIPs", &*annotation)].into();
             let service = Service { annotations, ..Service::default() };
             assert_eq!(counted(&service).count(), expected);

@@ -1,4 +1,4 @@
-//! The addresses that no pool may give to a Service, besides those in the Nodes' objects.
+//! Addresses that pools must not allocate, in addition to those in Node objects.
 
 use std::net::IpAddr;
 
@@ -7,11 +7,11 @@ use tokio::sync::watch;
 
 use super::claims::Facts;
 use super::control_plane;
-use super::link_addresses::{self, Told};
+use super::link_addresses::{self, LinkAddresses};
 use crate::settings::Manager;
 use crate::source::dns::Names;
 
-/// The VIPs of all control planes, and the addresses of nodes on further links.
+/// The VIPs of all control planes, and the nodes' addresses on additional interfaces.
 pub struct Reserved {
     pub(super) manager: Manager,
     pub(super) names: watch::Receiver<Names>,
@@ -19,13 +19,13 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// The addresses as they are known now.
+    /// The currently reserved addresses.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
         let mut all = control_plane::named(&self.manager, &self.names.borrow());
         all.extend(self.manager.control_plane.iter().flat_map(|plane| &plane.vips));
         all.extend(self.facts.borrow().control_planes.keys());
         if let Some(nodes) = &*nodes.borrow() {
-            all.extend(link_addresses::told(nodes, &Told::new()).into_values().flatten());
+            all.extend(link_addresses::published(nodes, &LinkAddresses::new()).into_values().flatten());
         }
         all
     }

@@ -1,4 +1,4 @@
-//! This node's BGP routers: those of the settings, of a Secret, and of its Node's annotations.
+//! Collects this node's BGP routers from the settings, a Secret and its Node's annotations.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -13,7 +13,8 @@ use crate::settings::{Bgp, router_address, system};
 use crate::source::links::Links;
 use crate::text::{quote, words};
 
-/// The sessions of this node, and a notice for what is awaited or wrong. `secret` are the routers of the Secret.
+/// This node's BGP sessions, and a notice if an annotation is missing or invalid. `secret` holds the routers from the
+/// Secret.
 pub(super) fn peerings(
     bgp: &Bgp,
     speaker: &Speaker,
@@ -43,11 +44,11 @@ pub(super) fn peerings(
     (peerings, notice)
 }
 
-/// The speaker of the settings with a router ID: theirs, else an IPv4 address of this node, else a number from its name,
-/// which RFC 6286 allows.
+/// The configured speaker with its router ID filled in: the setting, else an IPv4 address of this node, else a hash
+/// of its name (allowed by RFC 6286).
 ///
 /// # Errors
-/// `bgp_routerinterface` gives none.
+/// `bgp_routerinterface` has no IPv4 address.
 pub(super) fn speaker(bgp: &Bgp, local: &Peer, links: &Links) -> Result<Speaker, String> {
     let ipv4 = |address: IpAddr| match address {
         IpAddr::V4(v4) if !v4.is_loopback() && !v4.is_unspecified() => Some(v4),
@@ -99,7 +100,7 @@ impl Annotations<'_> {
             };
             let remote_as = Some(self.required(group, "peer-asn", system)?);
             let password = self.read(group, "bgp-pass", |text| {
-                Password::new(&STANDARD.decode(text).map_err(|_| "it is not base64")?)
+                Password::new(&STANDARD.decode(text).map_err(|_| "invalid base64")?)
             })?;
             let multihop = self.read(group, "peer-multi-hop", |text| {
                 words::boolean(text).ok_or_else(|| format!("{} is not true or false", quote(text)))
@@ -200,7 +201,7 @@ mod tests {
             (&whole[..2], "waiting for this Node's annotation metal.example/peer-asn"),
             (
                 &[&whole[..], &[("bgp-pass", "hush!")]].concat(),
-                "this Node's annotation metal.example/bgp-pass: it is not base64",
+                "this Node's annotation metal.example/bgp-pass: invalid base64",
             ),
         ] {
             assert_eq!(

@@ -1,4 +1,4 @@
-//! What `--bgp` and `--table` add to a node's configuration.
+//! Adds the settings of `--bgp` and `--table` to a node's configuration.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -15,25 +15,25 @@ use crate::settings::{self, Bgp, Manager};
 use crate::source::links::Links;
 use crate::text::{decode, quote};
 
-/// The annotation of a Node that takes it out of the routers' paths.
+/// The Node annotation that withdraws the node's routes.
 const DRAIN: &str = "kube-vip.io/drain";
 
-/// The key in the Secret.
+/// The Secret key that lists the BGP routers.
 const PEERS: &str = "peers";
 
-/// Translated connections come from these ports of the node, above the kernel's own (32768 to 60999 by default). An agent for
-/// the control plane and one for Services are usual on one node.
+/// NAT source ports, above the default ephemeral range (32768 to 60999). The ranges are disjoint because a node often
+/// runs one agent for the control plane and one for Services.
 const CONTROL_PLANE_PORTS: PortRange = PortRange { first: 61000, last: 61999 };
 const SERVICES_PORTS: PortRange = PortRange { first: 62000, last: 65535 };
 
-/// The last list that the Secret has had without a mistake.
+/// The last valid router list from the Secret.
 #[derive(Default)]
 pub(super) struct SecretRouters(Mutex<Vec<Router>>);
 
-/// Adds how routers learn of VIPs, where they do. `device` is `vip_interface`, where that is no uplink.
+/// Adds the routing configuration in routed modes. `device` is `vip_interface` if that is not an uplink.
 ///
 /// # Errors
-/// The settings do not fit this host.
+/// `bgp_routerinterface` has no IPv4 address.
 pub(super) fn add(
     config: &mut Config,
     manager: &Manager,
@@ -79,14 +79,14 @@ impl SecretRouters {
         if let Some((name, values)) = bgp.secret.as_ref().zip(known.secret) {
             let bytes = values.and_then(|values| values.0.get(PEERS));
             let bytes =
-                bytes.ok_or_else(|| vec![format!("it is not there, or has no key {PEERS}")]);
+                bytes.ok_or_else(|| vec![format!("not found, or has no key {PEERS}")]);
             let text = bytes.and_then(|bytes| {
-                decode(bytes).ok_or_else(|| vec!["it is not UTF-8 text".to_owned()])
+                decode(bytes).ok_or_else(|| vec!["invalid UTF-8".to_owned()])
             });
             match text.and_then(|text| settings::routers(&text, bgp.other_family)) {
                 Ok(routers) => *last = routers,
                 Err(problems) => notices.push(format!(
-                    "Secret {name} (bgp_secretname): {}; the routers that it named before stay",
+                    "Secret {name} (bgp_secretname): {}; keeping the previous routers",
                     problems.join("; ")
                 )),
             }
@@ -95,7 +95,8 @@ impl SecretRouters {
     }
 }
 
-/// Where the control plane's addresses are held. As in the Go program that is `vip_interface`; `lo` without one.
+/// The device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which defaults to
+/// `lo` in routed modes.
 pub(super) fn holding_of_control_plane(manager: &Manager, device: Option<&String>) -> Holding {
     match device {
         _ if !manager.mode.is_routed() => Holding::Interface,
@@ -105,8 +106,8 @@ pub(super) fn holding_of_control_plane(manager: &Manager, device: Option<&String
     }
 }
 
-/// Where Services' addresses are held. As in the Go program that is nowhere unless asked for: a local address would open the
-/// node's own ports at each of them.
+/// The device that Service VIPs are assigned to. As in Go kube-vip, routed VIPs are not assigned by default, since
+/// that would expose the node's own ports on each of them.
 pub(super) fn holding_of_services(manager: &Manager, device: Option<&String>) -> Holding {
     let has_interface = manager.services.as_ref().is_some_and(|it| it.interface.is_some());
     match device.filter(|_| !has_interface) {
@@ -116,11 +117,11 @@ pub(super) fn holding_of_services(manager: &Manager, device: Option<&String>) ->
     }
 }
 
-/// The attributes that a Service's annotations ask for; a wrong one is left out, with a trouble.
+/// Parses a Service's BGP attribute annotations. Invalid ones are ignored and returned as warnings.
 pub(super) fn attributes(service: &Service) -> (Attributes, Vec<Trouble>) {
     let mut troubles = Vec::new();
     let mut refuse = |name: &str, why: String| {
-        let text = format!("the annotation kube-vip.io/{name} is left out: {why}");
+        let text = format!("the annotation kube-vip.io/{name} is ignored: {why}");
         troubles.push(Trouble::new("AnnotationUnclear", text));
     };
     let [local_pref, med] = ["bgp-local-pref", "bgp-med"].map(|name| {

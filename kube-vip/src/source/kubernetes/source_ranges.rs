@@ -1,13 +1,13 @@
-//! `loadBalancerSourceRanges`: the networks whose clients may use a Service, as `kube-proxy` reads them.
+//! Parses `loadBalancerSourceRanges` with kube-proxy's semantics.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::text::quote;
 
-/// The networks, nothing where everybody may use it, and a line for each word that is no range.
+/// Returns the allowed networks (`None` if unrestricted) and an error for each invalid entry.
 ///
-/// Of an IP version that has no range everybody may. Not where a word is no range: it may have been one of
-/// that version. The API server lets none through.
+/// An address family without a range is unrestricted, unless an entry is invalid and so may have been meant for that
+/// family. The API server normally rejects invalid entries.
 pub(super) fn read(words: &[String]) -> (Option<Vec<IpNet>>, Vec<String>) {
     if words.is_empty() {
         return (None, Vec::new());
@@ -17,7 +17,7 @@ pub(super) fn read(words: &[String]) -> (Option<Vec<IpNet>>, Vec<String>) {
         match word.trim().parse::<IpNet>() {
             Ok(range) => ranges.push(range.trunc()),
             Err(_) => wrong.push(format!(
-                "{} in loadBalancerSourceRanges is no range and lets nobody in",
+                "invalid CIDR {} in loadBalancerSourceRanges; it matches no clients",
                 quote(word)
             )),
         }

@@ -1,28 +1,28 @@
-//! How often what has changed is put together: a few changes at once, many in a row only for a share of the time.
+//! Rate-limits re-evaluation: isolated changes run immediately, and sustained churn gets a fixed share of the time.
 
 use std::time::Duration;
 
-/// The share of the time: one part in this many.
-const SHARE: u32 = 10;
+/// Under sustained churn, the pause is this multiple of the evaluation time.
+const PAUSE_FACTOR: u32 = 10;
 
-/// Work that is done at once, whatever comes after it.
-const AT_ONCE: Duration = Duration::from_millis(50);
+/// Evaluation time that may accumulate before any pause.
+const BURST: Duration = Duration::from_millis(50);
 
-/// Nobody waits longer: an agent that is still starting takes nothing up for seconds.
-const LONGEST: Duration = Duration::from_secs(1);
+/// Caps the pause, because a starting agent can block the source for seconds.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// What has been done and is not made up for by pauses yet.
+/// Accumulated evaluation time that idle time has not yet offset.
 #[derive(Debug, Default)]
-pub(super) struct Pace(Duration);
+pub(super) struct Throttle(Duration);
 
-impl Pace {
-    /// Takes in how long nothing was done, and for how long something was after that. Says how long to wait now.
+impl Throttle {
+    /// Records an `idle` period followed by a `busy` one, and returns how long to pause.
     pub(super) fn pause(&mut self, idle: Duration, busy: Duration) -> Duration {
-        self.0 = self.0.saturating_sub(idle / SHARE) + busy;
-        let pause = self.0.saturating_sub(AT_ONCE) * SHARE;
-        // What a long pause would have made up for is forgiven.
-        self.0 = self.0.min(AT_ONCE + LONGEST / SHARE);
-        pause.min(LONGEST)
+        self.0 = self.0.saturating_sub(idle / PAUSE_FACTOR) + busy;
+        let pause = self.0.saturating_sub(BURST) * PAUSE_FACTOR;
+        // Forget any debt beyond the longest pause.
+        self.0 = self.0.min(BURST + MAX_PAUSE / PAUSE_FACTOR);
+        pause.min(MAX_PAUSE)
     }
 }
 
@@ -36,21 +36,21 @@ mod tests {
 
     #[test]
     fn single_changes_wait_for_nobody() {
-        let mut pace = Pace::default();
+        let mut pace = Throttle::default();
         assert_eq!((0..100).map(|_| pace.pause(ms(100), ms(10))).max(), Some(ms(0)));
     }
 
     #[test]
     fn what_never_ends_gets_its_share() {
-        let mut pace = Pace::default();
+        let mut pace = Throttle::default();
         let (mut worked, mut waited, mut idle) = (ms(0), ms(0), ms(0));
         for _ in 0..100 {
             idle = pace.pause(idle, ms(10));
             (worked, waited) = (worked + ms(10), waited + idle);
         }
-        assert!(waited >= worked * (SHARE - 1), "{waited:?} after {worked:?}");
-        assert!(waited <= worked * SHARE, "{waited:?} after {worked:?}");
-        let mut pace = Pace::default();
-        assert_eq!((0..9).map(|_| pace.pause(ms(0), ms(5000))).max(), Some(LONGEST));
+        assert!(waited >= worked * (PAUSE_FACTOR - 1), "{waited:?} after {worked:?}");
+        assert!(waited <= worked * PAUSE_FACTOR, "{waited:?} after {worked:?}");
+        let mut pace = Throttle::default();
+        assert_eq!((0..9).map(|_| pace.pause(ms(0), ms(5000))).max(), Some(MAX_PAUSE));
     }
 }

@@ -1,4 +1,4 @@
-//! The uplinks of a node.
+//! Selects a node's uplink interfaces from the settings and the routing table.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,15 +17,15 @@ use crate::source::default_route;
 use crate::source::links::Links;
 use crate::view::{Link, Mac};
 
-/// While a host starts, its interfaces get their addresses within this time.
-const BOOT: Duration = Duration::from_secs(30);
+/// How long to wait for an interface to get its addresses while the host boots.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the settings and the routes say at the start.
+/// The interfaces selected at startup.
 pub(super) struct Uplinks {
     pub(super) first: String,
-    /// `vip_interface`, where routers lead packets here and that is a device like `lo`.
+    /// In routed modes, `vip_interface` if it only holds addresses, like `lo`.
     pub(super) device: Option<String>,
-    /// Where routers lead packets here: the interface that replies may leave by.
+    /// In routed modes, the default route's interface, through which replies may leave.
     pub(super) default_route: Option<String>,
 }
 
@@ -52,13 +52,13 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
     let first = by(&|name, _| named.as_ref() == Some(name))
         .or_else(|| by(&|name, _| source == Some(name)))
         .or_else(|| default_route.clone())
-        .or_else(|| by(&|name, link| routers.iter().any(|router| leads_to(name, link, router))))
+        .or_else(|| by(&|name, link| routers.iter().any(|router| reaches(name, link, router))))
         .or_else(|| by(&|_, link| link.addresses.iter().any(is_network)))
-        .context("vip_interface: no Ethernet interface of this host leads to a router; name the one that does")?;
+        .context("vip_interface: found no Ethernet interface that reaches a router; set it explicitly")?;
     Ok(Uplinks { device: named.filter(|name| *name != first), first, default_route })
 }
 
-/// The interfaces that routers are on, at which their packets arrive.
+/// The interfaces that connect to BGP routers.
 pub(super) fn towards_routers<'a>(
     config: &'a Config,
     links: &'a Links,
@@ -66,7 +66,7 @@ pub(super) fn towards_routers<'a>(
     let peerings = || config.routing.iter().flat_map(|routing| &routing.peerings);
     let leads = move |name: &String, link: &Link| {
         peerings().any(|it| {
-            it.speaker.source_interface.as_ref() == Some(name) || leads_to(name, link, &it.router)
+            it.speaker.source_interface.as_ref() == Some(name) || reaches(name, link, &it.router)
         })
     };
     links
@@ -84,7 +84,7 @@ fn carries(link: &Link) -> bool {
     link.mac != Mac::default() && link.kind != "dummy"
 }
 
-fn leads_to(name: &str, link: &Link, router: &Router) -> bool {
+fn reaches(name: &str, link: &Link, router: &Router) -> bool {
     match &router.address {
         RouterAddress::Numbered(address) => {
             link.addresses.iter().any(|net| is_network(net) && net.contains(address))
@@ -98,8 +98,8 @@ pub(super) fn is_local_device(name: &str, links: &Links) -> bool {
     links.get(name).is_some_and(|link| link.index == LOOPBACK || link.kind == "dummy")
 }
 
-/// The interface that ARP is answered on. The Go program works with `lo` there, since Linux answers for its addresses
-/// on every link; the link with the control plane's network, else the default route's, stands in for it.
+/// The interface on which to answer ARP. Go kube-vip accepts `lo`, since Linux answers for its addresses on every
+/// link; it is replaced by the interface in the control-plane VIP's subnet, or else the default route's.
 async fn on_a_link(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     let named = interface(manager, links).await?;
     if !is_local_device(&named, links) {
@@ -116,11 +116,12 @@ async fn on_a_link(manager: &Manager, links: &Links) -> anyhow::Result<String> {
         .or_else(|| fit().find(|(_, link)| Some(link.index) == index))
         .with_context(|| {
             format!(
-                "vip_interface: no client is on {named}, and no Ethernet interface has the network of \
-                 the virtual IP or the default route; name the one that clients are on"
+                "vip_interface: {named} is a loopback or dummy interface, and no Ethernet \
+                 interface has the VIP's subnet or the default route; set it to the interface \
+                 that faces the clients"
             )
         })?;
-    warn!("vip_interface: no client is on {named}; virtual IPs are held and announced on {name}");
+    warn!("vip_interface: {named} is a loopback or dummy interface; using {name} for VIPs");
     Ok(name.clone())
 }
 
@@ -140,14 +141,14 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     let (name, _) = found.with_context(|| {
         let names: Vec<_> = links.keys().map(String::as_str).collect();
         let names = names.join(", ");
-        format!("vip_interface: missing, and this host has no default route; it has {names}")
+        format!("vip_interface: not set, and this host has no default route; choose one of {names}")
     })?;
-    info!("{name} has the default route: virtual IPs live there");
+    info!(interface = %name, "using the default route's interface for VIPs");
     Ok(name.clone())
 }
 
-/// Waits until the interface has an address of each IP version that the control plane's virtual IPs are of: while a
-/// host starts they may come later than its agent.
+/// Waits until the interface has an address in the family of each control-plane VIP. At boot the agent may start
+/// before the network is configured.
 pub(super) async fn addressed(
     manager: &Manager,
     interface: &str,
@@ -168,5 +169,5 @@ pub(super) async fn addressed(
         return;
     }
     info!("waiting for {interface} (vip_interface) to have an address of its own");
-    let _ = timeout(BOOT, links.wait_for(is_ready)).await;
+    let _ = timeout(ADDRESS_TIMEOUT, links.wait_for(is_ready)).await;
 }

@@ -1,4 +1,4 @@
-//! What the API says of nodes and Services, as far as this agent has to know, and DNS of names in there.
+//! Combines the watches of Nodes, Services, endpoint slices, the BGP Secret and DNS names into snapshots.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -15,55 +15,55 @@ use tracing::{info, warn};
 use crate::settings::{ControlPlane, DnsMode, Manager};
 use crate::source::dns::{self, Names, Resolution, Wanted};
 
-/// The control plane's virtual IP waits so long for the first lists: the API server may need it to be up. Who
-/// waits longer says so.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long startup waits for the initial lists and DNS results. An agent with a control-plane VIP then proceeds,
+/// since the API server may depend on it; others keep waiting for the lists.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Something that may not be followed at all.
-type Followed<T> = Option<watch::Receiver<Option<T>>>;
+/// A watch, or `None` if the settings do not need it. Its value is `None` until the initial list.
+type OptionalWatch<T> = Option<watch::Receiver<Option<T>>>;
 
-/// What is followed.
-pub(super) struct Following {
-    nodes: Followed<Nodes>,
-    services: Followed<Services>,
-    slices: Followed<Slices>,
-    own_node: Followed<Option<OwnNode>>,
+/// All watches that the configuration depends on.
+pub(super) struct ClusterWatches {
+    nodes: OptionalWatch<Nodes>,
+    services: OptionalWatch<Services>,
+    slices: OptionalWatch<Slices>,
+    own_node: OptionalWatch<Option<OwnNode>>,
     /// The Secret that names BGP routers.
-    secret: Followed<Option<Values>>,
-    /// The Services at the last look, and the number of changes of slices by then.
+    secret: OptionalWatch<Option<Values>>,
+    /// The Services and the slice change counter at the last snapshot.
     seen: Option<(Services, u64)>,
     names: watch::Receiver<Names>,
     wanted: watch::Sender<Wanted>,
-    /// An API server may need what this agent holds.
+    /// Whether this agent has a control-plane VIP, on which the API server may depend.
     is_needed: bool,
 }
 
-/// What is known at one moment.
+/// The current state of all watches.
 pub(super) struct Snapshot<'a> {
-    /// None where they are not known.
+    /// Empty if Nodes are not watched or not listed yet.
     pub(super) nodes: &'a Nodes,
-    /// With what serves them, once both are known.
+    /// `None` until both Services and endpoint slices are listed.
     pub(super) services: Option<(&'a Services, &'a Slices)>,
-    /// Where names lead.
+    /// DNS results.
     pub(super) names: &'a Names,
-    /// The nodes, or this one, are followed and have yet to be listed.
+    /// Whether a Node watch is still waiting for its initial list.
     pub(super) awaits_nodes: bool,
-    /// This node's object, where routers learn of VIPs.
+    /// This node's object; watched only in routed modes.
     pub(super) own_node: Option<&'a OwnNode>,
-    /// The Secret that names BGP routers, once it is known whether there is one.
+    /// The Secret with BGP routers: `None` until listed, `Some(None)` if it does not exist.
     pub(super) secret: Option<Option<&'a Values>>,
 }
 
-/// What has changed since the last look, where that is only Services and slices.
-pub(super) struct Since<'a> {
-    /// The Services as they were then.
+/// The changes since the last snapshot, if only Services and endpoint slices changed.
+pub(super) struct Delta<'a> {
+    /// The Services in the last snapshot.
     pub(super) services: Services,
-    /// Those whose slices are others.
+    /// The Services whose endpoint slices changed.
     pub(super) slices: Vec<&'a Name>,
 }
 
 impl<'a> Snapshot<'a> {
-    /// Of a cluster without routers.
+    /// A snapshot without routing state.
     pub(super) fn new(
         nodes: &'a Nodes,
         services: Option<(&'a Services, &'a Slices)>,
@@ -73,8 +73,8 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-impl Following {
-    /// Begins to follow what these settings need.
+impl ClusterWatches {
+    /// Starts the watches that the settings need.
     pub(super) fn start(server: &Access, manager: &Manager) -> Self {
         let balances = |plane: &ControlPlane| plane.balancer.is_some();
         let which = match (&manager.services, &manager.control_plane) {
@@ -112,11 +112,11 @@ impl Following {
         }
     }
 
-    pub(super) fn nodes(&self) -> Followed<Nodes> {
+    pub(super) fn nodes(&self) -> OptionalWatch<Nodes> {
         self.nodes.clone()
     }
 
-    pub(super) fn services(&self) -> Followed<Services> {
+    pub(super) fn services(&self) -> OptionalWatch<Services> {
         self.services.clone()
     }
 
@@ -124,7 +124,7 @@ impl Following {
         self.names.clone()
     }
 
-    /// Has these names looked up, and no others.
+    /// Sets the DNS names to resolve.
     pub(super) fn find(&self, names: Wanted) {
         self.wanted.send_if_modified(|wanted| {
             let changed = *wanted != names;
@@ -133,17 +133,17 @@ impl Following {
         });
     }
 
-    /// Waits a moment for where they lead.
+    /// Waits briefly for the first result of each DNS name.
     pub(super) async fn found(&mut self) {
         let wanted = self.wanted.borrow().clone();
         let is_found =
             |names: &Names, name| names.get(name).is_some_and(|it| *it != Resolution::default());
         let all = self.names.wait_for(|names| wanted.keys().all(|name| is_found(names, name)));
-        let _ = timeout(PATIENCE, all).await;
+        let _ = timeout(STARTUP_TIMEOUT, all).await;
     }
 
-    /// Waits for the first lists where Services are followed: the data plane that an agent before this one
-    /// has left serves them meanwhile, and would lose them to one that knows of none.
+    /// Waits for the initial lists if Services are enabled. The previous agent's data plane keeps serving meanwhile,
+    /// whereas an empty configuration would remove its Services.
     pub(super) async fn listed(&mut self) {
         if self.services.is_some() {
             let lists = async {
@@ -154,8 +154,8 @@ impl Following {
                 );
             };
             let mut lists = pin!(lists);
-            if timeout(PATIENCE, &mut lists).await.is_err() && !self.is_needed {
-                warn!("waiting for the API server: what an earlier agent has left goes on");
+            if timeout(STARTUP_TIMEOUT, &mut lists).await.is_err() && !self.is_needed {
+                warn!("waiting for the API server; any existing data plane keeps serving");
                 lists.await;
             }
         }
@@ -165,7 +165,7 @@ impl Following {
         }
     }
 
-    /// Waits until something is known that was not.
+    /// Waits until any watch changes.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
             () = changed(&mut self.nodes) => {}
@@ -177,10 +177,10 @@ impl Following {
         }
     }
 
-    /// Looks at all that is known.
-    pub(super) fn look<T>(
+    /// Calls the closure with a snapshot and, if an incremental update is possible, the changes since the last one.
+    pub(super) fn evaluate<T>(
         &mut self,
-        look: impl FnOnce(&Snapshot<'_>, Option<Since<'_>>) -> T,
+        evaluate: impl FnOnce(&Snapshot<'_>, Option<Delta<'_>>) -> T,
     ) -> T {
         static NONE: Nodes = Nodes::new();
         let nodes = self.nodes.as_mut().map(watch::Receiver::borrow_and_update);
@@ -198,7 +198,7 @@ impl Following {
         let now = services.zip(slices).map(|(all, slices)| (all.clone(), slices.changes()));
         let before = std::mem::replace(&mut self.seen, now).filter(|_| has_same_rest);
         let since = before.and_then(|(services, changes)| {
-            Some(Since { services, slices: slices?.changed_since(changes)?.collect() })
+            Some(Delta { services, slices: slices?.changed_since(changes)?.collect() })
         });
         let listed = nodes.as_ref().and_then(|nodes| nodes.as_ref());
         let known = Snapshot {
@@ -209,7 +209,7 @@ impl Following {
             secret: secret.as_ref().and_then(|secret| Some(secret.as_ref()?.as_ref())),
             ..Snapshot::new(listed.unwrap_or(&NONE), services.zip(slices), &names)
         };
-        look(&known, since)
+        evaluate(&known, since)
     }
 }
 
@@ -223,18 +223,18 @@ fn dns_mode(manager: &Manager) -> DnsMode {
     }
 }
 
-async fn changed<T>(followed: &mut Followed<T>) {
+async fn changed<T>(followed: &mut OptionalWatch<T>) {
     if let Some(followed) = followed
         && followed.changed().await.is_ok()
     {
-        // It has not been looked at yet.
+        // Leave the change flagged for the next snapshot.
         followed.mark_changed();
         return;
     }
     std::future::pending::<()>().await;
 }
 
-async fn listed<T>(followed: &mut Followed<T>) {
+async fn listed<T>(followed: &mut OptionalWatch<T>) {
     if let Some(followed) = followed {
         let _ = followed.wait_for(Option::is_some).await;
     }

@@ -1,11 +1,9 @@
-//! This host's interfaces and their addresses.
+//! Tracks this host's interfaces and addresses over netlink.
 //!
-//! Events only say *that* something changed; what is then true is always read from the kernel as a
-//! whole. So a lost event, one nobody understood and an ordinary one are all repaired by the same
-//! few lines, and the order of addresses is the kernel's own.
+//! Any event triggers a full dump, so lost and unparsable events need no special handling, and addresses stay in the
+//! kernel's order.
 //!
-//! The exception is an agent's own addresses. A host may have thousands, which take the kernel tens of milliseconds to
-//! list, so an event for one of them is believed.
+//! Events for VIPs are applied directly instead, because dumping thousands of addresses takes tens of milliseconds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,22 +31,22 @@ const GROUPS: [MulticastGroup; 3] =
 const WITHOUT_ETHERNET: [LinkLayerType; 4] =
     [LinkLayerType::None, LinkLayerType::Tunnel, LinkLayerType::Tunnel6, LinkLayerType::Rawip];
 
-/// A look for its own sake.
-const AT_LEAST_EVERY: Duration = Duration::from_secs(60);
-/// After a look that failed, and between tries to listen again.
+/// Interval between full dumps in the absence of events.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay after a failed dump or subscription.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// After more events than this in a row it is sooner to list everything.
-const FEW: usize = 32;
+/// Above this many queued VIP events, a full dump is faster.
+const MAX_VIP_EVENTS: usize = 32;
 
 /// Interfaces by name.
 pub type Links = BTreeMap<String, Link>;
 
-/// What the kernel lists now.
+/// Lists the current interfaces and their addresses.
 pub async fn snapshot() -> Result<Links, NetlinkError> {
     let requests = Requests::open()?;
     let mut query = LinkMessage::default();
-    // Statistics are most of what the kernel says of a link, and nothing here needs them.
+    // Statistics make up most of a link message and are not needed.
     query.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
     let links = requests.dump("list the interfaces", RouteNetlinkMessage::GetLink(query)).await?;
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
@@ -65,13 +63,13 @@ fn driver(interface: &str) -> Option<String> {
     Some(path.file_name()?.to_str()?.to_owned())
 }
 
-/// Follows the interfaces until every receiver is gone. Fails only if the first look does.
+/// Tracks the interfaces until all receivers are dropped. Fails only if the initial subscription or dump does.
 pub async fn follow() -> Result<watch::Receiver<Links>, NetlinkError> {
     follow_with(EVENT_BUFFER).await
 }
 
 async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkError> {
-    // Listening first: what changes during the first look is seen as an event.
+    // Subscribe first, so that no change during the initial dump is missed.
     let events = Events::open(&GROUPS, buffer)?;
     let (sender, receiver) = watch::channel(snapshot().await?);
     tokio::spawn(run(events, buffer, sender));
@@ -79,28 +77,28 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
 }
 
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
-    let mut look_at = Instant::now() + AT_LEAST_EVERY;
+    let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
     loop {
         let (alive, first) = tokio::select! {
             biased;
             () = links.closed() => return,
-            () = sleep_until(look_at) => (true, None),
+            () = sleep_until(refresh_at) => (true, None),
             event = events.next() => (event.is_some(), event),
         };
         if !alive {
-            warn!("the kernel's events of interfaces have ended, listening again");
+            warn!("netlink link event stream closed; resubscribing");
             sleep(RETRY).await;
             match Events::open(&GROUPS, buffer) {
                 Ok(opened) => events = opened,
-                Err(error) => warn!(%error, "cannot listen to events of interfaces"),
+                Err(error) => warn!(%error, "failed to subscribe to netlink link events"),
             }
         }
         let (mut vips, mut only_vips) = (Vec::new(), first.is_some());
         for event in first.into_iter().chain(std::iter::from_fn(|| events.waiting())) {
             if matches!(event, Event::Lost) {
-                debug!("events of interfaces were lost, all are read again");
+                debug!("lost netlink link events; listing all interfaces again");
             }
-            match VipEvent::read(&event).filter(|_| vips.len() < FEW) {
+            match VipEvent::read(&event).filter(|_| vips.len() < MAX_VIP_EVENTS) {
                 Some(vip) => vips.push(vip),
                 None => only_vips = false,
             }
@@ -112,7 +110,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
             continue;
         }
         let started = Instant::now();
-        look_at = started + AT_LEAST_EVERY;
+        refresh_at = started + RESYNC_INTERVAL;
         match snapshot().await {
             Ok(now) => {
                 let entries = now.values().map(|link| 1 + link.addresses.len()).sum();
@@ -124,9 +122,9 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
                 sleep(throttle::after(started.elapsed(), entries)).await;
             }
             Err(error) => {
-                warn!(%error, "cannot look at the interfaces");
+                warn!(%error, "failed to list interfaces");
                 sleep(RETRY).await;
-                look_at = Instant::now();
+                refresh_at = Instant::now();
             }
         }
     }
@@ -140,7 +138,7 @@ struct VipEvent {
 }
 
 impl VipEvent {
-    /// Agents' addresses are single ones with a metric, and deprecated (`address/entry.rs`).
+    /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `address/entry.rs`).
     fn read(event: &Event) -> Option<Self> {
         let (message, is_there) = match event {
             Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
@@ -155,7 +153,7 @@ impl VipEvent {
         is_vip.then_some(Self { interface: message.header.index, address, is_there })
     }
 
-    /// Says whether it is news.
+    /// Returns whether `links` changed.
     fn apply(&self, links: &mut Links) -> bool {
         let Some(link) = links.values_mut().find(|it| it.index == self.interface) else {
             return false;
@@ -212,10 +210,10 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
     };
     let mut name = None;
-    let is_abroad = message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+    let is_in_other_netns = message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
     for attribute in &message.attributes {
         match attribute {
-            LinkAttribute::Link(parent) if !is_abroad => link.parent = Some(*parent),
+            LinkAttribute::Link(parent) if !is_in_other_netns => link.parent = Some(*parent),
             LinkAttribute::IfName(found) => name = Some(found.clone()),
             LinkAttribute::Controller(index) => link.controller = Some(*index),
             LinkAttribute::Group(group) => link.group = *group,
@@ -239,7 +237,7 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
                     }
                 }
             }
-            // Others than Ethernet's have other lengths, and are of no use to the data plane.
+            // Non-Ethernet addresses have other lengths and are ignored.
             LinkAttribute::Address(bytes) => {
                 link.mac = bytes.as_slice().try_into().map(Mac).unwrap_or_default();
             }

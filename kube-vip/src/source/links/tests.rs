@@ -1,10 +1,10 @@
-//! Against the kernel, in namespaces of their own.
+//! Tests of interface tracking against the kernel, in private network namespaces.
 
 use super::*;
 use crate::testing::namespace::{Peer, in_namespace, ip, until};
 
-/// Generous: what is tested is that things happen at all, on a machine that does much else.
-const SOON: Duration = Duration::from_secs(5);
+/// A generous timeout, since the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 #[ignore = "needs root"]
@@ -41,9 +41,9 @@ fn addresses_of_agents_are_followed_by_their_events() {
             let nodad = if net.addr().is_ipv6() { "nodad" } else { "" };
             ip(format!("addr add {vip} dev up0 metric 77 preferred_lft 0 noprefixroute {nodad}")
                 .trim());
-            until(&mut links, SOON, |links| links["up0"].addresses.contains(&net)).await;
+            until(&mut links, TIMEOUT, |links| links["up0"].addresses.contains(&net)).await;
             ip(&format!("addr del {vip} dev up0"));
-            until(&mut links, SOON, |links| !links["up0"].addresses.contains(&net)).await;
+            until(&mut links, TIMEOUT, |links| !links["up0"].addresses.contains(&net)).await;
         }
         let now = snapshot().await.unwrap();
         assert_eq!(links.borrow()["up0"].addresses, now["up0"].addresses);
@@ -60,16 +60,16 @@ fn changes_are_followed() {
         assert!(links.borrow()["up0"].carrier);
 
         ip("addr add 192.0.2.7/24 dev up0");
-        until(&mut links, SOON, |links| links["up0"].addresses.len() == 1).await;
+        until(&mut links, TIMEOUT, |links| links["up0"].addresses.len() == 1).await;
         ip("addr del 192.0.2.7/24 dev up0");
-        until(&mut links, SOON, |links| links["up0"].addresses.is_empty()).await;
+        until(&mut links, TIMEOUT, |links| links["up0"].addresses.is_empty()).await;
         peer.ip("link set far0 down");
-        until(&mut links, SOON, |links| !links["up0"].carrier).await;
+        until(&mut links, TIMEOUT, |links| !links["up0"].carrier).await;
         ip("link set up0 down name up1");
-        until(&mut links, SOON, |links| links.get("up1").is_some_and(|link| !link.up)).await;
+        until(&mut links, TIMEOUT, |links| links.get("up1").is_some_and(|link| !link.up)).await;
         assert!(!links.borrow().contains_key("up0"));
         ip("link del up1");
-        until(&mut links, SOON, |links| !links.contains_key("up1")).await;
+        until(&mut links, TIMEOUT, |links| !links.contains_key("up1")).await;
     });
 }
 
@@ -83,7 +83,7 @@ fn the_first_change_goes_out_at_once() {
         sleep(Duration::from_millis(50)).await;
         let started = Instant::now();
         ip("addr add 192.0.2.7/24 dev up0");
-        until(&mut links, SOON, |links| links["up0"].addresses.len() == 1).await;
+        until(&mut links, TIMEOUT, |links| links["up0"].addresses.len() == 1).await;
         // Generous: most of it is starting the `ip` command.
         assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
     });
@@ -95,14 +95,14 @@ fn lost_events_are_repaired() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         ip("addr flush dev up0");
-        // The kernel's least buffer holds a handful of these events.
+        // The minimum socket buffer holds only a few events.
         let mut links = follow_with(1).await.unwrap();
         let mut probe = Events::open(&GROUPS, 1).unwrap();
-        // Blocks this thread, and with it the runtime: nobody reads meanwhile.
+        // Blocks the runtime, so that the event buffer overflows.
         for n in 0..50 {
             ip(&format!("addr add 192.0.2.{}/32 dev up0", n + 1));
         }
-        until(&mut links, SOON, |links| links["up0"].addresses.len() == 50).await;
+        until(&mut links, TIMEOUT, |links| links["up0"].addresses.len() == 50).await;
         let mut lost = false;
         while let Ok(Some(event)) =
             tokio::time::timeout(Duration::from_millis(100), probe.next()).await
@@ -111,7 +111,7 @@ fn lost_events_are_repaired() {
         }
         assert!(lost, "the buffer held everything: the test proved nothing");
         ip("addr flush dev up0");
-        until(&mut links, SOON, |links| links["up0"].addresses.is_empty()).await;
+        until(&mut links, TIMEOUT, |links| links["up0"].addresses.is_empty()).await;
     });
 }
 
@@ -127,7 +127,7 @@ fn a_dead_connection_is_opened_again() {
         until(&mut links, 2 * RETRY, |links| links.contains_key("up0")).await;
         sleep(Duration::from_millis(50)).await;
         ip("link del up0");
-        until(&mut links, SOON, |links| !links.contains_key("up0")).await;
+        until(&mut links, TIMEOUT, |links| !links.contains_key("up0")).await;
     });
 }
 

@@ -1,10 +1,7 @@
-//! How the addresses of peers and backends are reached: own, on-link with a hardware address, or
-//! behind a router.
+//! Tracks the next hop of each peer and backend: local, on-link with a MAC address, or through a router.
 //!
-//! The data plane forwards without the kernel, so the kernel sees no traffic to these neighbours
-//! and would let their entries go stale: they are confirmed from here, by asking the kernel to
-//! probe. It does so with its own ARP and neighbour solicitations; no packet of ours is sent, and
-//! what stays behind at the end is an ordinary entry that ages like any other.
+//! The data plane bypasses the kernel's stack, so these neighbour entries would go stale. This module has the kernel
+//! probe them with its own ARP and NDP. The entries are ordinary ones, which age out after the agent stops.
 
 mod query;
 mod table;
@@ -25,8 +22,8 @@ use super::throttle;
 use crate::host::netlink::{EVENT_BUFFER, Event, Events, NetlinkError};
 use crate::view::Hop;
 
-// Nexthop objects are left out: their replacement causes route events of its own (unless
-// net.ipv4.nexthop_compat_mode is off; then the look of each minute finds it).
+// Nexthop objects are not watched: replacing one also emits route events, and if net.ipv4.nexthop_compat_mode is off,
+// the periodic resync picks it up.
 const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Neigh,
     MulticastGroup::Link,
@@ -38,28 +35,27 @@ const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Ipv6Rule,
 ];
 
-/// Known neighbours are probed this often. They never go stale (an entry stays reachable for half of
-/// `base_reachable_time`, 15 s, at least), and one that is gone is known to be so three unanswered
-/// solicitations later (`ucast_solicit`, a second apart).
-const CONFIRM: Duration = Duration::from_secs(2);
-/// Between tries to resolve a neighbour that does not answer; the kernel's own `retrans_time`.
-const RESOLVE: Duration = Duration::from_secs(1);
-/// Unresolved neighbours asked for in one go. The others follow a second later.
-const RESOLVE_AT_MOST: usize = 64;
-/// A look at everything for its own sake.
-const LOOK: Duration = Duration::from_secs(60);
-/// A look at the routes to what is behind routers: of a path MTU the kernel tells only who asks.
-const LOOK_BEHIND: Duration = Duration::from_secs(1);
-/// After a failed look, and between tries to listen again.
+/// Probe interval for known neighbours. It keeps entries reachable (they last at least half of `base_reachable_time`,
+/// 15 s), and detects a dead neighbour after three solicitations (`ucast_solicit`, 1 s apart).
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
+/// Retry interval for unresolved neighbours; equal to the kernel's `retrans_time`.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Unresolved neighbours retried per round; the others follow in later rounds.
+const MAX_RESOLVE_BATCH: usize = 64;
+/// Interval between full lookups in the absence of events.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Polling interval for routed addresses, because path MTU changes raise no event.
+const PMTU_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a failed lookup or subscription.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The way to each wanted address.
+/// The next hop of each wanted address.
 pub type Hops = BTreeMap<IpAddr, Hop>;
 
-/// What a message of the kernel's says of a route or a neighbour, in words.
+/// Parses a route or neighbour message and returns the result in `Debug` format.
 pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
     match message {
-        RouteNetlinkMessage::NewRoute(route) => Some(format!("{:?}", query::read_way(route))),
+        RouteNetlinkMessage::NewRoute(route) => Some(format!("{:?}", query::read_route(route))),
         RouteNetlinkMessage::NewNeighbour(entry) | RouteNetlinkMessage::DelNeighbour(entry) => {
             Some(format!("{:?}", Neighbour::read(entry)))
         }
@@ -67,12 +63,12 @@ pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
     }
 }
 
-/// Follows the ways to the wanted addresses until every receiver is gone. Fails only if the
-/// kernel cannot be asked at all; addresses that cannot be reached are entries that say so.
+/// Tracks the next hops of the wanted addresses until all receivers are dropped. Fails only on netlink errors; an
+/// unreachable address is a normal entry.
 pub async fn follow(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
-    follow_with(wanted, EVENT_BUFFER, CONFIRM).await
+    follow_with(wanted, EVENT_BUFFER, CONFIRM_INTERVAL).await
 }
 
 async fn follow_with(
@@ -80,51 +76,51 @@ async fn follow_with(
     buffer: usize,
     confirm: Duration,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
-    // Listening first: what changes during the first look is seen as an event.
+    // Subscribe first, so that no change during the initial lookup is missed.
     let events = Events::open(&GROUPS, buffer)?;
     let mut table = Table::default();
     table.want(&wanted.borrow_and_update());
     let (hops, receiver) = watch::channel(Hops::new());
-    let mut follower = Follower { table, hops, buffer, look_at: Instant::now(), next: None };
-    look(&mut follower.table).await?;
-    follower.publish();
-    tokio::spawn(follower.run(events, wanted, every(confirm)));
+    let mut tracker = Tracker { table, hops, buffer, refresh_at: Instant::now(), next: None };
+    refresh(&mut tracker.table).await?;
+    tracker.publish();
+    tokio::spawn(tracker.run(events, wanted, every(confirm)));
     Ok(receiver)
 }
 
-struct Follower {
+struct Tracker {
     table: Table,
     hops: watch::Sender<Hops>,
     /// Size of the event buffer.
     buffer: usize,
-    /// Not before this is anything looked up again.
-    look_at: Instant,
-    /// The unresolved address that is next to be asked for.
+    /// The earliest time of the next lookup.
+    refresh_at: Instant,
+    /// The round-robin position among unresolved neighbours.
     next: Option<Target>,
 }
 
-impl Follower {
+impl Tracker {
     async fn run(
         mut self,
         mut events: Events,
         mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
         mut confirm: Interval,
     ) {
-        let mut resolve = every(RESOLVE);
-        let mut everything = every(LOOK);
-        let mut behind = every(LOOK_BEHIND);
+        let mut resolve = every(RESOLVE_INTERVAL);
+        let mut everything = every(RESYNC_INTERVAL);
+        let mut behind = every(PMTU_POLL_INTERVAL);
         loop {
             tokio::select! {
                 () = self.hops.closed() => return,
                 Ok(()) = wanted.changed() => {
                     self.table.want(&wanted.borrow_and_update());
-                    self.look_at = Instant::now();
+                    self.refresh_at = Instant::now();
                 }
                 event = events.next() => match event {
                     Some(event) => self.handle(event, &mut events).await,
                     None => events = self.listen_again().await,
                 },
-                () = sleep_until(self.look_at), if self.table.is_dirty() => self.look().await,
+                () = sleep_until(self.refresh_at), if self.table.is_dirty() => self.refresh().await,
                 _ = resolve.tick(), if self.table.has_unresolved() => self.resolve().await,
                 _ = confirm.tick() => self.confirm().await,
                 _ = everything.tick() => self.table.all_dirty(),
@@ -140,7 +136,7 @@ impl Follower {
         while let Some(event) = next {
             match event {
                 Event::Lost => {
-                    debug!("events of neighbours and routes were lost, all are looked up again");
+                    debug!("lost netlink neighbour or route events; looking up all next hops again");
                     self.table.all_dirty();
                 }
                 Event::Message(message) => {
@@ -161,7 +157,7 @@ impl Follower {
     }
 
     async fn listen_again(&mut self) -> Events {
-        warn!("the kernel's events of neighbours have ended, listening again");
+        warn!("netlink neighbour event stream closed; resubscribing");
         loop {
             sleep(RETRY).await;
             match Events::open(&GROUPS, self.buffer) {
@@ -169,41 +165,41 @@ impl Follower {
                     self.table.all_dirty();
                     return events;
                 }
-                Err(error) => warn!(%error, "cannot listen to events of neighbours"),
+                Err(error) => warn!(%error, "failed to subscribe to netlink neighbour events"),
             }
         }
     }
 
-    async fn look(&mut self) {
+    async fn refresh(&mut self) {
         let started = Instant::now();
-        self.look_at = match look(&mut self.table).await {
+        self.refresh_at = match refresh(&mut self.table).await {
             Ok(()) => Instant::now() + throttle::after(started.elapsed(), self.table.len()),
             Err(error) => {
-                warn!(%error, "cannot look up the ways to the peers");
+                warn!(%error, "failed to look up next hops");
                 Instant::now() + RETRY
             }
         };
     }
 
-    /// Asks again for neighbours that do not answer, in turn.
+    /// Retries the next batch of unresolved neighbours.
     async fn resolve(&mut self) {
         let unresolved = self.table.unresolved();
         let start = self.next.map_or(0, |next| unresolved.partition_point(|one| *one < next));
-        let count = unresolved.len().min(RESOLVE_AT_MOST);
+        let count = unresolved.len().min(MAX_RESOLVE_BATCH);
         let turn = unresolved.iter().cycle().skip(start).take(count).copied().collect();
         self.next = unresolved.get((start + count) % unresolved.len().max(1)).copied();
-        if let Err(error) = self.ask_for(turn).await {
-            debug!(%error, "cannot look at unresolved neighbours");
+        if let Err(error) = self.resolve_batch(turn).await {
+            debug!(%error, "failed to query unresolved neighbours");
         }
     }
 
-    async fn ask_for(&mut self, targets: Vec<Target>) -> Result<(), NetlinkError> {
+    async fn resolve_batch(&mut self, targets: Vec<Target>) -> Result<(), NetlinkError> {
         let query = Query::open()?;
         for target in targets {
             let Some(interface) = self.table.on_link(target) else { continue };
             let neighbour = query.neighbour(interface, target.address).await?;
             self.table.found(target, Route::OnLink { interface }, neighbour);
-            if neighbour.wants_asking() {
+            if neighbour.needs_resolution() {
                 resolve(&query, &self.table, target).await;
             }
         }
@@ -216,7 +212,7 @@ impl Follower {
         for (target, interface) in self.table.confirmable() {
             // The entry went away or failed meanwhile.
             if let Err(error) = query.probe(interface, target.address).await {
-                debug!(%error, "a neighbour is looked up again");
+                debug!(%error, "failed to probe a neighbour; looking it up again");
                 self.table.dirty(target);
             }
         }
@@ -232,26 +228,26 @@ impl Follower {
     }
 }
 
-/// Looks up what may have changed.
-async fn look(table: &mut Table) -> Result<(), NetlinkError> {
+/// Looks up the route and neighbour entry of each dirty target.
+async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
     let query = Query::open()?;
     for target in table.dirty_targets() {
-        let way = match target.router_on {
+        let path = match target.router_on {
             Some(interface) => Route::OnLink { interface },
-            None => query.way(target.address).await?,
+            None => query.path(target.address).await?,
         };
-        let Route::OnLink { interface } = way else {
-            table.found(target, way, Neighbour::Missing);
+        let Route::OnLink { interface } = path else {
+            table.found(target, path, Neighbour::Missing);
             continue;
         };
         let mut neighbour = query.neighbour(interface, target.address).await?;
-        let ask = neighbour.wants_asking();
-        if let (Some(vanished), Neighbour::Asking | Neighbour::Missing) =
+        let ask = neighbour.needs_resolution();
+        if let (Some(vanished), Neighbour::Incomplete | Neighbour::Missing) =
             (table.vanished(target, interface), neighbour)
         {
             neighbour = vanished;
         }
-        table.found(target, way, neighbour);
+        table.found(target, path, neighbour);
         if ask {
             resolve(&query, table, target).await;
         }
@@ -259,13 +255,13 @@ async fn look(table: &mut Table) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-/// Makes the kernel ask for a neighbour.
+/// Triggers ARP or NDP resolution of a neighbour.
 async fn resolve(query: &Query, table: &Table, target: Target) {
     if let Some(interface) = table.on_link(target)
         && let Err(error) = query.resolve(interface, target.address).await
     {
-        // An interface that went down: its event has the way looked up again.
-        debug!(%error, "cannot resolve a neighbour");
+        // If the interface went down, its link event triggers a new lookup.
+        debug!(%error, "failed to resolve a neighbour");
     }
 }
 

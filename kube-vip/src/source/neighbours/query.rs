@@ -1,4 +1,4 @@
-//! What is asked of the kernel about routes and neighbours.
+//! Netlink requests for routes and neighbour entries.
 
 use std::net::IpAddr;
 
@@ -21,15 +21,15 @@ impl Query {
         Requests::open().map(Self)
     }
 
-    /// The kernel's own decision, rules and all.
-    pub(super) async fn way(&self, address: IpAddr) -> Result<Route, NetlinkError> {
+    /// Looks up the route to `address` like `ip route get`, including policy rules.
+    pub(super) async fn path(&self, address: IpAddr) -> Result<Route, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(address);
         message.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
         message.attributes.push(RouteAttribute::Destination(address.into()));
         let action = format!("look up the route to {address}");
         match self.0.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
-            Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_way(&route)),
+            Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_route(&route)),
             Ok(_) => Ok(Route::None),
             // No route, and routes of the types unreachable, prohibit and blackhole
             // (fib_props in net/ipv4/fib_semantics.c).
@@ -42,7 +42,7 @@ impl Query {
         }
     }
 
-    /// The entry of the neighbour table.
+    /// Looks up the neighbour table entry of `address`.
     pub(super) async fn neighbour(
         &self,
         interface: u32,
@@ -60,8 +60,8 @@ impl Query {
         }
     }
 
-    /// As if somebody had sent to it: makes the entry if need be, and the kernel's first
-    /// solicitation goes out at once (`NTF_USE`, `neigh_add` in net/core/neighbour.c).
+    /// Starts resolution as an outgoing packet would, creating the entry if needed (`NTF_USE`, `neigh_add` in
+    /// net/core/neighbour.c).
     pub(super) async fn resolve(
         &self,
         interface: u32,
@@ -73,9 +73,8 @@ impl Query {
         self.0.change(&action, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE).await
     }
 
-    /// Has a known neighbour confirmed by unicast. Its hardware address stays in use meanwhile;
-    /// an entry that knows none, or is gone, is refused (`__neigh_update` in
-    /// net/core/neighbour.c).
+    /// Triggers a unicast probe of a known neighbour, whose MAC address stays in use meanwhile. Fails if the entry is
+    /// missing or unresolved (`__neigh_update` in net/core/neighbour.c).
     pub(super) async fn probe(&self, interface: u32, address: IpAddr) -> Result<(), NetlinkError> {
         let mut message = entry(interface, address);
         message.header.state = NeighbourState::Probe;
@@ -96,7 +95,7 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-pub(super) fn read_way(route: &RouteMessage) -> Route {
+pub(super) fn read_route(route: &RouteMessage) -> Route {
     let (mut oif, mut gateway, mut mtu) = (None, None, None);
     for attribute in &route.attributes {
         match attribute {
@@ -105,7 +104,7 @@ pub(super) fn read_way(route: &RouteMessage) -> Route {
             | RouteAttribute::Via(RouteVia::Inet(address)) => gateway = Some((*address).into()),
             RouteAttribute::Gateway(RouteAddress::Inet6(address))
             | RouteAttribute::Via(RouteVia::Inet6(address)) => gateway = Some((*address).into()),
-            // A path MTU that the kernel has learnt is told as the route's own (`rt_fill_info` in
+            // A path MTU that the kernel has learnt appears as the route's MTU (`rt_fill_info` in
             // net/ipv4/route.c, `rt6_fill_node` in net/ipv6/route.c).
             RouteAttribute::Metrics(metrics) => {
                 let of = |metric: &RouteMetric| match metric {

@@ -1,13 +1,13 @@
-//! Against the kernel, in namespaces of their own.
+//! Tests of next-hop tracking against the kernel, in private network namespaces.
 
 use super::*;
 use crate::testing::namespace::{Peer, in_namespace, ip, sysctl, until};
 use crate::view::Mac;
 
-/// Generous: what is tested is that things happen at all, on a machine that does much else.
-const SOON: Duration = Duration::from_secs(5);
-/// More often than in earnest, to wait less.
-const OFTEN: Duration = Duration::from_secs(1);
+/// A generous timeout, since the machine may be busy.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A shorter probe interval than in production, to speed up the tests.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_MAC: Mac = Mac([2, 0, 0, 0, 0, 9]);
 
 /// This host is number 1 of 192.0.2.0/24 and `2001:db8::/64`, the peer number 2.
@@ -36,7 +36,7 @@ fn neighbour() -> Hop {
 async fn start(addresses: &[&str]) -> (watch::Sender<BTreeSet<IpAddr>>, watch::Receiver<Hops>) {
     let wanted = addresses.iter().map(|text| address(text)).collect();
     let (sender, receiver) = watch::channel(wanted);
-    (sender, follow_with(receiver, EVENT_BUFFER, OFTEN).await.unwrap())
+    (sender, follow_with(receiver, EVENT_BUFFER, PROBE_INTERVAL).await.unwrap())
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn peers_are_resolved_without_any_traffic() {
             .into_iter()
             .zip([Hop::Here, neighbour(), Hop::Here, neighbour(), Hop::Unreachable])
             .collect();
-        until(&mut hops, SOON, |hops| *hops == expected).await;
+        until(&mut hops, TIMEOUT, |hops| *hops == expected).await;
     });
 }
 
@@ -63,9 +63,9 @@ fn the_wanted_set_can_change() {
         let (wanted, mut hops) = start(&[]).await;
         assert!(hops.borrow().is_empty());
         wanted.send_replace([address("192.0.2.2")].into());
-        until(&mut hops, SOON, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
+        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
         wanted.send_replace([address("2001:db8::2")].into());
-        until(&mut hops, SOON, |hops| {
+        until(&mut hops, TIMEOUT, |hops| {
             hops.len() == 1 && hops.get(&address("2001:db8::2")) == Some(&neighbour())
         })
         .await;
@@ -80,7 +80,7 @@ fn a_peer_that_fails_is_unresolved_and_noticed_when_it_is_back() {
         let both = [address("192.0.2.2"), address("2001:db8::2")];
         let (_wanted, mut hops) = start(&["192.0.2.2", "2001:db8::2"]).await;
         let known = |hops: &Hops| both.iter().all(|one| hops.get(one) == Some(&neighbour()));
-        until(&mut hops, SOON, known).await;
+        until(&mut hops, TIMEOUT, known).await;
 
         peer.ip("link set far0 arp off");
         peer.ip("addr flush dev far0");
@@ -96,7 +96,7 @@ fn a_peer_that_fails_is_unresolved_and_noticed_when_it_is_back() {
         peer.ip("addr add 192.0.2.2/24 dev far0");
         peer.ip("addr add 2001:db8::2/64 dev far0 nodad");
         let back = Instant::now();
-        until(&mut hops, SOON, known).await;
+        until(&mut hops, TIMEOUT, known).await;
         println!("noticed after {:?}", back.elapsed());
     });
 }
@@ -108,11 +108,11 @@ fn entries_do_not_go_stale() {
         let _peer = hosts();
         let (_wanted, mut hops) = start(&["192.0.2.2", "2001:db8::2"]).await;
         let expected = |hops: &Hops| hops.values().all(|hop| *hop == neighbour());
-        until(&mut hops, SOON, expected).await;
+        until(&mut hops, TIMEOUT, expected).await;
         ip("neigh change 192.0.2.2 dev up0 nud stale");
         ip("neigh change 2001:db8::2 dev up0 nud stale");
         hops.mark_unchanged();
-        sleep(2 * OFTEN).await;
+        sleep(2 * PROBE_INTERVAL).await;
         for one in ["192.0.2.2", "2001:db8::2"] {
             let entry = ip(&format!("neigh show {one}"));
             assert!(entry.contains("REACHABLE"), "{entry}");
@@ -127,14 +127,14 @@ fn a_new_hardware_address_is_taken_up() {
     in_namespace(|| async {
         let peer = hosts();
         let (_wanted, mut hops) = start(&["192.0.2.2"]).await;
-        until(&mut hops, SOON, |hops| hops.values().eq([&neighbour()])).await;
+        until(&mut hops, TIMEOUT, |hops| hops.values().eq([&neighbour()])).await;
         peer.run(|| sysctl("net/ipv4/conf/all/arp_notify", "1"));
         peer.run(|| sysctl("net/ipv4/conf/far0/arp_notify", "1"));
         // Past `locktime`, within which the kernel keeps the first answer.
         sleep(Duration::from_millis(1_100)).await;
         peer.ip("link set far0 address 02:00:00:00:00:99");
         let moved = Hop::Neighbour { mac: Mac([2, 0, 0, 0, 0, 0x99]), interface: index() };
-        until(&mut hops, SOON, |hops| hops.values().eq([&moved])).await;
+        until(&mut hops, TIMEOUT, |hops| hops.values().eq([&moved])).await;
     });
 }
 
@@ -144,10 +144,10 @@ fn a_flushed_entry_is_made_again() {
     in_namespace(|| async {
         let _peer = hosts();
         let (_wanted, mut hops) = start(&["192.0.2.2"]).await;
-        until(&mut hops, SOON, |hops| hops.values().eq([&neighbour()])).await;
+        until(&mut hops, TIMEOUT, |hops| hops.values().eq([&neighbour()])).await;
         ip("neigh del 192.0.2.2 dev up0");
         sleep(Duration::from_millis(50)).await;
-        until(&mut hops, SOON, |hops| hops.values().eq([&neighbour()])).await;
+        until(&mut hops, TIMEOUT, |hops| hops.values().eq([&neighbour()])).await;
         assert!(ip("neigh show 192.0.2.2").contains("REACHABLE"));
     });
 }
@@ -161,7 +161,7 @@ fn permanent_entries_are_left_alone() {
         let (_wanted, hops) = start(&["192.0.2.5"]).await;
         let fixed = Hop::Neighbour { mac: Mac([2, 0, 0, 0, 0, 5]), interface: index() };
         assert!(hops.borrow().values().eq([&fixed]));
-        sleep(2 * OFTEN).await;
+        sleep(2 * PROBE_INTERVAL).await;
         assert!(ip("neigh show 192.0.2.5").contains("PERMANENT"));
     });
 }
@@ -185,19 +185,19 @@ fn routes_are_followed() {
 
         ip("route add default via 192.0.2.2");
         ip("-6 route add default via 2001:db8::2");
-        until(&mut hops, SOON, routed("192.0.2.2", "2001:db8::2")).await;
+        until(&mut hops, TIMEOUT, routed("192.0.2.2", "2001:db8::2")).await;
         ip("route replace default via 192.0.2.3");
         ip("-6 route replace default via 2001:db8::3");
-        until(&mut hops, SOON, routed("192.0.2.3", "2001:db8::3")).await;
+        until(&mut hops, TIMEOUT, routed("192.0.2.3", "2001:db8::3")).await;
         ip("route add 203.0.113.0/24 dev up0");
         ip("-6 route add 2001:db8:1::/64 dev up0");
-        until(&mut hops, SOON, both(Hop::Unresolved { interface })).await;
+        until(&mut hops, TIMEOUT, both(Hop::Unresolved { interface })).await;
         ip("addr add 203.0.113.7/32 dev up0");
         ip("addr add 2001:db8:1::7/128 dev up0 nodad");
-        until(&mut hops, SOON, both(Hop::Here)).await;
+        until(&mut hops, TIMEOUT, both(Hop::Here)).await;
         ip("link set up0 down");
         ip("addr del 203.0.113.7/32 dev up0");
-        until(&mut hops, SOON, both(Hop::Unreachable)).await;
+        until(&mut hops, TIMEOUT, both(Hop::Unreachable)).await;
     });
 }
 
@@ -223,15 +223,15 @@ fn lost_events_are_repaired() {
     in_namespace(|| async {
         let _peer = hosts();
         let (_wanted, receiver) = watch::channel([address("203.0.113.7")].into());
-        let mut hops = follow_with(receiver, 1, OFTEN).await.unwrap();
-        // Blocks this thread, and with it the runtime: nobody reads meanwhile.
+        let mut hops = follow_with(receiver, 1, PROBE_INTERVAL).await.unwrap();
+        // Blocks the runtime, so that the event buffer overflows.
         for n in 0..50 {
             ip(&format!("addr add 198.51.100.{}/32 dev up0", n + 1));
         }
         ip("route add default via 192.0.2.2");
         let (gateway, interface) = (address("192.0.2.2"), index());
         let routed = Hop::Routed { gateway, interface, mac: Some(PEER_MAC), mtu: None };
-        until(&mut hops, SOON, |hops| hops.values().eq([&routed])).await;
+        until(&mut hops, TIMEOUT, |hops| hops.values().eq([&routed])).await;
     });
 }
 
@@ -245,6 +245,6 @@ fn many_absent_peers_are_asked_for_in_turn() {
         let mut all: Vec<&str> = absent.iter().map(String::as_str).collect();
         all.push("192.0.2.2");
         let (_wanted, mut hops) = start(&all).await;
-        until(&mut hops, SOON, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
+        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
     });
 }

@@ -49,7 +49,7 @@ impl Hysteresis {
 
     pub(super) fn lost(&mut self, now: Instant, limit: u32) {
         self.losses = self.losses.saturating_add(1);
-        // A single loss is chance, and would keep a long hold from ever ending.
+        // Tolerate a single loss, or random loss would keep a long hold from ever ending.
         if self.losses > 1 {
             self.passing_since = None;
         }

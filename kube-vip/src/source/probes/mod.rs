@@ -1,15 +1,13 @@
-//! Whether the other hosts' data planes work: each is asked about once a second.
+//! Probes each peer's data plane about once a second.
 //!
-//! What is answered is answered by the programs themselves, not by the agent over there, so it is
-//! the data plane that is tried, and how long it has been without an agent. From agent to agent go
-//! only notices: two so that nobody has to wait for the next question, "from now on" and "I am
-//! leaving", and one of the VIPs that a host serves.
+//! The peer's eBPF program answers, not its agent, so a reply proves that the data plane works and reports how long
+//! it has run without an agent. Agents exchange only notices: `Hello` and `Goodbye`, which avoid waiting for the next
+//! probe, and `Serves`, which describes the sender's VIPs.
 //!
-//! Anybody can send a notice in another host's name. So with what it serves each host sends a number that
-//! only the receiver gets to see, and the receiver repeats it at once. A notice without such a proof is
-//! not believed: it makes a host ask for one. Agents of before that do not prove anything are believed.
+//! Source addresses can be spoofed, so `Serves` carries a challenge that the receiver echoes as proof. A notice
+//! without proof only triggers a new challenge, unless the peer is an older agent that never sends proofs.
 //!
-//! Whether the network carries forwarded packets and their replies is up to [`verifier`].
+//! [`verifier`] checks whether the network also carries forwarded packets and their replies.
 
 mod hysteresis;
 mod path_wire;
@@ -27,26 +25,26 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use self::path_wire::{PathSocket, decode_report, encode_report};
-use self::peer_state::Asked;
+use self::peer_state::PeerState;
 use self::sockets::Sockets;
 use crate::view::{PathReport, Probes, Served, Target, Targets};
 
-/// Speaks to the agents that are asked.
+/// Sends `Hello` and `Goodbye` notices to all peers.
 #[derive(Clone, Debug)]
 pub struct Notifier(mpsc::Sender<(Kind, oneshot::Sender<()>)>);
 
 impl Notifier {
-    /// This host's data plane works from now on: the others need not wait to find out.
+    /// Notifies peers that this host's data plane is up, so that they probe it immediately.
     pub async fn hello(&self) {
-        self.say(Kind::Hello).await;
+        self.notify(Kind::Hello).await;
     }
 
-    /// It ends now. When this returns the others have been told.
+    /// Notifies peers that this host's data plane is stopping. Returns once the notices are sent.
     pub async fn goodbye(&self) {
-        self.say(Kind::Goodbye).await;
+        self.notify(Kind::Goodbye).await;
     }
 
-    async fn say(&self, kind: Kind) {
+    async fn notify(&self, kind: Kind) {
         let (done, said) = oneshot::channel();
         if self.0.send((kind, done)).await.is_ok() {
             let _ = said.await;
@@ -54,12 +52,12 @@ impl Notifier {
     }
 }
 
-/// Asks the targets until every receiver of the answers is gone.
+/// Probes the targets until all receivers are dropped.
 pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, Notifier) {
     let (known, receiver) = watch::channel(Probes::new());
     let (notifier, notices) = mpsc::channel(1);
     let (peers, sockets) = (BTreeMap::new(), Sockets::default());
-    let asker = Asker {
+    let prober = Prober {
         known,
         peers,
         served: None,
@@ -68,44 +66,44 @@ pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, No
         port: 0,
         path_socket: PathSocket::default(),
     };
-    tokio::spawn(asker.run(targets, notices));
+    tokio::spawn(prober.run(targets, notices));
     (receiver, Notifier(notifier))
 }
 
-struct Asker {
+struct Prober {
     known: watch::Sender<Probes>,
-    peers: BTreeMap<IpAddr, (Target, Asked)>,
-    /// What this host serves.
+    peers: BTreeMap<IpAddr, (Target, PeerState)>,
+    /// The VIPs that this host serves.
     served: Option<Served>,
-    /// This host has said goodbye.
+    /// Whether this host has sent `Goodbye`.
     leaving: bool,
     sockets: Sockets,
-    /// The UDP port of those sockets.
+    /// The local UDP port of `sockets`.
     port: u16,
     path_socket: PathSocket,
 }
 
-impl Asker {
+impl Prober {
     async fn run(
         mut self,
         mut targets: watch::Receiver<Targets>,
         mut notices: mpsc::Receiver<(Kind, oneshot::Sender<()>)>,
     ) {
-        self.aim(&targets.borrow_and_update().clone());
+        self.set_targets(&targets.borrow_and_update().clone());
         loop {
-            let due = self.peers.values().map(|(_, asked)| asked.next_timer()).min();
-            // Without peers there is nothing to wait for but other targets.
+            let due = self.peers.values().map(|(_, state)| state.next_timer()).min();
+            // Without peers there are no timers, so any long sleep will do.
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(60));
             tokio::select! {
-                            // Whoever is to be told something has to be known before.
+                            // Apply target updates first, so that notices reach new peers.
                             biased;
                             () = self.known.closed() => return,
                             Ok(()) = targets.changed() => {
                                 let targets = targets.borrow_and_update().clone();
-                                self.aim(&targets);
+                                self.set_targets(&targets);
                             }
                             Some((kind, done)) = notices.recv() => {
-                                self.tell(kind).await;
+                                self.send_notice(kind).await;
                                 let _ = done.send(());
                             }
                             (from, message, served) = self.sockets.receive() => {
@@ -113,70 +111,70 @@ impl Asker {
             // Results change only when the round is evaluated.
             continue;
             }
-             self.hear(from, &message, served).await;
+             self.handle_message(from, &message, served).await;
                             }
                             () = sleep_until(due) => {
             self.verify_paths();
-            self.ask().await;
+            self.poll_probes().await;
             }
                         }
             self.publish();
         }
     }
 
-    fn aim(&mut self, targets: &Targets) {
+    fn set_targets(&mut self, targets: &Targets) {
         self.sockets.bind(&targets.from, targets.port);
         self.port = targets.port;
         self.peers.retain(|address, _| targets.peers.contains_key(address));
         let now = Instant::now();
         for (address, target) in &targets.peers {
-            let new = || (*target, Asked::new(now));
-            let (known, asked) = self.peers.entry(*address).or_insert_with(new);
+            let new = || (*target, PeerState::new(now));
+            let (known, state) = self.peers.entry(*address).or_insert_with(new);
             *known = *target;
-            asked.verifier.set_target(now, targets.paths.get(address));
+            state.verifier.set_target(now, targets.paths.get(address));
         }
         if self.served != targets.served {
             self.served = targets.served;
-            self.peers.values_mut().for_each(|(_, asked)| asked.hasten(now));
+            self.peers.values_mut().for_each(|(_, state)| state.probe_now(now));
         }
     }
 
     fn verify_paths(&mut self) {
         let now = Instant::now();
-        for (address, (target, asked)) in &mut self.peers {
-            let Some((digest, source)) = asked.digest().zip(asked.verifier.source()) else {
+        for (address, (target, state)) in &mut self.peers {
+            let Some((digest, source)) = state.digest().zip(state.verifier.source()) else {
                 continue;
             };
             let (from, to) = ((source, self.port).into(), (*address, target.port).into());
-            let report = asked.verifier.report(now);
-            for probe in asked.verifier.poll(now) {
+            let report = state.verifier.report(now);
+            for probe in state.verifier.poll(now) {
                 let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
                 self.path_socket.send(probe, from, to, &message);
             }
-            if asked.verifier.report(now) != report {
-                asked.hasten(now);
+            if state.verifier.report(now) != report {
+                state.probe_now(now);
             }
         }
     }
 
     fn is_path_answer(&mut self, from: IpAddr, message: &Message) -> bool {
         let peer = self.peers.get_mut(&from).filter(|_| message.kind == Kind::Answer);
-        peer.is_some_and(|(_, asked)| asked.verifier.answered(Instant::now(), message.nonce))
+        peer.is_some_and(|(_, state)| state.verifier.answered(Instant::now(), message.nonce))
     }
 
-    async fn ask(&mut self) {
+    async fn poll_probes(&mut self) {
         let now = Instant::now();
         self.sockets.bind_missing();
-        for (address, (target, asked)) in &mut self.peers {
-            let questions = asked.ask(now, target.size.is_some());
+        for (address, (target, state)) in &mut self.peers {
+            let questions = state.poll_probes(now, target.size.is_some());
             if !questions.is_empty() {
                 let notice = notice(
                     self.leaving,
-                    asked.challenge(now),
-                    asked.proof(),
-                    asked.verifier.report(now),
+                    state.challenge(now),
+                    state.proof(),
+                    state.verifier.report(now),
                 );
-                self.sockets.tell((*address, target.port).into(), &notice, self.served).await;
+                self.sockets.send_notice((*address, target.port).into(), &notice, self.served).await;
             }
             for (nonce, wide) in questions {
                 let size = if wide { target.size } else { None };
@@ -186,45 +184,45 @@ impl Asker {
         }
     }
 
-    async fn hear(&mut self, from: IpAddr, message: &Message, served: Option<Served>) {
-        let Some((target, asked)) = self.peers.get_mut(&from) else { return };
+    async fn handle_message(&mut self, from: IpAddr, message: &Message, served: Option<Served>) {
+        let Some((target, state)) = self.peers.get_mut(&from) else { return };
         let (now, proof) = (Instant::now(), message.digest);
         let in_doubt = match message.kind {
-            Kind::Answer => return asked.answered(now, message),
-            // The kernel handed it up because this host's programs are not there to answer it.
+            Kind::Answer => return state.answered(now, message),
+            // Probes reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe => return,
             Kind::Hello => {
-                asked.greeted(now);
+                state.greeted(now);
                 false
             }
-            Kind::Goodbye => asked.left(now, proof),
+            Kind::Goodbye => state.left(now, proof),
             Kind::Serves => {
-                if asked.proves(now, proof) {
-                    asked.verifier.reported(now, decode_report(message.age));
+                if state.proves(now, proof) {
+                    state.verifier.reported(now, decode_report(message.age));
                 }
-                asked.serves(now, served, proof)
+                state.serves(now, served, proof)
             }
         };
         if message.nonce != 0 {
-            asked.challenged(message.nonce);
+            state.challenged(message.nonce);
         }
         if in_doubt || message.nonce != 0 {
-            let challenge = if in_doubt { asked.challenge(now) } else { 0 };
-            let notice = notice(self.leaving, challenge, message.nonce, asked.verifier.report(now));
-            self.sockets.tell((from, target.port).into(), &notice, self.served).await;
+            let challenge = if in_doubt { state.challenge(now) } else { 0 };
+            let notice = notice(self.leaving, challenge, message.nonce, state.verifier.report(now));
+            self.sockets.send_notice((from, target.port).into(), &notice, self.served).await;
         }
     }
 
-    async fn tell(&mut self, kind: Kind) {
+    async fn send_notice(&mut self, kind: Kind) {
         self.leaving = kind == Kind::Goodbye;
-        for (address, (target, asked)) in &self.peers {
-            let notice = Message { digest: asked.proof(), ..message(kind, 0) };
-            self.sockets.tell((*address, target.port).into(), &notice, None).await;
+        for (address, (target, state)) in &self.peers {
+            let notice = Message { digest: state.proof(), ..message(kind, 0) };
+            self.sockets.send_notice((*address, target.port).into(), &notice, None).await;
         }
     }
 
     fn publish(&self) {
-        let of = |(address, (_, asked)): (&IpAddr, &(Target, Asked))| (*address, asked.probe());
+        let of = |(address, (_, state)): (&IpAddr, &(Target, PeerState))| (*address, state.probe());
         let now: Probes = self.peers.iter().map(of).collect();
         self.known.send_if_modified(|known| {
             let same = known.len() == now.len()
@@ -235,7 +233,7 @@ impl Asker {
     }
 }
 
-/// What a host says of itself: it asks for `challenge` to be repeated, and repeats `proof`.
+/// Builds a `Serves` or `Goodbye` notice that carries our `challenge` and echoes the peer's as `proof`.
 fn notice(leaving: bool, challenge: u64, proof: u64, report: Option<PathReport>) -> Message {
     let kind = if leaving { Kind::Goodbye } else { Kind::Serves };
     Message { digest: proof, age: encode_report(report), ..message(kind, challenge) }

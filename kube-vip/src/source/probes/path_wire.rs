@@ -1,4 +1,4 @@
-//! Path probes and reports on the wire.
+//! Encodes and sends path probes, and encodes path reports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -35,12 +35,12 @@ impl PathSocket {
             Ok(socket) => {
                 let frame = frame(probe, from, to, message);
                 if let Err(error) = self.socket.insert(socket).send(probe.hop.interface, &frame) {
-                    debug!("failed to send a path probe to {to}: {error}");
+                    debug!(%to, %error, "failed to send a path probe");
                 }
             }
             Err(error) if !self.warned => {
                 self.warned = true;
-                warn!("failed to open a packet socket for path probes: {error}; it needs NET_RAW");
+                warn!(%error, "failed to open a packet socket for path probes; it needs NET_RAW");
             }
             Err(_) => {}
         }

@@ -1,4 +1,4 @@
-//! One address that is asked: when next, and what its answers and its silence mean. No I/O.
+//! The probe schedule and liveness state of one peer address. Performs no I/O.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
@@ -10,60 +10,60 @@ use tokio::time::Instant;
 use super::verifier::Verifier;
 use crate::view::{Answer, Paths, Probe, Served};
 
-/// Between two questions, on average.
+/// The mean interval between probes.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Between the first questions, so that a cluster that starts need not wait.
-const HASTE: Duration = Duration::from_millis(100);
-/// For so long questions are asked in haste.
-const HASTY: Duration = Duration::from_secs(3);
-/// An address that has just been named is not judged before.
-pub(super) const PATIENCE: Duration = Duration::from_millis(500);
-/// Silence for so long means that nobody is there: three questions went unanswered.
-pub(super) const SILENCE: Duration = Duration::from_millis(3500);
-/// Who has said goodbye is not asked before it has had the time to go.
-pub(super) const PARTING: Duration = Duration::from_secs(2);
-/// So many questions of full size in a row without an answer, while short ones get theirs, mean
-/// that such packets do not arrive and nobody says so (RFC 8899 §5.1.2, `MAX_PROBES`).
-const WIDE_LOST: u32 = 3;
-/// What an agent has said that it serves counts for so long: longer than its host is taken for a peer
-/// without it. An older version, which never says so, may have taken its place.
-const MEMORY: Duration = Duration::from_secs(40);
-/// Answers that come later are not waited for.
-const WAITED_FOR: usize = 8;
-/// A challenge is as good as new for so long, and counts for as long again.
-const CHALLENGE: Duration = Duration::from_secs(2);
+/// The probe interval for a new peer, so that a starting cluster converges quickly.
+const FAST_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a new peer is probed at the fast interval.
+const FAST_DURATION: Duration = Duration::from_secs(3);
+/// Grace period before a new or restarted peer can be declared silent.
+pub(super) const INITIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A peer is declared silent after this long without a reply, which is three missed probes.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Probing pauses this long after a `Goodbye`, while the peer detaches its programs.
+pub(super) const GOODBYE_DELAY: Duration = Duration::from_secs(2);
+/// Consecutive losses of full-size probes, while small ones succeed, that indicate a path MTU black hole (RFC 8899
+/// §5.1.2, `MAX_PROBES`).
+const MAX_FULL_SIZE_LOSSES: u32 = 3;
+/// How long a peer's notices stay valid; longer than a data plane without an agent counts as a peer. They must
+/// expire, because an older version that sends none may replace the agent.
+const NOTICE_LIFETIME: Duration = Duration::from_secs(40);
+/// Maximum number of outstanding probes. Replies to older ones are ignored.
+const MAX_OUTSTANDING: usize = 8;
+/// Challenges rotate at this interval, and stay valid for one more.
+const CHALLENGE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An address that is asked.
-pub(super) struct Asked {
+/// The probe state of one peer address.
+pub(super) struct PeerState {
     pub(super) verifier: Verifier,
     since: Instant,
     due: Instant,
-    /// Silence means nothing before.
-    judged_from: Instant,
-    waiting: VecDeque<Question>,
+    /// The peer is not declared silent before this time.
+    grace_until: Instant,
+    waiting: VecDeque<PendingProbe>,
     answer: Option<Answer>,
-    /// Questions of full size without an answer since the last one with one.
+    /// Consecutive unanswered full-size probes.
     wide_lost: u32,
     state: State,
-    /// What it serves, and when it said so.
+    /// The VIPs that the peer serves, and when it reported them.
     served: Option<(Instant, Served)>,
-    /// It has said hello since its last answer.
+    /// Whether a `Hello` has arrived since the last reply.
     greeted: bool,
     challenge: Challenge,
-    /// When its agent last proved a notice. From then on those without proof only make this host ask.
+    /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
     proved: Option<Instant>,
-    /// What it wants to hear from this host as a proof; 0 before it asks.
+    /// The peer's latest challenge, to be echoed as proof; 0 if none.
     wanted: u64,
     nonces: RandomState,
     count: u64,
 }
 
-struct Question {
+struct PendingProbe {
     nonce: u64,
     wide: bool,
 }
 
-/// What only whoever is at that address is told, and its notices repeat.
+/// The current and previous nonce sent to the peer, which its notices must echo.
 struct Challenge {
     since: Instant,
     now: u64,
@@ -78,14 +78,14 @@ enum State {
     Left,
 }
 
-impl Asked {
-    /// Named now, and asked at once.
+impl PeerState {
+    /// A new peer, whose first probe is due immediately.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             verifier: Verifier::new(now),
             since: now,
             due: now,
-            judged_from: now + PATIENCE,
+            grace_until: now + INITIAL_TIMEOUT,
             waiting: VecDeque::new(),
             answer: None,
             wide_lost: 0,
@@ -100,32 +100,31 @@ impl Asked {
         }
     }
 
-    /// When it is to be asked next.
+    /// When the next probe is due.
     pub(super) fn due(&self) -> Instant {
         self.due
     }
 
-    /// Judges the silence, and returns the questions that are due: a number for each, and whether it
-    /// is of full size.
-    pub(super) fn ask(&mut self, now: Instant, wide: bool) -> Vec<(u64, bool)> {
+    /// Applies the silence timeout, and returns the due probes as (nonce, is full-size).
+    pub(super) fn poll_probes(&mut self, now: Instant, wide: bool) -> Vec<(u64, bool)> {
         if now < self.due {
             return Vec::new();
         }
         let silent = match (self.state, &self.answer) {
             (State::Pending, _) => true,
-            (State::Answered, Some(answer)) => now - answer.at >= SILENCE,
+            (State::Answered, Some(answer)) => now - answer.at >= SILENCE_TIMEOUT,
             _ => false,
         };
-        if silent && now >= self.judged_from {
+        if silent && now >= self.grace_until {
             self.state = State::Silent;
         }
-        self.served = self.served.filter(|(at, _)| now - *at < MEMORY);
-        let hasty = self.state != State::Answered && now - self.since < HASTY;
+        self.served = self.served.filter(|(at, _)| now - *at < NOTICE_LIFETIME);
+        let hasty = self.state != State::Answered && now - self.since < FAST_DURATION;
         let jitter = self.number() % (PERIOD.as_millis() as u64 / 5);
         let period = PERIOD - PERIOD / 10 + Duration::from_millis(jitter);
-        self.due = now + if hasty { HASTE } else { period };
+        self.due = now + if hasty { FAST_INTERVAL } else { period };
         let mut questions = vec![(self.number(), false)];
-        // Before anybody answers at all there is nothing to be learnt about sizes.
+        // Full-size probes are only informative once the peer answers small ones.
         if wide && self.state == State::Answered {
             let earlier = self.waiting.iter().any(|question| question.wide);
             self.wide_lost = if earlier { self.wide_lost.saturating_add(1) } else { 0 };
@@ -135,17 +134,17 @@ impl Asked {
         if !wide {
             self.wide_lost = 0;
         }
-        self.waiting.extend(questions.iter().map(|&(nonce, wide)| Question { nonce, wide }));
-        while self.waiting.len() > WAITED_FOR {
+        self.waiting.extend(questions.iter().map(|&(nonce, wide)| PendingProbe { nonce, wide }));
+        while self.waiting.len() > MAX_OUTSTANDING {
             self.waiting.pop_front();
         }
         questions
     }
 
-    /// An answer came.
+    /// Records a probe reply.
     pub(super) fn answered(&mut self, now: Instant, message: &Message) {
         let asked = self.waiting.iter().position(|question| question.nonce == message.nonce);
-        // Nobody was asked that, or not lately.
+        // Ignore unknown and expired nonces.
         let Some(question) = asked.and_then(|index| self.waiting.remove(index)) else { return };
         if question.wide {
             self.wide_lost = 0;
@@ -167,17 +166,17 @@ impl Asked {
         self.greeted = false;
     }
 
-    /// Its data plane works from now on, it says. If it did not for a moment, that is over. Anybody can say
-    /// that, so it counts once until it answers.
+    /// Handles `Hello`: probes immediately and restarts the grace period. `Hello` is unauthenticated, so it counts
+    /// only once until the peer replies.
     pub(super) fn greeted(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.greeted, true) {
             self.due = now;
-            self.judged_from = now + PATIENCE;
+            self.grace_until = now + INITIAL_TIMEOUT;
         }
     }
 
-    /// It has these VIPs, it says. Where that is new it may not know yet what this host has. True where it
-    /// has to prove it first.
+    /// Handles `Serves`. If the peer's VIPs changed, ours are sent immediately. Returns true if the peer must be
+    /// challenged first.
     pub(super) fn serves(&mut self, now: Instant, served: Option<Served>, proof: u64) -> bool {
         let is_new = self.served.map(|(_, known)| known) != served;
         let proves = self.proves(now, proof);
@@ -185,31 +184,31 @@ impl Asked {
             return is_new;
         }
         if proves && self.state == State::Left {
-            // It was somebody else who said goodbye.
+            // The `Goodbye` was spoofed.
             self.due = now;
         }
         if is_new {
-            self.hasten(now);
+            self.probe_now(now);
         }
         self.served = served.map(|served| (now, served));
         false
     }
 
-    /// What it has to repeat, so that nobody else can speak for it.
+    /// The current challenge for the peer, rotated if due.
     pub(super) fn challenge(&mut self, now: Instant) -> u64 {
-        if self.challenge.now == 0 || now - self.challenge.since >= CHALLENGE {
+        if self.challenge.now == 0 || now - self.challenge.since >= CHALLENGE_INTERVAL {
             self.challenge =
                 Challenge { since: now, now: self.number(), before: self.challenge.now };
         }
         self.challenge.now
     }
 
-    /// It wants this repeated.
+    /// Records the peer's challenge.
     pub(super) fn challenged(&mut self, nonce: u64) {
         self.wanted = nonce;
     }
 
-    /// The proof for what it is told now.
+    /// The proof to include in notices to the peer.
     pub(super) fn proof(&self) -> u64 {
         self.wanted
     }
@@ -218,61 +217,61 @@ impl Asked {
     pub(super) fn proves(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, now: this, before } = self.challenge;
         let proves =
-            proof != 0 && (proof == this || proof == before) && now - since < 2 * CHALLENGE;
+            proof != 0 && (proof == this || proof == before) && now - since < 2 * CHALLENGE_INTERVAL;
         if proves {
             self.proved = Some(now);
         }
         proves
     }
 
-    /// Whether its agent knows how to prove what it says: older versions do not.
+    /// Whether the peer has recently sent a valid proof. Older versions never do.
     fn can_prove(&self, now: Instant) -> bool {
-        self.proved.is_some_and(|at| now - at < MEMORY)
+        self.proved.is_some_and(|at| now - at < NOTICE_LIFETIME)
     }
 
-    /// It is asked now, and told what this host has.
-    pub(super) fn hasten(&mut self, now: Instant) {
-        // Who is leaving is let go.
+    /// Makes the next probe and `Serves` notice due now.
+    pub(super) fn probe_now(&mut self, now: Instant) {
+        // A departing peer's programs would still answer.
         if self.state != State::Left {
             self.due = self.due.min(now);
         }
     }
 
-    /// It is leaving, it says. What it was asked before is not waited for: its programs answer to
-    /// the end. True where it has to prove it: somebody else may have said that.
+    /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
+    /// detached. Returns true if the notice is unproven and the peer must be challenged.
     pub(super) fn left(&mut self, now: Instant, proof: u64) -> bool {
         let proves = self.proves(now, proof);
         if proves || !self.can_prove(now) {
             if self.state != State::Left {
-                self.due = now + PARTING;
+                self.due = now + GOODBYE_DELAY;
             }
             self.state = State::Left;
             self.waiting.clear();
-            // What it said before this proves nothing any more, and another version may come back.
+            // Invalidate earlier proofs; the peer may also return as an older version.
             self.challenge = Challenge { since: now, now: 0, before: 0 };
             self.proved = None;
         }
         !proves
     }
 
-    /// The digest of its data plane, while that answers. Paths are verified only then.
+    /// The peer's configuration digest while its data plane answers. Paths are verified only then.
     pub(super) fn digest(&self) -> Option<u64> {
         self.answer.as_ref().filter(|_| self.state == State::Answered).map(|it| it.digest)
     }
 
-    /// When a question or a round of path probes is due.
+    /// When a liveness probe or a round of path probes is next due.
     pub(super) fn next_timer(&self) -> Instant {
         let paths = self.digest().and(self.verifier.due());
         paths.map_or(self.due(), |paths| paths.min(self.due()))
     }
 
-    /// What is known now.
+    /// The peer's current status.
     pub(super) fn probe(&self) -> Probe {
         match (self.state, self.answer) {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
                 let served = self.served.map(|(_, served)| served);
-                let (narrow, paths) = (self.wide_lost >= WIDE_LOST, self.verifier.paths());
+                let (narrow, paths) = (self.wide_lost >= MAX_FULL_SIZE_LOSSES, self.verifier.paths());
                 Probe::Answered(Answer { narrow, paths, served, ..answer })
             }
             (State::Left, _) => Probe::Left,
@@ -280,7 +279,7 @@ impl Asked {
         }
     }
 
-    /// A number that nobody else can guess.
+    /// An unpredictable number, for nonces and jitter.
     fn number(&mut self) -> u64 {
         self.count += 1;
         self.nonces.hash_one(self.count)

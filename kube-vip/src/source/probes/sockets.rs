@@ -1,5 +1,4 @@
-//! The sockets that questions leave through: one of each family, at this host's own address and
-//! port, so that notices get to them too.
+//! The UDP sockets for peer probes and notices: one per address family, bound to this host's address and peer port.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -11,19 +10,19 @@ use tracing::{debug, warn};
 
 use crate::view::served::{self, Served};
 
-/// Bytes of a message.
+/// The size of a message in bytes.
 const LENGTH: usize = WORDS * 4;
 
 #[derive(Default)]
 pub(super) struct Sockets {
     wanted: Vec<SocketAddr>,
     open: Vec<(SocketAddr, UdpSocket)>,
-    /// What could not be opened, so that it is said once.
+    /// Addresses that failed to bind, so that each failure is logged only once.
     failed: Vec<SocketAddr>,
 }
 
 impl Sockets {
-    /// These are the addresses to speak from.
+    /// Opens and closes sockets to match the local addresses in `from`.
     pub(super) fn bind(&mut self, from: &[IpAddr], port: u16) {
         self.wanted = from.iter().map(|address| SocketAddr::new(*address, port)).collect();
         let wanted = &self.wanted;
@@ -32,7 +31,7 @@ impl Sockets {
         self.bind_missing();
     }
 
-    /// Tries again what could not be opened.
+    /// Retries the addresses that failed to bind.
     pub(super) fn bind_missing(&mut self) {
         for address in &self.wanted {
             if self.open.iter().any(|(open, _)| open == address) {
@@ -44,7 +43,7 @@ impl Sockets {
                     self.open.push((*address, socket));
                 }
                 Err(error) if !self.failed.contains(address) => {
-                    warn!("cannot ask other hosts from {address}: {error}; tried again");
+                    warn!(%address, %error, "failed to bind the peer probe socket; retrying");
                     self.failed.push(*address);
                 }
                 Err(_) => {}
@@ -52,7 +51,7 @@ impl Sockets {
         }
     }
 
-    /// Sends a message, made as long as a packet of `size` bytes is.
+    /// Sends a message, padded to an IP packet of `size` bytes if given.
     pub(super) async fn send(&self, to: SocketAddr, message: &Message, size: Option<u16>) {
         let mut bytes = message.words().concat();
         if let Some(size) = size {
@@ -63,8 +62,8 @@ impl Sockets {
         self.send_bytes(to, &bytes).await;
     }
 
-    /// Sends a notice, and the VIPs that it is about.
-    pub(super) async fn tell(&self, to: SocketAddr, notice: &Message, served: Option<Served>) {
+    /// Sends a notice, followed by the served VIPs if given.
+    pub(super) async fn send_notice(&self, to: SocketAddr, notice: &Message, served: Option<Served>) {
         let mut bytes = notice.words().concat();
         bytes.extend(served.iter().flat_map(Served::bytes));
         self.send_bytes(to, &bytes).await;
@@ -73,19 +72,19 @@ impl Sockets {
     async fn send_bytes(&self, to: SocketAddr, bytes: &[u8]) {
         let family = |(from, _): &&(SocketAddr, _)| from.is_ipv4() == to.is_ipv4();
         let Some((_, socket)) = self.open.iter().find(family) else { return };
-        // What does not leave is not answered, which says enough.
+        // A send error shows up as an unanswered probe.
         if let Err(error) = socket.send_to(bytes, to).await {
-            debug!("asking {to}: {error}");
+            debug!(%to, %error, "failed to send a peer probe");
         }
     }
 
-    /// The next message, and the VIPs that it is about.
+    /// Receives the next valid message, with its sender and any served VIPs.
     pub(super) async fn receive(&self) -> (IpAddr, Message, Option<Served>) {
         loop {
             let (first, second) = (self.open.first(), self.open.get(1));
             let (from, message) = tokio::select! {
-                heard = hear(first) => heard,
-                heard = hear(second) => heard,
+                received = receive_on(first) => received,
+                received = receive_on(second) => received,
             };
             if let Some((message, served)) = message {
                 return (from, message, served);
@@ -94,24 +93,24 @@ impl Sockets {
     }
 }
 
-/// A message, and the VIPs that it is about.
-type Heard = (Message, Option<Served>);
+/// A message and, for `Serves`, the sender's VIPs.
+type Received = (Message, Option<Served>);
 
-/// Waits for ever where there is no socket.
-async fn hear(socket: Option<&(SocketAddr, UdpSocket)>) -> (IpAddr, Option<Heard>) {
+/// Receives one datagram. Never returns if `socket` is `None`.
+async fn receive_on(socket: Option<&(SocketAddr, UdpSocket)>) -> (IpAddr, Option<Received>) {
     let Some((address, socket)) = socket else { return std::future::pending().await };
     let mut bytes = [0; LENGTH + served::LENGTH];
     match socket.recv_from(&mut bytes).await {
         Ok((length, from)) => (from.ip(), read(&bytes[..length])),
-        // An error that somebody's kernel sent back: not answered, which says enough.
+        // An ICMP error shows up as an unanswered probe.
         Err(error) => {
-            debug!("{address}: {error}");
+            debug!(%address, %error, "failed to receive on the peer probe socket");
             (address.ip(), None)
         }
     }
 }
 
-fn read(bytes: &[u8]) -> Option<Heard> {
+fn read(bytes: &[u8]) -> Option<Received> {
     let (message, more) = bytes.split_first_chunk::<LENGTH>()?;
     let (words, _) = message.as_chunks::<4>();
     let message = Message::read(words.try_into().ok()?)?;

@@ -1,6 +1,6 @@
-//! Time by hand, and no socket; then two hosts on one machine.
+//! Tests of the peer state machine with simulated time, and of two probers on loopback.
 
-use super::peer_state::{Asked, PARTING, PATIENCE, SILENCE};
+use super::peer_state::{PeerState, GOODBYE_DELAY, INITIAL_TIMEOUT, SILENCE_TIMEOUT};
 use super::*;
 use crate::view::{Answer, Probe};
 
@@ -15,49 +15,49 @@ fn answer_to(nonce: u64) -> Message {
     }
 }
 
-/// One that has been answered for a while.
-fn answered() -> (Asked, Instant) {
+/// A peer that has answered several probes.
+fn answered() -> (PeerState, Instant) {
     let mut now = Instant::now();
-    let mut asked = Asked::new(now);
+    let mut state = PeerState::new(now);
     for _ in 0..5 {
-        let questions = asked.ask(now, false);
-        questions.iter().for_each(|(nonce, _)| asked.answered(now, &answer_to(*nonce)));
-        now = asked.due();
+        let questions = state.poll_probes(now, false);
+        questions.iter().for_each(|(nonce, _)| state.answered(now, &answer_to(*nonce)));
+        now = state.due();
     }
-    (asked, now)
+    (state, now)
 }
 
 #[test]
 fn first_questions_are_asked_in_haste_and_nobody_is_judged_before() {
     let start = Instant::now();
-    let mut asked = Asked::new(start);
+    let mut state = PeerState::new(start);
     let mut count = 0;
-    while asked.due() < start + PATIENCE {
-        let now = asked.due();
-        count += asked.ask(now, true).len();
-        assert_eq!(asked.probe(), Probe::Pending);
+    while state.due() < start + INITIAL_TIMEOUT {
+        let now = state.due();
+        count += state.poll_probes(now, true).len();
+        assert_eq!(state.probe(), Probe::Pending);
     }
     assert_eq!(count, 5);
-    asked.ask(asked.due(), true);
-    assert_eq!(asked.probe(), Probe::Silent);
-    // After a while there is no hurry any more.
-    while asked.due() < start + Duration::from_secs(10) {
-        asked.ask(asked.due(), true);
+    state.poll_probes(state.due(), true);
+    assert_eq!(state.probe(), Probe::Silent);
+    // Fast probing ends after a while.
+    while state.due() < start + Duration::from_secs(10) {
+        state.poll_probes(state.due(), true);
     }
-    let now = asked.due();
-    assert!(asked.ask(now - Duration::from_millis(1), true).is_empty());
-    assert_eq!(asked.ask(now, true).len(), 1);
-    assert!(asked.due() - now > Duration::from_millis(800));
+    let now = state.due();
+    assert!(state.poll_probes(now - Duration::from_millis(1), true).is_empty());
+    assert_eq!(state.poll_probes(now, true).len(), 1);
+    assert!(state.due() - now > Duration::from_millis(800));
 }
 
 #[test]
 fn questions_are_about_a_second_apart_and_never_in_step() {
-    let (mut asked, mut now) = answered();
+    let (mut state, mut now) = answered();
     let mut gaps = Vec::new();
     for _ in 0..50 {
-        asked.ask(now, false);
-        gaps.push(asked.due() - now);
-        now = asked.due();
+        state.poll_probes(now, false);
+        gaps.push(state.due() - now);
+        now = state.due();
     }
     let about = Duration::from_millis(900)..Duration::from_millis(1100);
     assert!(gaps.iter().all(|gap| about.contains(gap)), "{gaps:?}");
@@ -69,187 +69,187 @@ fn questions_are_about_a_second_apart_and_never_in_step() {
 #[test]
 fn only_what_was_asked_is_an_answer() {
     let now = Instant::now();
-    let mut asked = Asked::new(now);
-    let [(nonce, false)] = asked.ask(now, true)[..] else { panic!("one short question") };
-    asked.answered(now, &answer_to(nonce ^ 1));
-    assert_eq!(asked.probe(), Probe::Pending);
-    asked.answered(now, &answer_to(nonce));
-    let Probe::Answered(Answer { at, version, digest, age, narrow, .. }) = asked.probe() else {
-        panic!("{:?}", asked.probe());
+    let mut state = PeerState::new(now);
+    let [(nonce, false)] = state.poll_probes(now, true)[..] else { panic!("one short question") };
+    state.answered(now, &answer_to(nonce ^ 1));
+    assert_eq!(state.probe(), Probe::Pending);
+    state.answered(now, &answer_to(nonce));
+    let Probe::Answered(Answer { at, version, digest, age, narrow, .. }) = state.probe() else {
+        panic!("{:?}", state.probe());
     };
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
-    // Nor is it one twice.
-    asked.left(now, 0);
-    asked.answered(now, &answer_to(nonce));
-    assert_eq!(asked.probe(), Probe::Left);
+    // A replayed reply is ignored.
+    state.left(now, 0);
+    state.answered(now, &answer_to(nonce));
+    assert_eq!(state.probe(), Probe::Left);
 }
 
 #[test]
 fn silence_is_judged_after_three_questions() {
-    let (mut asked, mut now) = answered();
-    let last = asked.ask(now, false)[0].0;
-    asked.answered(now, &answer_to(last));
-    let end = now + SILENCE;
+    let (mut state, mut now) = answered();
+    let last = state.poll_probes(now, false)[0].0;
+    state.answered(now, &answer_to(last));
+    let end = now + SILENCE_TIMEOUT;
     while now < end {
-        assert!(matches!(asked.probe(), Probe::Answered(_)));
-        now = asked.due();
-        asked.ask(now, false);
+        assert!(matches!(state.probe(), Probe::Answered(_)));
+        now = state.due();
+        state.poll_probes(now, false);
     }
-    assert_eq!(asked.probe(), Probe::Silent);
+    assert_eq!(state.probe(), Probe::Silent);
     // A late answer counts, and so does the next one.
-    let nonce = asked.ask(asked.due(), false)[0].0;
-    asked.answered(asked.due(), &answer_to(nonce));
-    assert!(matches!(asked.probe(), Probe::Answered(_)));
+    let nonce = state.poll_probes(state.due(), false)[0].0;
+    state.answered(state.due(), &answer_to(nonce));
+    assert!(matches!(state.probe(), Probe::Answered(_)));
 }
 
 #[test]
 fn who_has_left_is_not_relied_on_until_it_answers_anew() {
-    let (mut asked, now) = answered();
-    let earlier = asked.ask(now, false)[0].0;
-    asked.left(now, 0);
-    assert_eq!(asked.probe(), Probe::Left);
-    // Its programs answer to the end.
-    asked.answered(now, &answer_to(earlier));
-    assert_eq!(asked.probe(), Probe::Left);
-    assert_eq!(asked.due(), now + PARTING);
-    // It is back.
-    asked.greeted(now + Duration::from_millis(10));
-    assert_eq!(asked.due(), now + Duration::from_millis(10));
-    let nonce = asked.ask(asked.due(), false)[0].0;
-    asked.answered(asked.due(), &answer_to(nonce));
-    assert!(matches!(asked.probe(), Probe::Answered(_)));
+    let (mut state, now) = answered();
+    let earlier = state.poll_probes(now, false)[0].0;
+    state.left(now, 0);
+    assert_eq!(state.probe(), Probe::Left);
+    // A late reply from the departing peer's programs is ignored.
+    state.answered(now, &answer_to(earlier));
+    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.due(), now + GOODBYE_DELAY);
+    // The peer restarts.
+    state.greeted(now + Duration::from_millis(10));
+    assert_eq!(state.due(), now + Duration::from_millis(10));
+    let nonce = state.poll_probes(state.due(), false)[0].0;
+    state.answered(state.due(), &answer_to(nonce));
+    assert!(matches!(state.probe(), Probe::Answered(_)));
 }
 
 #[test]
 fn who_comes_back_within_the_time_was_never_away() {
-    let (mut asked, now) = answered();
-    let back = now + SILENCE;
-    asked.greeted(back);
-    assert_eq!(asked.due(), back);
-    let nonce = asked.ask(back, false)[0].0;
-    assert!(matches!(asked.probe(), Probe::Answered(_)));
-    asked.answered(back, &answer_to(nonce));
-    assert!(matches!(asked.probe(), Probe::Answered(Answer { at, .. }) if at == back));
-    // Saying so is not enough.
-    let later = back + SILENCE;
-    asked.greeted(later);
-    asked.ask(later, false);
-    asked.ask(later + PATIENCE + Duration::from_secs(1), false);
-    assert_eq!(asked.probe(), Probe::Silent);
+    let (mut state, now) = answered();
+    let back = now + SILENCE_TIMEOUT;
+    state.greeted(back);
+    assert_eq!(state.due(), back);
+    let nonce = state.poll_probes(back, false)[0].0;
+    assert!(matches!(state.probe(), Probe::Answered(_)));
+    state.answered(back, &answer_to(nonce));
+    assert!(matches!(state.probe(), Probe::Answered(Answer { at, .. }) if at == back));
+    // A `Hello` without a probe reply does not keep the peer alive.
+    let later = back + SILENCE_TIMEOUT;
+    state.greeted(later);
+    state.poll_probes(later, false);
+    state.poll_probes(later + INITIAL_TIMEOUT + Duration::from_secs(1), false);
+    assert_eq!(state.probe(), Probe::Silent);
 }
 
 #[test]
 fn packets_of_full_size_that_never_arrive_are_noticed() {
-    let (mut asked, mut now) = answered();
+    let (mut state, mut now) = answered();
     let narrow =
-        |asked: &Asked| matches!(asked.probe(), Probe::Answered(Answer { narrow: true, .. }));
-    let mut turn = |asked: &mut Asked, answer: fn(bool) -> bool| {
-        for (nonce, wide) in asked.ask(now, true) {
+        |state: &PeerState| matches!(state.probe(), Probe::Answered(Answer { narrow: true, .. }));
+    let mut turn = |state: &mut PeerState, answer: fn(bool) -> bool| {
+        for (nonce, wide) in state.poll_probes(now, true) {
             if answer(wide) {
-                asked.answered(now, &answer_to(nonce));
+                state.answered(now, &answer_to(nonce));
             }
         }
-        now = asked.due();
+        now = state.due();
     };
     for lost in 0..4 {
-        assert!(!narrow(&asked), "{lost} are no proof");
-        turn(&mut asked, |wide| !wide);
+        assert!(!narrow(&state), "{lost} are no proof");
+        turn(&mut state, |wide| !wide);
     }
-    assert!(narrow(&asked));
-    turn(&mut asked, |_| true);
-    assert!(!narrow(&asked));
+    assert!(narrow(&state));
+    turn(&mut state, |_| true);
+    assert!(!narrow(&state));
 }
 
 #[test]
 fn who_serves_other_vips_than_before_is_told_at_once_what_this_host_has() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
-    let (mut asked, now) = answered();
-    let nonce = asked.ask(now, false)[0].0;
-    asked.answered(now, &answer_to(nonce));
-    let known = |asked: &Asked| match asked.probe() {
+    let (mut state, now) = answered();
+    let nonce = state.poll_probes(now, false)[0].0;
+    state.answered(now, &answer_to(nonce));
+    let known = |state: &PeerState| match state.probe() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
     };
-    assert_eq!(known(&asked), None);
-    asked.serves(now, served([10, 0, 0, 1]), 0);
-    assert_eq!((known(&asked), asked.due()), (served([10, 0, 0, 1]), now));
-    // The same once more is no news, and nobody goes on answering the other for ever.
-    asked.ask(now, false);
-    asked.serves(now, served([10, 0, 0, 1]), 0);
-    assert!(asked.due() > now);
-    // Another version, which never says so, may have come in its place.
-    while asked.due() < now + Duration::from_secs(45) {
-        let then = asked.due();
-        let nonce = asked.ask(then, false)[0].0;
-        asked.answered(then, &answer_to(nonce));
+    assert_eq!(known(&state), None);
+    state.serves(now, served([10, 0, 0, 1]), 0);
+    assert_eq!((known(&state), state.due()), (served([10, 0, 0, 1]), now));
+    // An unchanged notice triggers no response, which would loop forever.
+    state.poll_probes(now, false);
+    state.serves(now, served([10, 0, 0, 1]), 0);
+    assert!(state.due() > now);
+    // The VIPs expire, since the peer may have been downgraded to a version without notices.
+    while state.due() < now + Duration::from_secs(45) {
+        let then = state.due();
+        let nonce = state.poll_probes(then, false)[0].0;
+        state.answered(then, &answer_to(nonce));
     }
-    assert_eq!(known(&asked), None);
+    assert_eq!(known(&state), None);
 }
 
 #[test]
 fn what_others_say_in_its_name_is_not_believed_once_it_has_proved_itself() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
-    let (mut asked, mut now) = answered();
-    let known = |asked: &Asked| match asked.probe() {
+    let (mut state, mut now) = answered();
+    let known = |state: &PeerState| match state.probe() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
     };
-    let proof = asked.challenge(now);
-    assert!(!asked.serves(now, served([10, 0, 0, 1]), proof));
+    let proof = state.challenge(now);
+    assert!(!state.serves(now, served([10, 0, 0, 1]), proof));
     for wrong in [0, proof ^ 1] {
-        assert!(asked.left(now, wrong), "it has to prove that");
-        assert!(asked.serves(now, None, wrong), "and that");
-        assert!(!asked.serves(now, served([10, 0, 0, 1]), wrong), "this is known");
-        assert_eq!(known(&asked), served([10, 0, 0, 1]));
+        assert!(state.left(now, wrong), "an unproven Goodbye is challenged");
+        assert!(state.serves(now, None, wrong), "an unproven change of VIPs is challenged");
+        assert!(!state.serves(now, served([10, 0, 0, 1]), wrong), "unchanged VIPs need no proof");
+        assert_eq!(known(&state), served([10, 0, 0, 1]));
     }
-    // What proved something once does not do so for ever.
+    // Proofs expire.
     for _ in 0..12 {
-        now = asked.due();
-        let challenge = asked.challenge(now);
-        asked.serves(now, served([10, 0, 0, 1]), challenge);
-        let nonce = asked.ask(now, false)[0].0;
-        asked.answered(now, &answer_to(nonce));
+        now = state.due();
+        let challenge = state.challenge(now);
+        state.serves(now, served([10, 0, 0, 1]), challenge);
+        let nonce = state.poll_probes(now, false)[0].0;
+        state.answered(now, &answer_to(nonce));
     }
-    assert!(asked.left(now, proof));
-    assert!(matches!(asked.probe(), Probe::Answered(_)));
-    let proof = asked.challenge(now);
-    assert!(!asked.left(now, proof));
-    assert_eq!(asked.probe(), Probe::Left);
-    // Old words do not bring it back.
-    asked.serves(now, None, proof);
-    assert_eq!(asked.due(), now + PARTING);
+    assert!(state.left(now, proof));
+    assert!(matches!(state.probe(), Probe::Answered(_)));
+    let proof = state.challenge(now);
+    assert!(!state.left(now, proof));
+    assert_eq!(state.probe(), Probe::Left);
+    // A replayed notice does not revive the peer.
+    state.serves(now, None, proof);
+    assert_eq!(state.due(), now + GOODBYE_DELAY);
 }
 
 #[test]
 fn who_cannot_prove_anything_yet_is_asked_again_whatever_others_go_on_saying() {
-    let (mut asked, now) = answered();
-    assert!(asked.left(now, 0));
-    assert_eq!(asked.probe(), Probe::Left);
-    let again = now + PARTING / 2;
-    asked.left(again, 0);
-    assert_eq!(asked.due(), now + PARTING, "not put off");
-    // Its own agent says that it is there.
-    let challenge = asked.challenge(again);
-    asked.serves(again, None, challenge);
-    assert_eq!(asked.due(), again);
-    let nonce = asked.ask(again, false)[0].0;
-    asked.answered(again, &answer_to(nonce));
-    assert!(matches!(asked.probe(), Probe::Answered(_)));
+    let (mut state, now) = answered();
+    assert!(state.left(now, 0));
+    assert_eq!(state.probe(), Probe::Left);
+    let again = now + GOODBYE_DELAY / 2;
+    state.left(again, 0);
+    assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
+    // A proven notice overrides the spoofed `Goodbye`.
+    let challenge = state.challenge(again);
+    state.serves(again, None, challenge);
+    assert_eq!(state.due(), again);
+    let nonce = state.poll_probes(again, false)[0].0;
+    state.answered(again, &answer_to(nonce));
+    assert!(matches!(state.probe(), Probe::Answered(_)));
 }
 
 #[test]
 fn greetings_in_the_name_of_a_dead_host_do_not_keep_it_alive() {
-    let (mut asked, start) = answered();
+    let (mut state, start) = answered();
     let mut now = start;
-    while now < start + SILENCE + PATIENCE + Duration::from_secs(2) {
-        asked.greeted(now);
+    while now < start + SILENCE_TIMEOUT + INITIAL_TIMEOUT + Duration::from_secs(2) {
+        state.greeted(now);
         now += Duration::from_millis(100);
-        asked.ask(now, false);
+        state.poll_probes(now, false);
     }
-    assert_eq!(asked.probe(), Probe::Silent);
+    assert_eq!(state.probe(), Probe::Silent);
 }
 
-/// Two addresses of the loopback are two hosts; with a port that is free on the first.
+/// Two loopback addresses that act as hosts, and a port that is free on the first.
 fn two_hosts(net: u8) -> ([IpAddr; 2], u16) {
     let hosts = [[127, 77, net, 1], [127, 77, net, 2]].map(IpAddr::from);
     let free = std::net::UdpSocket::bind((hosts[0], 0)).expect("a socket");
@@ -272,10 +272,10 @@ async fn agents_ask_each_other_who_has_said_goodbye() {
     let (mut known, _voice) = follow(at_two);
     let (_aim, at_one) = aimed(two, one, port);
     let (_known, notifier) = follow(at_one);
-    // Where a message comes from is all that a stranger can forge.
+    // An off-path sender can forge only the source address.
     let stranger = tokio::net::UdpSocket::bind((two, 0)).await.expect("a socket");
     let goodbye = message(Kind::Goodbye, 0).words().concat();
-    // They have met by then.
+    // Wait for the peers to exchange challenges.
     tokio::time::sleep(Duration::from_millis(500)).await;
     for _ in 0..500 {
         stranger.send_to(&goodbye, (one, port)).await.expect("sent");
@@ -285,7 +285,7 @@ async fn agents_ask_each_other_who_has_said_goodbye() {
     notifier.goodbye().await;
     let left = known.wait_for(|probes| probes.get(&two) == Some(&Probe::Left));
     let left = tokio::time::timeout(Duration::from_millis(500), left);
-    left.await.expect("at once").expect("still asked");
+    left.await.expect("at once").expect("the prober is running");
 }
 
 #[tokio::test]
@@ -297,11 +297,11 @@ async fn silence_is_noticed_and_notices_are_heard() {
     let until = |wanted| move |probes: &Probes| probes.get(&two) == Some(&wanted);
     let long = Duration::from_secs(20);
     let silent = tokio::time::timeout(long, known.wait_for(until(Probe::Silent)));
-    silent.await.expect("soon").expect("still asked");
-    // Nobody answers but programs; notices go from agent to agent.
+    silent.await.expect("soon").expect("the prober is running");
+    // Probes go unanswered without eBPF programs, but notices still arrive.
     let (_aim, aimed) = targets(two, one);
     let (_known, notifier) = follow(aimed);
     notifier.goodbye().await;
     let left = tokio::time::timeout(long, known.wait_for(until(Probe::Left)));
-    left.await.expect("soon").expect("still asked");
+    left.await.expect("soon").expect("the prober is running");
 }

@@ -1,4 +1,4 @@
-//! What is being announced, and the task that does it.
+//! The background task that sends gratuitous ARP and unsolicited neighbour advertisements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,19 +13,19 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::schedule::Pace;
+use super::schedule::Schedule;
 use crate::announce::Announcer;
 use crate::host::memory::pack;
 use crate::host::{Wire, frames};
 use crate::plan::{Announcement, Announcements};
 
-/// Rounds sent before the lock is given up for a moment: bounds how long `apply` waits.
+/// Announcements sent per lock acquisition, which bounds how long `apply` waits.
 const BATCH: usize = 64;
 
-/// A longer interval than this is cut to it, so that no sum of times can overflow.
-const LONGEST: Duration = Duration::from_secs(86_400);
+/// Intervals are capped so that time arithmetic cannot overflow.
+const MAX_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Announces VIPs in the background until they are taken away or it is dropped.
+/// Announces VIPs in the background until they are removed or the announcer is dropped.
 pub struct LinkAnnouncer {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -36,30 +36,30 @@ struct Shared {
     changed: Notify,
 }
 
-/// Frames are sent with this locked: whatever `apply` takes away is silent when it returns.
+/// Frames are sent under this state's lock, so none is sent for a removed VIP after `apply` returns.
 struct State {
     wire: Box<dyn Wire>,
     /// Whether an address may be announced at this moment.
     allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
     interval: Duration,
     desired: CowSet<Announcement>,
-    /// How each of them goes.
+    /// The schedule of each announcement.
     running: BTreeMap<Announcement, Running>,
-    /// The same announcements, by when they are due.
+    /// Announcements ordered by due time.
     queue: BTreeSet<(Instant, Announcement)>,
     sent: BTreeMap<IpAddr, u64>,
-    /// Interfaces that take no frames now: said once, not at every try.
-    refusing: BTreeMap<u32, io::Error>,
+    /// Send errors by interface index, so that each failure is logged only once.
+    send_errors: BTreeMap<u32, io::Error>,
 }
 
 struct Running {
-    pace: Pace,
+    pace: Schedule,
     due: Instant,
 }
 
 impl LinkAnnouncer {
-    /// Starts with nothing to announce. `allowed` is asked before each frame: old kernels have no fence for the frames
-    /// of packet sockets, and the process may have been stopped since the last plan.
+    /// Starts an idle announcer. `allowed` is checked before each frame, because old kernels do not fence packet
+    /// sockets and the process may have been paused since the last plan.
     pub fn new(
         wire: impl Wire + 'static,
         allowed: impl Fn(&IpAddr) -> bool + Send + 'static,
@@ -73,7 +73,7 @@ impl LinkAnnouncer {
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
                 sent: BTreeMap::new(),
-                refusing: BTreeMap::new(),
+                send_errors: BTreeMap::new(),
             }),
             changed: Notify::new(),
         });
@@ -81,8 +81,8 @@ impl LinkAnnouncer {
         Self { shared, task }
     }
 
-    /// Announces exactly these from now on. What is new goes out at once and in a burst, what
-    /// stays keeps its rhythm; when this returns, nothing more is sent for what was taken away.
+    /// Replaces the set of announcements. New ones start with an immediate burst, existing ones keep their schedule,
+    /// and removed ones stop before this returns.
     pub(super) fn announce(&mut self, desired: &CowSet<Announcement>, interval: Duration) {
         self.shared.lock().apply(desired, interval, Instant::now());
         self.shared.changed.notify_one();
@@ -101,17 +101,17 @@ impl Announcer for LinkAnnouncer {
 
     fn trouble(&self) -> Option<String> {
         let state = self.shared.lock();
-        let (interface, error) = state.refusing.first_key_value()?;
-        Some(format!("cannot announce on interface {interface}, trying again: {error}"))
+        let (interface, error) = state.send_errors.first_key_value()?;
+        Some(format!("failed to announce on interface {interface}: {error}; retrying"))
     }
 
     fn defend(&self, address: IpAddr) {
-        self.shared.lock().hasten(address, Instant::now());
+        self.shared.lock().schedule_now(address, Instant::now());
         self.shared.changed.notify_one();
     }
 
     fn stop(&mut self) -> BoxFuture<'_, ()> {
-        self.announce(&CowSet::new(), LONGEST);
+        self.announce(&CowSet::new(), MAX_INTERVAL);
         Box::pin(async {})
     }
 }
@@ -125,7 +125,7 @@ impl Drop for LinkAnnouncer {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change under the lock leaves the state whole: a panic elsewhere is no reason to stop.
+        // Every update leaves the state consistent, so lock poisoning can be ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -147,31 +147,31 @@ async fn run(shared: Arc<Shared>) {
 impl State {
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
-        let Self { running, queue, refusing, sent, .. } = self;
+        let Self { running, queue, send_errors, sent, .. } = self;
         for announcement in before.difference(desired) {
             if let Some(entry) = running.remove(announcement) {
                 queue.remove(&(entry.due, announcement.clone()));
             }
         }
-        refusing.retain(|interface, _| desired.iter().any(|one| one.interface == *interface));
+        send_errors.retain(|interface, _| desired.iter().any(|one| one.interface == *interface));
 
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
-            running.insert(announcement.clone(), Running { pace: Pace::new(now), due: now });
+            running.insert(announcement.clone(), Running { pace: Schedule::new(now), due: now });
         }
 
         if desired.len() > before.len() + BATCH {
             pack(running);
             pack(sent);
         }
-        let interval = interval.min(LONGEST);
+        let interval = interval.min(MAX_INTERVAL);
         if interval != self.interval {
             self.interval = interval;
             self.shorten(now);
         }
     }
 
-    /// Announcements that wait for a longer interval than the new one need not.
+    /// Reschedules announcements that are due later than the new interval allows.
     fn shorten(&mut self, now: Instant) {
         let latest = now + self.interval;
         for (announcement, entry) in &mut self.running {
@@ -183,8 +183,8 @@ impl State {
         }
     }
 
-    /// What is due later is due now; the rhythm stays.
-    fn hasten(&mut self, address: IpAddr, now: Instant) {
+    /// Makes the announcements of `address` due now, without restarting their burst.
+    fn schedule_now(&mut self, address: IpAddr, now: Instant) {
         for (announcement, entry) in &mut self.running {
             if announcement.address == address && entry.due > now {
                 self.queue.remove(&(entry.due, announcement.clone()));
@@ -194,7 +194,7 @@ impl State {
         }
     }
 
-    /// Sends what is due, some of it at least, and says when there is more to do.
+    /// Sends up to `BATCH` due announcements and returns when the next one is due.
     fn send_due(&mut self, now: Instant) -> Option<Instant> {
         for _ in 0..BATCH {
             if self.queue.first()?.0 > now {
@@ -207,13 +207,13 @@ impl State {
     }
 
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, interval, running, queue, sent, refusing, .. } = self;
+        let Self { wire, allowed, interval, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
         let mut result = Ok(());
         for frame in &frames::announcement(announcement.mac, address) {
             if !allowed(&address) {
-                result = Err(io::Error::other("this host does not own it now"));
+                result = Err(io::Error::other("this host does not currently own the VIP"));
                 break;
             }
             match wire.send(interface, frame) {
@@ -223,17 +223,17 @@ impl State {
         }
         entry.due = match result {
             Ok(()) => {
-                if refusing.remove(&interface).is_some() {
-                    info!(interface, "the interface takes announcements again");
+                if send_errors.remove(&interface).is_some() {
+                    info!(interface, "announcements resumed");
                 }
                 entry.pace.sent(now, *interval)
             }
             Err(error) => {
-                // Of thousands some find the queue full, which is over in a moment.
+                // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.
                 let is_full = error.raw_os_error() == Some(libc::ENOBUFS);
-                if !is_full && !refusing.contains_key(&interface) {
-                    warn!(interface, %address, %error, "cannot announce, trying again until it works");
-                    refusing.insert(interface, error);
+                if !is_full && !send_errors.contains_key(&interface) {
+                    warn!(interface, %address, %error, "failed to announce the VIP; retrying");
+                    send_errors.insert(interface, error);
                 }
                 entry.pace.failed(now)
             }

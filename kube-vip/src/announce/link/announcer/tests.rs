@@ -1,4 +1,4 @@
-//! The announcer over a pretended wire and clock.
+//! Tests of the announcer with a mock socket and a paused clock.
 
 use std::sync::mpsc;
 
@@ -7,7 +7,7 @@ use crate::view::Mac;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// Notes (interface, first bytes' kind, milliseconds since the start) of every frame.
+/// Records each frame as (interface, bytes, milliseconds since the start).
 struct Recorder {
     frames: mpsc::Sender<(u32, Vec<u8>, u128)>,
     start: Instant,

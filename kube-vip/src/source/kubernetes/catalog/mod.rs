@@ -1,8 +1,8 @@
-//! What all Services come to, and how that is revised where a few of them change.
+//! Evaluates Services into a configuration, either in full or incrementally.
 //!
-//! Services meet in two ways only: at a shared address, and where room runs out. While room is certain to last, a
-//! changed Service is therefore evaluated together with those that it shares addresses with, by the same code as all of
-//! them, and the result replaces theirs.
+//! Services affect each other only through shared addresses and capacity limits. While capacity is certain to
+//! suffice, a changed Service is re-evaluated only with those that share its addresses, by the same code as a full
+//! evaluation.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,31 +12,31 @@ use kube_vip_base::CowSet;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{Ingress, Name, Service, Services, Slices};
 
-use super::cache::Memory;
-use super::claims::{Claims, Grounds};
+use super::cache::Cache;
+use super::claims::{Claims, AdmissionInputs};
 use super::fair_share::{self, Amounts, BACKENDS};
-use super::watches::{Since, Snapshot};
+use super::watches::{Delta, Snapshot};
 use super::{addresses, egress, network, services};
 use crate::config::{Config, Holding, LoadBalancer, Protocol, ServicePorts, TransportAddr};
 use crate::source::dns::Names;
 
-/// With more changed Services it is sooner to evaluate all.
-const FEW: usize = 1024;
+/// Above this many changed Services, a full evaluation is faster.
+const MAX_INCREMENTAL_CHANGES: usize = 1024;
 
-/// What an evaluation goes by, besides Services and slices.
-pub(super) struct Terms<'a> {
+/// The inputs of an evaluation, other than Services and endpoint slices.
+pub(super) struct EvaluationInputs<'a> {
     pub(super) claims: &'a Claims,
-    pub(super) grounds: Grounds<'a>,
+    pub(super) admission_inputs: AdmissionInputs<'a>,
     pub(super) holding: Holding,
     /// The Leases that addresses are spread over.
     pub(super) leases: &'a [Option<LeaseName>],
 }
 
-/// The Services as they were evaluated last.
+/// The state of the last evaluation.
 #[derive(Default)]
 pub(super) struct Catalog {
-    memory: Memory,
-    /// Nothing where the next evaluation has to be of all.
+    memory: Cache,
+    /// `None` forces a full evaluation.
     index: Option<Index>,
 }
 
@@ -45,11 +45,11 @@ struct Index {
     plain: Config,
     /// Each address that a Service asks for or has in its status.
     mentions: CowSet<(IpAddr, Name)>,
-    /// No less than all Services take. It only grows, until an evaluation of all counts anew.
+    /// An upper bound on the capacity that Services use. It only grows until the next full evaluation.
     demand: Amounts,
 }
 
-/// Services that share no address with any other.
+/// A set of Services that shares no address with any Service outside it.
 #[derive(Default)]
 struct Group {
     names: BTreeSet<Name>,
@@ -57,7 +57,7 @@ struct Group {
 }
 
 impl Catalog {
-    /// Has the next evaluation be one of all Services.
+    /// Forces the next evaluation to be a full one.
     pub(super) fn invalidate(&mut self) {
         self.index = None;
     }
@@ -66,10 +66,10 @@ impl Catalog {
     pub(super) fn add_all(
         &mut self,
         config: &mut Config,
-        terms: &Terms<'_>,
+        terms: &EvaluationInputs<'_>,
         (all, slices): (&Services, &Slices),
     ) -> ServicePorts {
-        let names = terms.grounds.names;
+        let names = terms.admission_inputs.names;
         let mentioned = all.iter().flat_map(|(name, service)| {
             mentions(service, names).map(|address| (address, name.clone()))
         });
@@ -77,14 +77,15 @@ impl Catalog {
             Index { plain: config.clone(), mentions: mentioned.collect(), demand: [0; 5] };
         index.demand[0] = config.vips.len();
         index.add(demand(all, slices, names));
-        self.index = Some(index).filter(Index::has_room);
-        terms.claims.take_news();
+        self.index = Some(index).filter(Index::has_capacity);
+        terms.claims.take_dirty_addresses();
         let ports = terms.evaluate(config, (all, slices), &mut self.memory, None);
         terms.claims.note(config);
         ports
     }
 
-    /// The ports that other Pods serve with the slices of these Services; nothing where more than that changes.
+    /// Applies the endpoint changes of these Services and returns the updated ports. `None` if more than backends
+    /// changed.
     pub(super) fn follow_pods(
         &mut self,
         slices: &Slices,
@@ -100,21 +101,21 @@ impl Catalog {
         Some(ports)
     }
 
-    /// Brings the result of the last evaluation up to date with what has changed `since`, and with the claims to these
-    /// addresses. Nothing where all Services have to be evaluated.
+    /// Incrementally updates the last result for the changes in `since` and the claims on the given addresses. `None`
+    /// if a full evaluation is needed.
     pub(super) fn revise(
         &mut self,
         (config, ports): &(Config, ServicePorts),
-        terms: &Terms<'_>,
+        terms: &EvaluationInputs<'_>,
         (all, slices): (&Services, &Slices),
-        since: &Since<'_>,
-        unjudged: &[IpAddr],
+        since: &Delta<'_>,
+        dirty_addresses: &[IpAddr],
     ) -> Option<(Config, ServicePorts)> {
-        let (mut index, names) = (self.index.take()?, terms.grounds.names);
-        let mut open: Vec<IpAddr> = unjudged.to_vec();
+        let (mut index, names) = (self.index.take()?, terms.admission_inputs.names);
+        let mut open: Vec<IpAddr> = dirty_addresses.to_vec();
         let mut changed = since.slices.clone();
         for change in since.services.changes(all) {
-            if changed.len() > FEW || change.values().any(|it| concerns_all(it)) {
+            if changed.len() > MAX_INCREMENTAL_CHANGES || change.values().any(|it| affects_all(it)) {
                 return None;
             }
             for address in change.old.into_iter().flat_map(|it| mentions(it, names)) {
@@ -132,7 +133,7 @@ impl Catalog {
         let members: Services = members.collect();
         let more = demand(&members, slices, names);
         index.add(more);
-        if !index.has_room()
+        if !index.has_capacity()
             || members.values().any(|it| network::is_involved(it) || egress::is_requested(it))
         {
             return None;
@@ -160,20 +161,20 @@ impl Catalog {
     }
 }
 
-impl Terms<'_> {
-    /// Adds these Services with what they may have; `only` as for [`Claims::judge`].
+impl EvaluationInputs<'_> {
+    /// Admits these Services and adds them to `config`. See [`Claims::admit`] for `only`.
     fn evaluate(
         &self,
         config: &mut Config,
         (all, slices): (&Services, &Slices),
-        memory: &mut Memory,
+        memory: &mut Cache,
         only: Option<&BTreeSet<IpAddr>>,
     ) -> ServicePorts {
-        let Grounds { rules, nodes, names, .. } = self.grounds;
-        let judged = self.claims.judge(all, slices, &self.grounds, only);
-        let known = Snapshot::new(nodes, Some((judged.of(all), slices)), names);
+        let AdmissionInputs { rules, nodes, names, .. } = self.admission_inputs;
+        let admitted = self.claims.admit(all, slices, &self.admission_inputs, only);
+        let known = Snapshot::new(nodes, Some((admitted.of(all), slices)), names);
         let ports = services::add(config, (rules, self.holding), self.leases, &known, memory);
-        judged.tell(config);
+        admitted.apply_to(config);
         ports
     }
 }
@@ -183,14 +184,14 @@ impl Index {
         self.demand = sum(self.demand, more);
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.demand
             .iter()
-            .zip(fair_share::room(&self.plain.limits))
+            .zip(fair_share::totals(&self.plain.limits))
             .all(|(asked, all)| *asked < all)
     }
 
-    /// These Services and addresses, and all that they lead to.
+    /// The transitive closure of these Services and addresses under address sharing.
     fn group<'a>(
         &'a self,
         mut services: Vec<&'a Name>,
@@ -212,25 +213,26 @@ impl Index {
     }
 }
 
-/// DNS names and DHCP leases are counted by namespace, and the Leases that Services name are looked up together.
-fn concerns_all(service: &Service) -> bool {
+/// Whether a change to this Service requires a full evaluation: DNS names and DHCP leases have per-namespace quotas,
+/// and named Leases are looked up together.
+fn affects_all(service: &Service) -> bool {
     addresses::names(service).next().is_some()
         || service.annotations.get("leaseName").is_some()
         || network::is_involved(service)
         || egress::is_requested(service)
 }
 
-fn wishes(service: &Service, names: &Names) -> Vec<IpAddr> {
+fn requests(service: &Service, names: &Names) -> Vec<IpAddr> {
     addresses::of(service, names).map(|(vips, _)| vips).unwrap_or_default()
 }
 
 fn mentions<'a>(service: &'a Service, names: &Names) -> impl Iterator<Item = IpAddr> + use<'a> {
-    wishes(service, names).into_iter().chain(service.ingress.iter().filter_map(Ingress::address))
+    requests(service, names).into_iter().chain(service.ingress.iter().filter_map(Ingress::address))
 }
 
 fn demand(services: &Services, slices: &Slices, names: &Names) -> Amounts {
     let of = |(name, it): (&Name, &Arc<Service>)| {
-        fair_share::demand(it, wishes(it, names).len(), slices.of(name))
+        fair_share::demand(it, requests(it, names).len(), slices.of(name))
     };
     services.iter().map(of).fold([0; 5], sum)
 }

@@ -18,7 +18,7 @@ use crate::source::links::Links;
 use crate::testing::link;
 use crate::view::Mac;
 
-/// An agent's way from Services to its configuration.
+/// The part of an agent that turns Services into a configuration.
 struct Agent {
     catalog: Catalog,
     claims: Claims,
@@ -26,7 +26,7 @@ struct Agent {
     current: (Config, ServicePorts),
 }
 
-/// All that does not change.
+/// The inputs that stay fixed during a test.
 struct Cluster {
     manager: Manager,
     nodes: Nodes,
@@ -65,19 +65,19 @@ impl Cluster {
         Self { manager, nodes, links, plain }
     }
 
-    fn terms<'a>(&'a self, claims: &'a Claims) -> Terms<'a> {
-        let grounds = Grounds {
+    fn terms<'a>(&'a self, claims: &'a Claims) -> EvaluationInputs<'a> {
+        let admission_inputs = AdmissionInputs {
             wireguard: None,
             rules: self.manager.services.as_ref().unwrap(),
             nodes: &self.nodes,
-            told: &UNTOLD,
+            published: &UNTOLD,
             links: &self.links,
             interface: "eth0",
             control_plane: &CONTROL_PLANE,
             server: None,
             names: &NO_NAMES,
         };
-        Terms { claims, grounds, holding: Holding::Interface, leases: &[] }
+        EvaluationInputs { claims, admission_inputs, holding: Holding::Interface, leases: &[] }
     }
 }
 
@@ -96,22 +96,22 @@ impl Agent {
         self.current = (config, ports);
     }
 
-    /// Says whether it could do without an evaluation of all.
+    /// Returns whether an incremental update was enough.
     fn revise(
         &mut self,
         cluster: &Cluster,
         known: (&Services, &Slices),
-        since: &Since<'_>,
+        since: &Delta<'_>,
     ) -> bool {
-        let (terms, unjudged) = (cluster.terms(&self.claims), self.claims.take_news());
-        if unjudged.is_empty()
+        let (terms, dirty_addresses) = (cluster.terms(&self.claims), self.claims.take_dirty_addresses());
+        if dirty_addresses.is_empty()
             && since.services == *known.0
             && let Some(ports) = self.catalog.follow_pods(known.1, &since.slices)
         {
             self.current.1.extend(ports);
             return true;
         }
-        let revised = self.catalog.revise(&self.current, &terms, known, since, &unjudged);
+        let revised = self.catalog.revise(&self.current, &terms, known, since, &dirty_addresses);
         let is_revised = revised.map(|revised| self.current = revised).is_some();
         if !is_revised {
             self.evaluate(cluster, known);
@@ -138,22 +138,22 @@ fn port(number: u16) -> Port {
     Port { name: number.to_string().into(), protocol: "TCP".into(), port: number }
 }
 
-/// Few addresses and ports, among them a node's and the control plane's, so that Services meet.
+/// Draws from few addresses and ports, including a node's and the control plane's, so that Services conflict.
 fn service() -> impl Strategy<Value = Service> {
     let ports = proptest::sample::subsequence(vec![80_u16, 81, 82], 1..3);
     let rarely = || proptest::bool::weighted(0.15);
     let parts = (vec(1..9_u8, 0..3), vec(1..9_u8, 0..2), ports, [rarely(), rarely(), rarely()]);
-    parts.prop_map(|(wishes, told, ports, [is_foreign, flushes, is_elsewhere])| {
-        let wishes: Vec<String> = wishes.iter().map(|it| address(*it).to_string()).collect();
+    parts.prop_map(|(requests, published, ports, [is_foreign, flushes, is_elsewhere])| {
+        let requests: Vec<String> = requests.iter().map(|it| address(*it).to_string()).collect();
         let annotations = [
-            ("loadbalancerIPs", &*wishes.join(",")),
+            ("loadbalancerIPs", &*requests.join(",")),
             ("flush-conntrack", if flushes { "true" } else { "false" }),
             ("serviceInterface", if is_elsewhere { "auto" } else { "" }),
         ];
         Service {
             annotations: annotations.into(),
             class: is_foreign.then(|| "other".to_owned()),
-            ingress: told.into_iter().map(|it| ingress(address(it), &[])).collect(),
+            ingress: published.into_iter().map(|it| ingress(address(it), &[])).collect(),
             ports: ports.into_iter().map(port).collect(),
             ..Service::default()
         }
@@ -206,9 +206,9 @@ proptest! {
             match event {
                 Event::Service(number, service) => drop(all.set(&name(number), service)),
                 Event::Status(number) => {
-                    let told = whole.current.0.services.get(&name(number));
-                    if let Some((told, service)) = told.zip(all.get_mut(&name(number))) {
-                        let ingress = told.vips.iter().map(|it| ingress(*it, &told.ports));
+                    let published = whole.current.0.services.get(&name(number));
+                    if let Some((published, service)) = published.zip(all.get_mut(&name(number))) {
+                        let ingress = published.vips.iter().map(|it| ingress(*it, &published.ports));
                         Arc::make_mut(service).ingress = ingress.collect();
                     }
                 }
@@ -222,7 +222,7 @@ proptest! {
                 }),
                 Event::Look => {
                     let changed = slices.changed_since(changes).unwrap().collect();
-                    let since = Since { services: seen, slices: changed };
+                    let since = Delta { services: seen, slices: changed };
                     let is_revised = revising.revise(&cluster, (&all, &slices), &since);
                     prop_assert!(is_revised || frontends < 100_000);
                     whole.evaluate(&cluster, (&all, &slices));
@@ -235,7 +235,7 @@ proptest! {
     }
 }
 
-/// Each refusal once searched the ports of all others.
+/// Regression test: rejecting a Service must not scan the ports of all others.
 #[test]
 fn a_refused_service_costs_no_more_than_a_served_one() {
     const COUNT: u32 = 6000;

@@ -1,4 +1,4 @@
-//! What the cluster says of all that Services may ask for.
+//! Tracks the cluster state needed to admit Services: Service CIDRs, allowed networks and Lease owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,30 +12,30 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-use super::leases::Makers;
+use super::leases::LeaseOwners;
 
-/// After a question to the API server that has failed.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Delay after a failed API request.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Between two looks at what seldom changes.
-const LATER: Duration = Duration::from_secs(30);
+/// Polling interval for Leases, whose ownership rarely changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// All of it.
+/// The cluster state that Service admission depends on.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::source::kubernetes) struct Facts {
-    /// The networks of Services' own addresses.
+    /// The cluster's Service CIDRs and cluster IPs.
     pub(in crate::source::kubernetes) service_networks: ServiceNetworks,
-    /// Namespaces whose Services may have addresses of certain networks only.
+    /// Namespaces with an allowed-networks annotation.
     pub(super) namespaces: Namespaces,
-    /// Virtual IPs of control planes, and the Leases that say so.
+    /// Control-plane VIPs, with the Leases that record them.
     pub(in crate::source::kubernetes) control_planes: BTreeMap<IpAddr, LeaseName>,
-    /// Whose the Leases are that Services name.
-    pub(super) makers: Makers,
-    /// What there is to be known is known, or is not for this agent to know.
-    pub(in crate::source::kubernetes) are_whole: bool,
+    /// The owners of the Leases that Services name.
+    pub(super) lease_owners: LeaseOwners,
+    /// Whether every initial list has completed or been denied by RBAC.
+    pub(in crate::source::kubernetes) is_synced: bool,
 }
 
-/// Follows it until nobody listens. `namespace` is where agents' Leases are.
+/// Tracks the cluster state until all receivers are dropped. `namespace` holds the agents' Leases.
 pub(super) fn follow(
     server: &Access,
     namespace: String,
@@ -47,35 +47,35 @@ pub(super) fn follow(
     let mut namespaces = networks::follow_namespaces(server.clone());
     let server = server.clone();
     tokio::spawn(async move {
-        let (mut planes, mut planes_due, mut pause) = (None, Instant::now(), AGAIN);
-        let (mut makers, mut makers_due) = (Makers::new(), None);
+        let (mut planes, mut planes_due, mut pause) = (None, Instant::now(), RETRY_DELAY);
+        let (mut lease_owners, mut makers_due) = (LeaseOwners::new(), None);
         loop {
             let now = Instant::now();
             if planes_due <= now {
                 let found = lease::control_planes(&server, &namespace).await;
-                pause = if found.is_ok() { LATER } else { (pause * 2).min(LATER) };
+                pause = if found.is_ok() { POLL_INTERVAL } else { (pause * 2).min(POLL_INTERVAL) };
                 planes_due = Instant::now() + pause;
                 match found {
                     Ok(found) => planes = Some(found),
-                    Err(error) => debug!("Leases in {namespace} are not known: {error}"),
+                    Err(error) => debug!(%namespace, %error, "failed to list Leases"),
                 }
             }
             let leases = named.borrow_and_update().clone();
-            makers.retain(|lease, _| leases.contains(lease));
-            let is_known = leases.iter().all(|lease| makers.contains_key(lease));
+            lease_owners.retain(|lease, _| leases.contains(lease));
+            let is_known = leases.iter().all(|lease| lease_owners.contains_key(lease));
             if !is_known || makers_due.is_some_and(|due| due <= now) {
-                (makers, makers_due) = ask(&server, leases, &makers, nodes.as_ref()).await;
+                (lease_owners, makers_due) = look_up_owners(&server, leases, &lease_owners, nodes.as_ref()).await;
             }
             sender.send_if_modified(|facts| {
                 let (networks, allowed) =
                     (service_networks.borrow_and_update(), namespaces.borrow_and_update());
-                let are_whole = networks.is_some() && allowed.is_some() && planes.is_some();
+                let is_synced = networks.is_some() && allowed.is_some() && planes.is_some();
                 let new = Facts {
                     service_networks: networks.clone().unwrap_or_default(),
                     namespaces: allowed.clone().unwrap_or_default(),
                     control_planes: planes.clone().unwrap_or_default(),
-                    makers: makers.clone(),
-                    are_whole,
+                    lease_owners: lease_owners.clone(),
+                    is_synced,
                 };
                 let changed = *facts != new;
                 *facts = new;
@@ -94,16 +94,16 @@ pub(super) fn follow(
     receiver
 }
 
-/// Finds out whose these Leases are, and when to ask again.
-async fn ask(
+/// Looks up the owners of `leases`, and returns them with the time of the next lookup.
+async fn look_up_owners(
     server: &Access,
     leases: BTreeSet<LeaseName>,
-    known: &Makers,
+    known: &LeaseOwners,
     nodes: Option<&watch::Receiver<Option<Nodes>>>,
-) -> (Makers, Option<Instant>) {
-    let (mut now, mut pause) = (Makers::new(), None);
+) -> (LeaseOwners, Option<Instant>) {
+    let (mut now, mut pause) = (LeaseOwners::new(), None);
     for lease in leases {
-        // What is ours stays ours: this program has it from now on.
+        // A Lease that kube-vip may use is not checked again.
         if known.get(&lease) == Some(&None) {
             now.insert(lease, None);
             continue;
@@ -115,12 +115,12 @@ async fn ask(
         };
         match stranger(server, &lease, is_node).await {
             Ok(whose) => {
-                pause = pause.or(whose.as_ref().map(|_| LATER));
+                pause = pause.or(whose.as_ref().map(|_| POLL_INTERVAL));
                 now.insert(lease, whose);
             }
             Err(error) => {
-                debug!("whose Lease {lease} is, is not known: {error}");
-                pause = Some(AGAIN);
+                debug!(%lease, %error, "failed to look up the Lease's owner");
+                pause = Some(RETRY_DELAY);
                 now.extend(known.get(&lease).map(|it| (lease.clone(), it.clone())));
             }
         }

@@ -1,5 +1,5 @@
-//! Who has an address on this node's links, without being on any list: routers, name servers, other machines. An address
-//! that no Service's status has is asked for there before it is anybody's.
+//! Rejects Service addresses that hosts outside the cluster already use. An address that is in no Service's status
+//! must pass duplicate address detection before it is assigned.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -12,26 +12,26 @@ use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 use crate::config::{Trouble, VipInterface, is_network};
 use crate::settings::Services;
 use crate::source::duplicates::{Answer, Answers, Questions, Segment};
-use crate::source::kubernetes::link_addresses::Told;
+use crate::source::kubernetes::link_addresses::LinkAddresses;
 use crate::source::links::Links;
 use crate::view::Mac;
 
-/// What others have, as far as it was asked for.
-pub(super) struct Taken<'a> {
+/// Checks addresses against the probe results, and collects the addresses to probe.
+pub(super) struct ConflictCheck<'a> {
     rules: &'a Services,
     services: &'a Objects,
     answers: &'a Answers,
     links: &'a Links,
     /// The first uplink.
     interface: &'a str,
-    /// Addresses that the status of any Service has: those are the agents' own.
+    /// Addresses in any Service's status. Agents answer for these, so they are not probed.
     served: OnceCell<HashSet<IpAddr>>,
     asked: BTreeMap<IpAddr, Segment>,
     /// Addresses that need no probe.
     pub(super) exempt: BTreeSet<IpAddr>,
 }
 
-impl<'a> Taken<'a> {
+impl<'a> ConflictCheck<'a> {
     pub(super) fn new(
         rules: &'a Services,
         services: &'a Objects,
@@ -42,15 +42,16 @@ impl<'a> Taken<'a> {
         Self { rules, services, answers, links, interface, served, asked, exempt: BTreeSet::new() }
     }
 
-    /// What a Service may have of these addresses: all of it, or what is left while others are being asked for.
+    /// Returns the Service without the addresses that are still being probed. Fails if one is in use or all are
+    /// pending.
     pub(super) fn check(
         &mut self,
         service: &Arc<Service>,
         vips: &mut Vec<IpAddr>,
     ) -> Result<Arc<Service>, Trouble> {
-        let told: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
+        let published: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
         let mut pending = Vec::new();
-        for vip in vips.iter().filter(|vip| !told.contains(vip)) {
+        for vip in vips.iter().filter(|vip| !published.contains(vip)) {
             let Some(place) = self.place(service, *vip) else { continue };
             if self.exempt.contains(vip) || self.served().contains(vip) {
                 continue;
@@ -61,8 +62,8 @@ impl<'a> Taken<'a> {
                 Some(Answer::Nobody) => {}
                 Some(Answer::Somebody(mac)) => {
                     let why = format!(
-                        "{vip} is taken: {mac} answers for it; write a free one (annotation \
-                         kube-vip.io/loadbalancerIPs)"
+                        "{vip} is taken: {mac} answers for it; set an unused address \
+                         (annotation kube-vip.io/loadbalancerIPs)"
                     );
                     return Err(Trouble::new("AddressRefused", why));
                 }
@@ -70,7 +71,7 @@ impl<'a> Taken<'a> {
         }
         let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
         if pending.len() == vips.len() {
-            let text = format!("whether anybody has {first} already is being asked");
+            let text = format!("waiting for duplicate address detection of {first}");
             return Err(Trouble { reason: "AddressPending", text, waits: true });
         }
         vips.retain(|vip| !pending.contains(vip));
@@ -80,35 +81,35 @@ impl<'a> Taken<'a> {
         Ok(rest.into())
     }
 
-    /// Goes on asking what is asked for other Services.
+    /// Retains the probes of Services outside this evaluation.
     pub(super) fn keep(&mut self, asked: impl Iterator<Item = (IpAddr, Segment)>) {
         self.asked.extend(asked);
     }
 
-    /// What there is to ask. Nodes are known by their own addresses: an agent there may have been faster.
-    pub(super) fn questions(self, nodes: &Nodes, told: &Told) -> Questions {
+    /// The addresses to probe, plus the node addresses needed to recognise replies from other agents.
+    pub(super) fn questions(self, nodes: &Nodes, published: &LinkAddresses) -> Questions {
         let addresses = self.asked;
         if addresses.is_empty() {
             return Questions::default();
         }
         let own = nodes.values().flat_map(|node| &node.addresses);
-        Questions { addresses, nodes: own.chain(told.values().flatten()).copied().collect() }
+        Questions { addresses, nodes: own.chain(published.values().flatten()).copied().collect() }
     }
 
     fn served(&self) -> &HashSet<IpAddr> {
         self.served.get_or_init(|| {
-            let told = self.services.values().flat_map(|service| &service.ingress);
-            told.filter_map(Ingress::address).collect()
+            let published = self.services.values().flat_map(|service| &service.ingress);
+            published.filter_map(Ingress::address).collect()
         })
     }
 
-    /// Where others would answer for an address; nothing where it is behind a router, or nowhere.
+    /// The segment on which to probe for `vip`; `None` if it is not on-link.
     fn place(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
         let own = service.annotations.get("serviceInterface").and_then(VipInterface::read);
-        let wish = own.as_ref().or(self.rules.interface.as_ref());
-        let mut links = self.links.iter().filter(|(name, _)| match wish {
+        let request = own.as_ref().or(self.rules.interface.as_ref());
+        let mut links = self.links.iter().filter(|(name, _)| match request {
             None => *name == self.interface,
-            Some(VipInterface::Named(wish)) => *name == wish,
+            Some(VipInterface::Named(request)) => *name == request,
             Some(_) => true,
         });
         links.find_map(|(_, link)| {
@@ -134,21 +135,21 @@ mod tests {
         all.map(|(name, link)| (name.to_owned(), link)).into()
     }
 
-    fn service(annotations: &[(&str, &str)], told: &[&str]) -> Arc<Service> {
+    fn service(annotations: &[(&str, &str)], published: &[&str]) -> Arc<Service> {
         let entry = |it: &&str| Ingress { place: (*it).into(), ports: Vec::new() };
         let annotations = annotations.iter().copied().collect();
-        let ingress = told.iter().map(entry).collect();
+        let ingress = published.iter().map(entry).collect();
         Arc::new(Service { annotations, ingress, ..Service::default() })
     }
 
-    /// What a Service may have of its addresses, and on which interfaces is asked for which.
+    /// Returns the admitted addresses or the error reason, and the indices of the probed interfaces.
     fn check(service: &Arc<Service>, vips: &[&str], answers: &Answers) -> (String, Vec<u32>) {
         let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
         let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
         let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
         let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
         let (services, links) = ([(other, self::service(&[], &["10.0.0.50"]))].into(), links());
-        let mut taken = Taken::new(&rules, &services, answers, (&links, "eth0"));
+        let mut taken = ConflictCheck::new(&rules, &services, answers, (&links, "eth0"));
         let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
         let found = match taken.check(service, &mut vips) {
             Ok(left) if Arc::ptr_eq(&left, service) => "all".to_owned(),
@@ -166,9 +167,9 @@ mod tests {
             (&["10.0.0.9"][..], "AddressPending", &[2][..]),
             (&["10.0.0.8"], "all", &[]),
             (&["10.0.0.8", "10.0.0.9"], "10.0.0.8", &[2]),
-            // Another Service has it, and another port.
+            // Shared with another Service.
             (&["10.0.0.50"], "all", &[]),
-            // Behind a router nobody would answer.
+            // Off-link addresses are not probed.
             (&["10.1.0.9"], "all", &[]),
             (&["10.9.0.9"], "all", &[]),
         ] {

@@ -1,4 +1,4 @@
-//! Which interfaces Services may name.
+//! Restricts the interfaces that Services may request.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::config::{Trouble, VipInterface};
 use crate::settings::Services;
 use crate::text::quote;
 
-/// Whether a Service may be on the interface that it names. `allowed` are those that Services may name; nothing: any.
+/// Checks the Service's `serviceInterface` annotation against `allowed`. `None` allows any interface.
 pub(in super::super) fn check(
     service: &Service,
     allowed: Option<&[String]>,
@@ -17,19 +17,20 @@ pub(in super::super) fn check(
     match (named, allowed) {
         (Some(VipInterface::Named(name)), Some(allowed)) if !allowed.contains(&name) => {
             let why = format!(
-                "{} is none of the interfaces that Services may name: {} (svc_allowed_interfaces)",
+                "{} is not an allowed Service interface: expected one of {} \
+                 (svc_allowed_interfaces)",
                 quote(&name),
                 allowed.join(", ")
             );
             Err(Trouble::new("InterfaceRefused", why))
         }
-        // Whichever is found later is one of these.
+        // `auto` is restricted to the allowed interfaces when it is resolved.
         _ => Ok(()),
     }
 }
 
-/// The interfaces that Services may name; nothing: any. Who limits the networks of Services has tenants: unless he says
-/// more, they may name what the settings name.
+/// The interfaces that Services may request; `None` allows any. `svc_allowed_networks` implies untrusted tenants, so
+/// by default it limits them to the interfaces in the settings.
 pub(in super::super) fn allowed(rules: &Services, first: &str) -> Option<Arc<[String]>> {
     let named = || match &rules.interface {
         Some(VipInterface::Named(name)) if name != first => Some(name.clone()),
@@ -68,7 +69,7 @@ mod tests {
             (&[some], "eth2", true),
             (&[some], "eth1", false),
             (&[some, networks], "eth2", true),
-            // What the settings name need not be named again.
+            // `vip_servicesinterface` is always allowed.
             (&[some, far], "eth1", true),
         ] {
             let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];

@@ -1,4 +1,4 @@
-//! The Leases that Services name: never one that another program has made.
+//! Prevents Services from using another program's Lease through the `leaseName` annotation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,36 +10,36 @@ use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE};
 use crate::config::Trouble;
 use crate::settings::Services;
 
-/// What the Go program calls the control plane's Lease, where nobody says another name.
+/// Go kube-vip's default name for the control-plane Lease.
 const CONTROL_PLANE: &str = "plndr-cp-lock";
 
-/// Whose the Leases are that Services name: in words that go on after "is", or nobody's who would mind.
-pub(super) type Makers = BTreeMap<LeaseName, Option<String>>;
+/// The owner of each Lease that Services name, phrased to follow "is". `None` if kube-vip may use the Lease.
+pub(super) type LeaseOwners = BTreeMap<LeaseName, Option<String>>;
 
-/// Whether a Service can have the Lease that it names. That is added to `named`, to be looked at.
+/// Checks that the Service may use the Lease that it names, and adds that Lease to `named` for lookup.
 pub(super) fn check(
     rules: &Services,
     (name, service): (&Name, &Service),
-    makers: &Makers,
+    lease_owners: &LeaseOwners,
     named: &mut BTreeSet<LeaseName>,
 ) -> Result<(), Trouble> {
     let Some(lease) = lease(rules, name, service) else { return Ok(()) };
-    let whose = match makers.get(&lease) {
+    let whose = match lease_owners.get(&lease) {
         _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
         _ if lease.name == REGISTRY => Some("the address registry".to_owned()),
         _ if lease.name == DHCP_STORE => Some("the record of DHCP leases".to_owned()),
         _ if lease.name == EGRESS_STORE => Some("the record of egress ports".to_owned()),
         Some(whose) => whose.clone(),
         None => {
-            let text = format!("whose Lease {lease} is, is being asked");
+            let text = format!("looking up the owner of Lease {lease}");
             named.insert(lease);
             return Err(Trouble { reason: "LeasePending", text, waits: true });
         }
     };
     let refused = whose.map(|whose| {
         let why = format!(
-            "Lease {lease} is {whose}, and its owner would lose it; name another (annotation \
-             kube-vip.io/leaseName)"
+            "Lease {lease} is {whose}, and cannot be taken over; choose another name \
+             (annotation kube-vip.io/leaseName)"
         );
         Trouble::new("LeaseRefused", why)
     });
@@ -47,7 +47,7 @@ pub(super) fn check(
     refused.map_or(Ok(()), Err)
 }
 
-/// The Lease that a Service names, where that counts.
+/// The Lease in the Service's `leaseName` annotation, if per-Service election applies.
 fn lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
     let annotation = |key: &str| service.annotations.get(key);
     let asks = rules.elect_on_demand && annotation("forcePerServiceElection") == Some("true");
@@ -65,7 +65,7 @@ mod tests {
     fn a_lease_that_another_program_has_made_is_refused() {
         let others = LeaseName { namespace: "kube-system".to_owned(), name: "other".to_owned() };
         let ours = LeaseName { namespace: "shop".to_owned(), name: "pair".to_owned() };
-        let makers = [(others, Some("other's".to_owned())), (ours, None)].into();
+        let lease_owners = [(others, Some("other's".to_owned())), (ours, None)].into();
         let each = ("svc_election", "true");
         for (settings, annotation, expected, is_asked) in [
             (&[each][..], "kube-system/other", Some("LeaseRefused"), true),
@@ -73,7 +73,7 @@ mod tests {
             (&[each], "shop/new", Some("LeasePending"), true),
             (&[each], "kube-system/plndr-cp-lock", Some("LeaseRefused"), true),
             (&[each], "", None, false),
-            // It does not count.
+            // The annotation is ignored without per-Service election.
             (&[], "kube-system/other", None, false),
         ] {
             let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
@@ -84,7 +84,7 @@ mod tests {
             let annotations = [("leaseName", annotation)].into();
             let service = Service { annotations, ..Service::default() };
             let mut named = BTreeSet::new();
-            let found = check(&rules, (&name, &service), &makers, &mut named);
+            let found = check(&rules, (&name, &service), &lease_owners, &mut named);
             assert_eq!(found.err().map(|it| it.reason), expected, "{annotation}");
             assert_eq!(!named.is_empty(), is_asked, "{annotation}");
         }

@@ -1,13 +1,7 @@
-//! Whose the addresses, ports, interfaces and Leases are that Services ask for. Whoever may edit Services in one
-//! namespace gets none that somebody else has.
+//! Admission of the addresses, ports, interfaces and Leases that Services request, so that a tenant cannot take over
+//! resources that are already in use.
 //!
-//! What a Service cannot have is taken out of it before anybody else looks, and told in its place.
-//!
-//! ```text
-//!  admission    which addresses Services may have     interfaces   which interfaces they may name
-//!  contests     ports that several ask for            leases       which Leases they may name
-//!  facts        what the cluster says of all these    taken        who has an address on the link
-//! ```
+//! Rejected requests are removed from the Service before it is evaluated, and reported as errors on it.
 
 mod admission;
 mod cluster_state;
@@ -30,12 +24,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
-use self::admission::{Admission, Estate};
+use self::admission::{Admission, AddressSources};
 pub(super) use self::cluster_state::Facts;
-use self::in_use::Taken;
-use self::port_conflicts::{Missed, Wish};
-use super::link_addresses::Told;
-use super::watches::Following;
+use self::in_use::ConflictCheck;
+use self::port_conflicts::{Reservation, ServiceRequest};
+use super::link_addresses::LinkAddresses;
+use super::watches::ClusterWatches;
 use super::{addresses, wireguard};
 use crate::config::{self, Config, ServicesByName, Trouble, VipInterface, WireGuard};
 use crate::settings::{Manager, Services};
@@ -43,25 +37,25 @@ use crate::source::dns::Names;
 use crate::source::duplicates::{self, Answers, Questions};
 use crate::source::links::Links;
 
-/// For so long an agent waits for what may not be known at all.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long startup waits for lookups and probes, which may never complete.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Rights that are missing for so long are missing: an API server that has just started knows of none.
-const RIGHTS: Duration = Duration::from_secs(5);
+/// How long RBAC denials must persist to be believed: an API server that has just started denies everything.
+const RBAC_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// What is known of all that Services may ask for.
+/// Admits Services, and tracks the state needed to do so.
 pub(super) struct Claims {
     facts: watch::Receiver<Facts>,
     /// Leases that Services name.
     leases: watch::Sender<BTreeSet<LeaseName>>,
     answers: watch::Receiver<Answers>,
-    /// Addresses that Services are to get.
+    /// Addresses submitted for duplicate address detection.
     questions: watch::Sender<Questions>,
     state: Mutex<State>,
 }
 
-/// What may be known that was not.
-pub(super) struct News {
+/// A subscription to changes in the inputs of admission.
+pub(super) struct Subscription {
     facts: watch::Receiver<Facts>,
     answers: watch::Receiver<Answers>,
 }
@@ -70,45 +64,45 @@ pub(super) struct News {
 struct State {
     /// Addresses from DHCP.
     leased: BTreeSet<IpAddr>,
-    /// What was served last.
+    /// The Services from the last evaluation.
     served: ServicesByName,
-    /// The answers that judgements go by.
+    /// The snapshot of probe results that admission uses.
     answers: Answers,
-    /// Addresses at which `missed` has changed since they were judged.
-    unjudged: Vec<IpAddr>,
-    /// Those that nobody serves for the moment.
-    missed: BTreeMap<Name, Missed>,
+    /// Addresses whose port reservations have changed since their last admission.
+    dirty_addresses: Vec<IpAddr>,
+    /// Port reservations of Services that currently have no endpoints.
+    reservations: BTreeMap<Name, Reservation>,
 }
 
-/// What a judgement goes by besides.
-pub(super) struct Grounds<'a> {
+/// The inputs of admission, other than Services and endpoint slices.
+pub(super) struct AdmissionInputs<'a> {
     pub(super) rules: &'a Services,
     pub(super) nodes: &'a Nodes,
-    /// Their addresses on further links.
-    pub(super) told: &'a Told,
+    /// The nodes' addresses on additional interfaces.
+    pub(super) published: &'a LinkAddresses,
     pub(super) links: &'a Links,
     /// The first uplink.
     pub(super) interface: &'a str,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
-    /// Where this agent finds the API server.
+    /// The API server's URL.
     pub(super) server: Option<String>,
     pub(super) names: &'a Names,
     /// In WireGuard mode, only the addresses of tunnels can be served.
     pub(super) wireguard: Option<&'a WireGuard>,
 }
 
-/// Services with what they may have, and why others have nothing.
-pub(super) struct Judged {
+/// The result of admission: the admitted Services, and errors for rejected Services and ports.
+pub(super) struct AdmissionResult {
     services: Option<Objects>,
     refused: Vec<config::Service>,
     lost: BTreeMap<Name, Vec<Trouble>>,
-    /// The interfaces that Services may be on; nothing: any.
+    /// The interfaces that Services may use; `None` allows any.
     interfaces: Option<Arc<[String]>>,
 }
 
 impl Claims {
-    /// Begins to follow what there is to know.
+    /// Starts the cluster watches and duplicate address detection.
     pub(super) fn start(
         server: &Access,
         manager: &Manager,
@@ -126,7 +120,7 @@ impl Claims {
         Self { facts, leases, answers, questions, state: Mutex::default() }
     }
 
-    /// Claims without an API server or a network: the test answers, and sees the questions.
+    /// An instance without an API server or network. The test receives the probe requests and supplies the results.
     #[cfg(test)]
     pub(super) fn detached(
         answers: watch::Receiver<Answers>,
@@ -141,48 +135,46 @@ impl Claims {
         self.state().leased = addresses;
     }
 
-    pub(super) fn news(&self) -> News {
-        News { facts: self.facts.clone(), answers: self.answers.clone() }
+    pub(super) fn news(&self) -> Subscription {
+        Subscription { facts: self.facts.clone(), answers: self.answers.clone() }
     }
 
-    /// Waits until it is known what there is, as far as this agent may know it: the data plane that an agent before this
-    /// one has left serves it meanwhile.
-    pub(super) async fn listed(&self, server: &Access, following: &mut Following) {
+    /// Waits for the initial lists that RBAC permits. Meanwhile the previous agent's data plane keeps serving.
+    pub(super) async fn listed(&self, server: &Access, following: &mut ClusterWatches) {
         tokio::select! {
             () = following.listed() => {}
-            () = permissions::without_nodes(server, RIGHTS) => warn!(
-                "the API server lists no nodes for this agent, as with rights for one namespace: this \
-                 node serves Services alone, and Pods on others see it as their client"
+            () = permissions::without_nodes(server, RBAC_GRACE_PERIOD) => warn!(
+                "no RBAC permission to list Nodes (namespaced Role?): this node serves \
+                 Services without peers, and Pods on other nodes see it as their client"
             ),
         }
-        let _ = timeout(PATIENCE, self.facts().wait_for(|facts| facts.are_whole)).await;
+        let _ = timeout(STARTUP_TIMEOUT, self.facts().wait_for(|facts| facts.is_synced)).await;
     }
 
-    /// Waits a moment for whose the addresses and Leases are that Services name. Says whether there was anything to wait
-    /// for.
+    /// Waits briefly for address probes and Lease lookups. Returns whether any were requested.
     pub(super) async fn answered(&self) -> bool {
         let named = self.leases.borrow().clone();
         let asked = self.questions.borrow().addresses.clone();
-        let News { mut facts, mut answers } = self.news();
+        let Subscription { mut facts, mut answers } = self.news();
         let all = async {
-            let are_known = |it: &Facts| named.iter().all(|lease| it.makers.contains_key(lease));
+            let are_known = |it: &Facts| named.iter().all(|lease| it.lease_owners.contains_key(lease));
             let _ = facts.wait_for(are_known).await;
             let are_known = |it: &Answers| asked.keys().all(|vip| it.contains_key(vip));
             let _ = answers.wait_for(are_known).await;
         };
-        let _ = timeout(PATIENCE, all).await;
+        let _ = timeout(STARTUP_TIMEOUT, all).await;
         !named.is_empty() || !asked.is_empty()
     }
 
-    /// What is known, for whoever waits for news of it.
+    /// Subscribes to the cluster state.
     pub(super) fn facts(&self) -> watch::Receiver<Facts> {
         self.facts.clone()
     }
 
-    /// Waits until another judgement may come out. Says whether that concerns all Services; otherwise only those at
-    /// the addresses that [`Self::take_news`] returns.
-    pub(super) async fn changed(&self, News { facts, answers }: &mut News) -> bool {
-        let due = self.state().missed.values().map(Missed::end).min();
+    /// Waits until an admission result may have changed. Returns true if that affects all Services, and false if only
+    /// those at the addresses from [`Self::take_dirty_addresses`].
+    pub(super) async fn changed(&self, Subscription { facts, answers }: &mut Subscription) -> bool {
+        let due = self.state().reservations.values().map(Reservation::end).min();
         tokio::select! {
             Ok(()) = facts.changed() => true,
             Ok(()) = answers.changed() => false,
@@ -191,63 +183,63 @@ impl Claims {
         }
     }
 
-    /// Goes by the latest answers from now on. Returns the addresses that have to be judged again.
-    pub(super) fn take_news(&self) -> Vec<IpAddr> {
+    /// Adopts the latest probe results and returns the addresses to re-evaluate.
+    pub(super) fn take_dirty_addresses(&self) -> Vec<IpAddr> {
         let (mut state, new) = (self.state(), self.answers.borrow().clone());
         let old = std::mem::replace(&mut state.answers, new);
-        let mut addresses = std::mem::take(&mut state.unjudged);
+        let mut addresses = std::mem::take(&mut state.dirty_addresses);
         let all = old.keys().chain(state.answers.keys());
         addresses.extend(all.filter(|address| old.get(address) != state.answers.get(address)));
         addresses
     }
 
-    /// Gives each of these Services what it may have. They are all, or all at the addresses that are named `only`; then
-    /// none may name another Lease than last time.
-    pub(super) fn judge(
+    /// Runs admission on `services`: all Services, or all that use the addresses in `only`. In the latter case their
+    /// Lease names must be unchanged.
+    pub(super) fn admit(
         &self,
         services: &Objects,
         slices: &Slices,
-        grounds: &Grounds<'_>,
+        admission_inputs: &AdmissionInputs<'_>,
         only: Option<&BTreeSet<IpAddr>>,
-    ) -> Judged {
-        let Grounds { rules, nodes, told, links, control_plane, names, .. } = *grounds;
+    ) -> AdmissionResult {
+        let AdmissionInputs { rules, nodes, published, links, control_plane, names, .. } = *admission_inputs;
         let facts = self.facts.borrow();
         // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
-        let none = Told::new();
-        let estate = Estate {
+        let none = LinkAddresses::new();
+        let estate = AddressSources {
             nodes,
-            told: if grounds.wireguard.is_some() { &none } else { told },
+            published: if admission_inputs.wireguard.is_some() { &none } else { published },
             links,
             control_plane,
             others: &facts.control_planes,
-            server: grounds.server.as_deref().and_then(host),
+            server: admission_inputs.server.as_deref().and_then(host),
             service_networks: &facts.service_networks,
             services,
             class: &rules.class.name,
         };
         let admission = Admission::new(&estate, rules.networks.as_deref(), &facts.namespaces);
-        let interfaces = interfaces::allowed(rules, grounds.interface);
+        let interfaces = interfaces::allowed(rules, admission_inputs.interface);
         let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
-        let mut taken = Taken::new(rules, services, &answers, (links, grounds.interface));
+        let mut taken = ConflictCheck::new(rules, services, &answers, (links, admission_inputs.interface));
         taken.exempt.clone_from(&self.state().leased);
         let mut check = |name: &Name, service: &Arc<Service>, vips: &mut Vec<IpAddr>| {
             if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
             {
                 return Err(Trouble::new("AddressRefused", why));
             }
-            grounds.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
+            admission_inputs.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
             interfaces::check(service, interfaces.as_deref())?;
-            leases::check(rules, (name, service), &facts.makers, &mut leases)?;
+            leases::check(rules, (name, service), &facts.lease_owners, &mut leases)?;
             taken.check(service, vips)
         };
-        let (mut wishes, mut refused) = (Vec::new(), Vec::new());
+        let (mut requests, mut refused) = (Vec::new(), Vec::new());
         for (name, service) in services.iter().filter(|(_, it)| is_ours(it, rules)) {
-            // What cannot be understood is for others to say.
+            // Invalid addresses are reported later, by `services::add`.
             let Ok((mut vips, _)) = addresses::of(service, names) else { continue };
             match check(name, service, &mut vips) {
                 Ok(service) => {
                     let has_pods = slices.of(name).iter().any(|slice| slice.serves());
-                    wishes.push(Wish { name, service, vips, has_pods });
+                    requests.push(ServiceRequest { name, service, vips, has_pods });
                 }
                 Err(trouble) => refused.push(left_out(name, service, trouble)),
             }
@@ -258,18 +250,18 @@ impl Claims {
                 let others = asked.iter().filter(|(address, _)| !only.contains(address));
                 taken.keep(others.map(|(address, segment)| (*address, *segment)));
             }
-            None => ask(&self.leases, leases),
+            None => send_if_changed(&self.leases, leases),
         }
-        ask(&self.questions, taken.questions(nodes, told));
-        wishes.sort_by(|one, other| {
+        send_if_changed(&self.questions, taken.questions(nodes, published));
+        requests.sort_by(|one, other| {
             (&one.service.created, one.name).cmp(&(&other.service.created, other.name))
         });
         let mut state = self.state();
-        state.missed.retain(|_, it| it.end() > Instant::now());
-        let lost = port_conflicts::decide(&mut wishes, &state.missed);
-        let is_other = |it: &&Wish<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
+        state.reservations.retain(|_, it| it.end() > Instant::now());
+        let lost = port_conflicts::decide(&mut requests, &state.reservations);
+        let is_other = |it: &&ServiceRequest<'_>| !Arc::ptr_eq(&it.service, &services[it.name]);
         let changed =
-            wishes.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
+            requests.iter().filter(is_other).map(|it| (it.name.clone(), Arc::clone(&it.service)));
         let changed: Vec<(Name, Arc<Service>)> = changed.collect();
         let services = (!refused.is_empty() || !changed.is_empty()).then(|| {
             let mut services = services.clone();
@@ -277,14 +269,14 @@ impl Claims {
             services.extend(changed);
             services
         });
-        Judged { services, refused, lost, interfaces }
+        AdmissionResult { services, refused, lost, interfaces }
     }
 
-    /// Notes what the judgement has come to: who has a port keeps it for a while after its last Pod has gone.
+    /// Records the evaluated Services, so that one that loses its last endpoint keeps its ports for a while.
     pub(super) fn note(&self, config: &Config) {
         let mut state = self.state();
-        let State { served, missed, unjudged, .. } = &mut *state;
-        unjudged.extend(port_conflicts::note(missed, served, &config.services));
+        let State { served, reservations, dirty_addresses, .. } = &mut *state;
+        dirty_addresses.extend(port_conflicts::note(reservations, served, &config.services));
         served.clone_from(&config.services);
     }
 
@@ -293,14 +285,14 @@ impl Claims {
     }
 }
 
-impl Judged {
-    /// These Services with what they may have.
+impl AdmissionResult {
+    /// `all` without the rejected Services, addresses and ports.
     pub(super) fn of<'a>(&'a self, all: &'a Objects) -> &'a Objects {
         self.services.as_ref().unwrap_or(all)
     }
 
-    /// Tells what they may not have.
-    pub(super) fn tell(self, config: &mut Config) {
+    /// Adds the admission errors and interface restrictions to `config`.
+    pub(super) fn apply_to(self, config: &mut Config) {
         for (name, troubles) in self.lost {
             if let Some(service) = config.services.get_mut(&name) {
                 Arc::make_mut(service).troubles.extend(troubles);
@@ -316,8 +308,8 @@ impl Judged {
     }
 }
 
-/// Has something else asked, if it is anything else.
-fn ask<T: PartialEq>(channel: &watch::Sender<T>, questions: T) {
+/// Updates `channel`, notifying receivers only if the value differs.
+fn send_if_changed<T: PartialEq>(channel: &watch::Sender<T>, questions: T) {
     channel.send_if_modified(|asked| {
         let changed = *asked != questions;
         *asked = questions;
@@ -325,7 +317,7 @@ fn ask<T: PartialEq>(channel: &watch::Sender<T>, questions: T) {
     });
 }
 
-/// The address of a server, if its URL has one that others reach too.
+/// The IP address in a server URL; `None` for host names and loopback addresses.
 fn host(url: &str) -> Option<IpAddr> {
     let (_, rest) = url.split_once("://")?;
     let host = rest.split('/').next()?;

@@ -26,7 +26,7 @@ pub(super) struct Clients<'a> {
     all: &'a Services,
     context: Context<'a>,
     identities: Identities,
-    /// By macvlan or DNS name. The oldest Service decides for all that share it.
+    /// Client groups by macvlan or DNS name. The oldest Service's annotations apply to the whole group.
     groups: HashMap<String, Group>,
     by_key: ByKey,
     annotations: Annotations,

@@ -18,7 +18,7 @@ pub(super) fn key(identity: &Identity, interface: &str) -> String {
     format!("{hex}.v{}", if identity.ipv6 { 6 } else { 4 })
 }
 
-/// A MAC address that all nodes derive alike.
+/// Derives a MAC address from `seed`, identically on all nodes.
 pub(super) fn generate(seed: &str) -> Mac {
     let ([a, b, c], digest) = (Macvlan::PREFIX, Sha256::digest(seed));
     Mac([a, b, c, digest[0], digest[1], digest[2]])
@@ -39,7 +39,7 @@ pub(super) struct Identities {
     labels: HashSet<String>,
 }
 
-/// Who asks for an identity.
+/// The requester of a DHCP identity.
 #[derive(Clone, Copy)]
 pub(super) struct Applicant<'a> {
     pub(super) namespace: &'a str,

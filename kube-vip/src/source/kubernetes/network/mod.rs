@@ -1,4 +1,4 @@
-//! Services that use DHCP, a VLAN or UPnP.
+//! Handles Services that use DHCP, a VLAN or UPnP.
 //!
 //! [`resolve`] rewrites them into Services with a fixed address and interface, so the usual admission applies to
 //! leased addresses too. [`Resolved::apply`] then adds their requests to the configuration.
@@ -27,10 +27,10 @@ use super::claims::{interfaces, is_ours, left_out};
 use crate::config::{self, Announce, Config, DhcpBindings, Network, Trouble, Upnp, Vlan};
 use crate::settings;
 
-/// Half of the uplinks that the eBPF programs have room for.
+/// Half of the eBPF programs' uplink capacity.
 const MAX_VLANS: usize = 32;
 
-/// The inputs besides the Services.
+/// The inputs of [`resolve`], other than the Services.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) rules: &'a settings::Services,
@@ -111,7 +111,7 @@ impl Resolved {
         Ok(vlans.entry(link).or_insert(vlan))
     }
 
-    /// Returns a warning.
+    /// Registers the Service for UPnP forwarding. Returns a warning if UPnP is disabled or the duration is invalid.
     fn add_upnp(
         &mut self,
         name: &Name,

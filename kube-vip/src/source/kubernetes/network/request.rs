@@ -18,12 +18,12 @@ const DEFAULT_UPNP_LEASE: Duration = Duration::from_hours(1);
 /// A tenant must not make the agent flood the gateway with renewals.
 const MIN_UPNP_LEASE: Duration = Duration::from_secs(10);
 
-/// What a Service asks of DHCP.
+/// A Service's DHCP parameters.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DhcpRequest {
-    /// Its addresses in order. Unspecified ones are to be leased.
+    /// The requested addresses. `0.0.0.0` and `::` are placeholders for leased ones.
     pub(super) addresses: Vec<IpAddr>,
-    /// The DNS name to lease addresses for instead.
+    /// With DDNS, the name to lease addresses for; replaces `addresses`.
     pub(super) dns_name: Option<String>,
     pub(super) link: String,
     pub(super) mac: Option<Mac>,
@@ -33,7 +33,7 @@ pub(super) struct DhcpRequest {
     pub(super) rp_filter: Option<u8>,
 }
 
-/// Whether a Service may use any of these features.
+/// Whether a Service may use DHCP, a VLAN or UPnP.
 pub(in super::super) fn is_involved(service: &Service) -> bool {
     ["ddns", "forwardUPNP", "serviceVLAN"].iter().any(|it| service.annotations.get(it).is_some())
         || address_words(service).any(is_unspecified)
@@ -101,7 +101,7 @@ pub(super) fn dhcp(name: &Name, service: &Service) -> Result<Option<DhcpRequest>
     }))
 }
 
-/// The link's name, and the VLAN.
+/// Parses `serviceVLAN` into the link name and its VLAN.
 pub(super) fn vlan(service: &Service) -> Result<Option<(String, Vlan)>, Trouble> {
     let expected =
         "PARENT.ID like eth0.10, with an ID from 1 to 4094 and at most 15 characters in all";
@@ -129,7 +129,7 @@ pub(super) fn upnp_lease(service: &Service) -> (Duration, Option<Trouble>) {
     }
 }
 
-/// `all` and `default` are taken in `/proc/sys/net`.
+/// Validates an interface name. `all` and `default` are reserved in `/proc/sys/net`.
 fn link_name(text: &str) -> Option<String> {
     let is_valid = text.len() <= MAX_LINK_NAME
         && text.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it))

@@ -1,11 +1,12 @@
-//! Services of type LoadBalancer as the ports, backends and addresses that they come to.
+//! Converts Services of type LoadBalancer into VIPs, ports and backends.
 //!
-//! One Service that is wrong is left out and says why ([`Trouble`]); it disturbs no other.
+//! An invalid Service is skipped with a [`Trouble`], and does not affect the others.
 //!
-//! Log, status, metrics and events are all made from these troubles: a Service's author reads events, not logs.
+//! These errors feed the log, status, metrics and Kubernetes events, since a Service's author usually sees only
+//! events.
 //!
-//! A terminating Pod that is the last one on its node still gets what other nodes send there, because nodes learn
-//! of a changed EndpointSlice some milliseconds apart.
+//! The last terminating Pod on a node still receives traffic forwarded by other nodes, because nodes see an
+//! EndpointSlice change some milliseconds apart.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -20,8 +21,8 @@ use kube_vip_kubernetes::services::{
     IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices,
 };
 
-use super::cache::{Memory, Remembered};
-use super::capacity::{self, Backends, MORE, SLOTS};
+use super::cache::{Cache, CacheEntry};
+use super::capacity::{self, Backends, CAPACITY_HINT, MAX_EXTRA_SLOTS};
 use super::placement::{common_lease, interface, own_lease};
 use super::ports::{TABLE_SIZE, balancer, is_announce_only, table_size, unsupported};
 use super::watches::Snapshot;
@@ -34,35 +35,33 @@ use crate::settings::{Class, Services};
 use crate::source::dns::Names;
 use crate::text::quote;
 
-/// So many troubles of a Service are told.
-const TROUBLES: usize = 16;
+/// Port conflicts are no longer reported once a Service has this many errors.
+const MAX_ERRORS: usize = 16;
 
-/// Makes a configuration one that Services can be added to. Processes in all of this host's network namespaces
-/// reach them, Pods among them.
+/// Prepares `config` for Services, making them reachable from all local network namespaces, including Pods.
 pub(super) fn prepare(config: &mut Config) {
     config.local_clients = LocalClients::All;
-    // What is there already is not on the Services' addresses.
+    // Pin existing load balancers to the current VIPs, so that they do not bind to Service addresses.
     for balancer in config.load_balancers.iter_mut().filter(|it| it.bind_to_vip) {
         balancer.vips.get_or_insert_with(|| config.vips.addresses().copied().collect());
     }
 }
 
-/// Adds the Services that the rules are for. `leases` are those that the addresses are spread over of Services
-/// that have none of their own; nothing stands for the one for all VIPs. Returns their ports. All hosts come to the
-/// same.
+/// Adds the Services that `rules` select to `config` and returns their ports. The result is the same on all nodes.
+/// Addresses without their own Lease are sharded over `leases`, in which `None` means the default Lease.
 pub(super) fn add(
     config: &mut Config,
     (rules, holding): (&Services, Holding),
     leases: &[Option<LeaseName>],
     known: &Snapshot<'_>,
-    memory: &mut Memory,
+    memory: &mut Cache,
 ) -> ServicePorts {
     let (nodes, Some((services, slices))) = (known.nodes, known.services) else {
         return ServicePorts::default();
     };
     let ours = services.iter().filter(|(_, service)| is_ours(service, &rules.class));
     let mut ours: Vec<(&Name, &Arc<Service>)> = ours.collect();
-    // Who was first keeps what two want.
+    // The oldest Service wins a conflict.
     ours.sort_by_key(|(name, service)| (&service.created, *name));
     let names = known.names;
     let hosts =
@@ -70,7 +69,7 @@ pub(super) fn add(
     let nodes: HashMap<IpAddr, &String> = hosts.collect();
     let mut had = None;
     loop {
-        let mut adding = Adding {
+        let mut adding = Builder {
             rules,
             holding,
             leases,
@@ -91,30 +90,30 @@ pub(super) fn add(
 
             nodes: &nodes,
             names,
-            told: Vec::with_capacity(ours.len()),
+            evaluated: Vec::with_capacity(ours.len()),
             config,
         };
         let changed = adding.all(&ours, slices, memory);
-        let Adding { taken, ports, backends, is_full, vips, told, .. } = adding;
+        let Builder { taken, ports, backends, is_full, vips, evaluated, .. } = adding;
         if is_full && had.is_none() {
-            // Somebody goes without, and that is not to be whoever came last.
+            // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
             let need = |name: &Name, service: &Service| {
                 let vips = addresses::of(service, names).map_or(0, |(vips, _)| vips.len());
                 fair_share::need(service, vips, slices.of(name), &config.limits)
             };
-            ours = fair_share::in_turn(&ours, need);
+            ours = fair_share::fair_order(&ours, need);
             had = Some(taken);
             continue;
         }
         config.vips = vips.into_iter().collect();
-        config.services = told.into_iter().map(|it| (it.name.clone(), it)).collect();
+        config.services = evaluated.into_iter().map(|it| (it.name.clone(), it)).collect();
         let spare = backends.spare(capacity::for_pods(&config.limits));
         memory.learn(changed, &ours, (!is_full).then_some(spare));
         return ports.into_iter().collect();
     }
 }
 
-/// The DNS names that lead to Services, with the namespaces that have them.
+/// The DNS names in Service addresses, each with its namespace, up to the per-namespace quota.
 pub(super) fn names<'a>(
     services: &'a Objects,
     rules: &'a Services,
@@ -123,70 +122,70 @@ pub(super) fn names<'a>(
     let names = ours.filter(|(_, service)| !service.annotations.is_on("ddns")).flat_map(
         |(name, service)| addresses::names(service).map(|it| (it, Arc::clone(&name.namespace))),
     );
-    // Services are in the order of their namespaces.
+    // Services are sorted by namespace.
     let (mut last, mut count) = (None, 0);
     let names = names.filter(move |(_, namespace)| {
         if last.as_ref() != Some(namespace) {
             (last, count) = (Some(Arc::clone(namespace)), 0);
         }
         count += 1;
-        count <= quota::NAMES_OF_NAMESPACE
+        count <= quota::MAX_NAMES_PER_NAMESPACE
     });
     names.map(|(name, namespace)| (name.to_owned(), Some(namespace)))
 }
 
-/// Whether the agent is to serve it, by its class and its annotation.
+/// Whether this agent serves the Service, according to its class and `ignore` annotation.
 fn is_ours(service: &Service, class: &Class) -> bool {
     let is_ignored = service.annotations.is_on("ignore");
     class.serves(service.class.as_deref()) && !is_ignored
 }
 
-struct Adding<'a, 'c> {
+struct Builder<'a, 'c> {
     rules: &'c Services,
     holding: Holding,
     leases: &'c [Option<LeaseName>],
-    /// Who gets ports that several want, where that does not follow from the order.
+    /// Port owners from the first pass, which still win conflicts after fair-share reordering.
     had: Option<&'c HashMap<TransportAddr, &'a Name>>,
     taken: HashMap<TransportAddr, &'a Name>,
-    /// Those of the Service that is being added, which it gives back if it is refused.
+    /// Ports taken by the current Service, released if it is rejected.
     newly_taken: Vec<TransportAddr>,
     ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
     /// Source ranges of all ports on all addresses.
     ranges: usize,
-    /// Slots of tables that are larger than usual.
+    /// Maglev slots in use beyond the default table size.
     slots: usize,
-    /// There was no room for somebody.
+    /// Whether a capacity limit was hit.
     is_full: bool,
-    /// All VIPs so far; until the end the configuration has only those of the control plane.
+    /// All VIPs so far. Until the pass ends, `config` has only the control plane's.
     vips: BTreeMap<IpAddr, Arc<Vip>>,
     /// One of each distinct record, for the VIPs to share.
     records: HashSet<Arc<Vip>>,
-    /// Whose address is whose.
+    /// Node names by address.
     nodes: &'c HashMap<IpAddr, &'c String>,
     names: &'c Names,
-    /// What is said of each Service so far.
-    told: Vec<Arc<config::Service>>,
+    /// The Services evaluated so far.
+    evaluated: Vec<Arc<config::Service>>,
     config: &'c Config,
 }
 
-impl<'a> Adding<'a, '_> {
-    /// Adds them in this order. Returns what they came to, where that is not what it was.
+impl<'a> Builder<'a, '_> {
+    /// Adds the Services in order, and returns the cache entries that changed.
     fn all(
         &mut self,
         ours: &[(&'a Name, &'a Arc<Service>)],
         slices: &Slices,
-        memory: &Memory,
-    ) -> Vec<(Name, Remembered)> {
+        memory: &Cache,
+    ) -> Vec<(Name, CacheEntry)> {
         let mut changed = Vec::new();
         for (name, service) in ours {
             let slices = slices.of(name);
             let last = memory.of(name);
             let before = last.filter(|it| it.is_of(service, slices));
-            if before.is_some_and(|it| self.again(name, it)) {
+            if before.is_some_and(|it| self.add_cached(name, it)) {
                 continue;
             }
-            let mut told = config::Service {
+            let mut evaluated = config::Service {
                 name: (*name).clone(),
                 uid: Arc::clone(&service.uid),
                 policy: service.policy,
@@ -197,59 +196,59 @@ impl<'a> Adding<'a, '_> {
                 troubles: Vec::new(),
             };
             let known = last.map_or(&[][..], |it| &it.balancers);
-            let balancers = self.service(&mut told, name, service, slices, known);
+            let balancers = self.service(&mut evaluated, name, service, slices, known);
             self.backends.end(balancers.is_ok());
             let newly_taken = std::mem::take(&mut self.newly_taken);
             let balancers = balancers.unwrap_or_else(|trouble| {
-                told.troubles.push(trouble);
+                evaluated.troubles.push(trouble);
                 for place in &newly_taken {
                     self.taken.remove(place);
                 }
                 Vec::new()
             });
-            // What the owner writes into those that are served would otherwise be a change of all that is known.
-            if told.vips.is_empty() {
-                told.last_owner = service.annotations.get("vipHost").map(str::to_owned);
-                told.true_status = addresses::true_status(service);
+            // Only for unserved Services: otherwise every status update by the owner would change the configuration.
+            if evaluated.vips.is_empty() {
+                evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
+                evaluated.true_status = addresses::true_status(service);
             }
-            let told = reuse(last.and_then(|it| it.told.as_ref()), told);
+            let evaluated = reuse(last.and_then(|it| it.evaluated.as_ref()), evaluated);
             let same = |(old, new): (&Arc<LoadBalancer>, &Arc<LoadBalancer>)| Arc::ptr_eq(old, new);
             let all_same = known.len() == balancers.len() && known.iter().zip(&balancers).all(same);
             if before.is_none() || !all_same {
-                let is_whole = told.troubles.is_empty()
-                    && told.ports.len() == service.ports.len()
+                let is_whole = evaluated.troubles.is_empty()
+                    && evaluated.ports.len() == service.ports.len()
                     && service.source_ranges.is_empty()
                     && addresses::names(service).next().is_none();
                 changed.push((
                     (*name).clone(),
-                    Remembered {
+                    CacheEntry {
                         service: Arc::clone(service),
                         slices: slices.into(),
                         balancers: balancers.into(),
-                        told: is_whole.then(|| Arc::clone(&told)),
+                        evaluated: is_whole.then(|| Arc::clone(&evaluated)),
                     },
                 ));
             }
-            self.told.push(told);
+            self.evaluated.push(evaluated);
         }
         changed
     }
 
-    /// Adds one that came to something already and could be served, unless others are in its way now.
-    fn again(&mut self, name: &'a Name, known: &Remembered) -> bool {
-        let Some(told) = &known.told else { return false };
-        let new = told.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
+    /// Adds a Service from its cache entry. Returns false if it must be re-evaluated, e.g. because of a new conflict.
+    fn add_cached(&mut self, name: &'a Name, known: &CacheEntry) -> bool {
+        let Some(evaluated) = &known.evaluated else { return false };
+        let new = evaluated.vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         let places = || {
             let ports = known.balancers.iter().map(|it| (it.port, it.protocol));
             ports.flat_map(|(port, protocol)| {
-                told.vips.iter().map(move |vip| (*vip, port, protocol))
+                evaluated.vips.iter().map(move |vip| (*vip, port, protocol))
             })
         };
         let more: usize = known.balancers.iter().map(|it| capacity::slots(it)).sum();
         let fits = self.vips.len() + new <= LEASES
-            && self.slots + more <= SLOTS
+            && self.slots + more <= MAX_EXTRA_SLOTS
             && self.taken.len() + places().count() <= self.config.limits.frontends as usize
-            && !told.vips.iter().any(|vip| self.nodes.contains_key(vip))
+            && !evaluated.vips.iter().any(|vip| self.nodes.contains_key(vip))
             && !places().any(|place| self.other(&place, name).is_some());
         let most = capacity::for_pods(&self.config.limits);
         let mut balancers = known.balancers.iter();
@@ -260,27 +259,28 @@ impl<'a> Adding<'a, '_> {
         }
         self.taken.extend(places().map(|place| (place, name)));
         self.open(&known.balancers);
-        self.hold(name, &known.service, &told.vips);
-        self.told.push(Arc::clone(told));
+        self.hold(name, &known.service, &evaluated.vips);
+        self.evaluated.push(Arc::clone(evaluated));
         true
     }
 
-    /// The other Service that has a port.
+    /// The other Service that holds this port, if any.
     fn other(&self, place: &TransportAddr, name: &Name) -> Option<&'a Name> {
         let had = self.had.and_then(|had| had.get(place)).filter(|it| **it != name);
         self.taken.get(place).or(had).copied()
     }
 
-    /// There is no room for a Service, or for a part of it.
-    fn full(&mut self, most: usize, what: &str, way_out: &str) -> Trouble {
+    /// Records that a capacity limit was hit, and returns the error.
+    fn full(&mut self, most: usize, what: &str, remedy: &str) -> Trouble {
         self.is_full = true;
         let why = format!(
-            "there is room for {most} {what}, and namespaces that have fewer come first; {way_out}"
+            "the limit of {most} {what} is reached, and namespaces that use fewer have \
+             priority; {remedy}"
         );
         Trouble::new("TooMany", why)
     }
 
-    /// Opens ports on the addresses that they are for.
+    /// Registers each load balancer on all its VIPs.
     fn open(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
             let place = |vip: &IpAddr| (*vip, balancer.port, balancer.protocol);
@@ -290,43 +290,44 @@ impl<'a> Adding<'a, '_> {
         }
     }
 
-    /// Adds one that can be served, and says so in `told`. Returns what its ports come to.
+    /// Evaluates and adds one Service, records the outcome in `evaluated`, and returns its load balancers.
     fn service(
         &mut self,
-        told: &mut config::Service,
+        evaluated: &mut config::Service,
         name: &'a Name,
         service: &Service,
         slices: &[Arc<Slice>],
         before: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, Trouble> {
-        told.troubles.extend(quota::excess(service).into_iter().chain(annotations::odd(service)));
-        told.troubles.extend(left_out(name, slices));
-        told.troubles.extend(self.attributes(service).1);
+        evaluated.troubles.extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
+        evaluated.troubles.extend(left_out(name, slices));
+        evaluated.troubles.extend(self.attributes(service).1);
         let (vips, lost) = addresses::of(service, self.names)?;
         let of_node = |vip: &IpAddr| Some((*vip, *self.nodes.get(vip)?));
         if let Some((vip, node)) = vips.iter().find_map(of_node) {
             let why = format!(
-                "{vip} is the address of node {node}, which would be cut off; write a free one \
-                 (annotation kube-vip.io/loadbalancerIPs)"
+                "{vip} is the address of node {node}, which would be cut off; set an unused \
+                 address (annotation kube-vip.io/loadbalancerIPs)"
             );
             return Err(Trouble::new("AddressRefused", why));
         }
         match lost {
             Some(trouble) if vips.is_empty() => return Err(trouble),
-            lost => told.troubles.extend(lost),
+            lost => evaluated.troubles.extend(lost),
         }
         if vips.is_empty() {
-            let text = "it has no address yet; write one into its annotation \
-                        kube-vip.io/loadbalancerIPs, or have something do so that has a pool of them";
+            let text = "it has no address yet; set the annotation kube-vip.io/loadbalancerIPs, or \
+             configure an address pool";
             return Err(Trouble { reason: "NoAddress", text: text.to_owned(), waits: true });
         }
-        // As long as nobody serves it, nobody answers for its address.
+        // By default, a Service without endpoints is not announced.
         let waits = service.is_served_without_endpoints();
         if !waits && !slices.iter().any(|it| it.serves()) {
             let all: Vec<String> = vips.iter().map(ToString::to_string).collect();
             let text = format!(
-                "no Pod serves it, so nobody answers for {}; the annotation \
-                 kube-vip.io/allow-reconcile-without-endpoints: \"true\" has clients refused instead",
+                "no ready endpoints, so not announcing {}; to announce anyway and refuse \
+                 connections, set the annotation \
+                 kube-vip.io/allow-reconcile-without-endpoints: \"true\"",
                 all.join(", ")
             );
             return Err(Trouble { reason: "NoEndpoints", text, waits: true });
@@ -336,19 +337,19 @@ impl<'a> Adding<'a, '_> {
             return Err(self.full(LEASES, "addresses", "several Services may share one"));
         }
         let (sources, wrong) = source_ranges::read(&service.source_ranges);
-        told.troubles.extend(wrong.into_iter().map(|why| Trouble::new("SourceRangeRefused", why)));
+        evaluated.troubles.extend(wrong.into_iter().map(|why| Trouble::new("SourceRangeRefused", why)));
         let (mut size, wrong) = table_size(service);
-        told.troubles.extend(wrong.map(|why| Trouble::new("TableSizeRefused", why)));
+        evaluated.troubles.extend(wrong.map(|why| Trouble::new("TableSizeRefused", why)));
         let each = sources.as_ref().map_or(0, Vec::len);
         let ranges = self.ranges + each * service.ports.len() * vips.len();
         if ranges > RANGES {
-            let what = "source ranges, counted for each port on each address";
-            return Err(self.full(RANGES, what, "fewer networks may do"));
+            let what = "source ranges (counted per port and address)";
+            return Err(self.full(RANGES, what, "use fewer ranges"));
         }
         let more = capacity::larger(size) * service.ports.len() * vips.len();
-        if self.slots + more > SLOTS {
-            let what = "slots of larger tables";
-            told.troubles.push(self.full(SLOTS, what, "its own have the usual size"));
+        if self.slots + more > MAX_EXTRA_SLOTS {
+            let what = "extra table slots";
+            evaluated.troubles.push(self.full(MAX_EXTRA_SLOTS, what, "using the default table size"));
             size = TABLE_SIZE;
         }
         let (mut balancers, mut ports) =
@@ -366,7 +367,7 @@ impl<'a> Adding<'a, '_> {
                     LoadBalancer { table_size: size, forwarding, ..new },
                 )
             };
-            if let Some(balancer) = self.port(told, name, port, &vips, made)? {
+            if let Some(balancer) = self.port(evaluated, name, port, &vips, made)? {
                 balancers.push(balancer);
                 ports.push(IngressPort { port: port.port, protocol: port.protocol });
             }
@@ -375,12 +376,12 @@ impl<'a> Adding<'a, '_> {
             self.open(&balancers);
             self.hold(name, service, &vips);
             self.ranges = ranges;
-            (told.vips, told.ports) = (vips, ports);
+            (evaluated.vips, evaluated.ports) = (vips, ports);
         }
         Ok(balancers)
     }
 
-    /// What a Service's BGP routes carry, and what is wrong with that. A shared address goes by its oldest Service.
+    /// A Service's BGP path attributes and annotation errors. A shared address uses its oldest Service's attributes.
     fn attributes(&self, service: &Service) -> (Attributes, Vec<Trouble>) {
         match self.rules.announce {
             Announce::Routers => routing::attributes(service),
@@ -388,7 +389,7 @@ impl<'a> Adding<'a, '_> {
         }
     }
 
-    /// Notes where a Service's addresses are, and who may own them.
+    /// Creates or updates the VIP records of a Service's addresses.
     fn hold(&mut self, name: &Name, service: &Service, vips: &[IpAddr]) {
         let own = own_lease(self.rules, name, service);
         let guards = self.rules.guards && !service.annotations.is_on("ignore-service-security");
@@ -430,10 +431,10 @@ impl<'a> Adding<'a, '_> {
         }
     }
 
-    /// One port of a Service; nothing where others have it on all of its addresses.
+    /// Reserves one Service port. `None` if other Services hold it on all of `vips`.
     fn port(
         &mut self,
-        told: &mut config::Service,
+        evaluated: &mut config::Service,
         name: &'a Name,
         port: &Port,
         vips: &[IpAddr],
@@ -444,7 +445,7 @@ impl<'a> Adding<'a, '_> {
             "UDP" => Protocol::Udp,
             "SCTP" => Protocol::Sctp,
             other => {
-                let why = format!("{} is no protocol known here", quote(other));
+                let why = format!("invalid protocol {}: expected TCP, UDP or SCTP", quote(other));
                 return Err(Trouble::new("ProtocolUnknown", why));
             }
         };
@@ -452,15 +453,15 @@ impl<'a> Adding<'a, '_> {
         for vip in vips {
             match self.other(&(*vip, port.port, protocol), name) {
                 None => free.push(*vip),
-                // One Service may ask for thousands.
-                Some(_) if told.troubles.len() >= TROUBLES => {}
+                // A Service may have thousands of conflicting ports.
+                Some(_) if evaluated.troubles.len() >= MAX_ERRORS => {}
                 Some(other) => {
                     let (number, protocol) = (port.port, port.protocol);
                     let why = format!(
-                        "{protocol} port {number} of {vip} is {other}'s; give one of the two another \
-                         port or address"
+                        "{protocol} port {number} of {vip} is used by {other}; give one of \
+                         the two another port or address"
                     );
-                    told.troubles.push(Trouble::new("PortTaken", why));
+                    evaluated.troubles.push(Trouble::new("PortTaken", why));
                 }
             }
         }
@@ -468,13 +469,13 @@ impl<'a> Adding<'a, '_> {
             return Ok(None);
         }
         if self.taken.len() + free.len() > self.config.limits.frontends as usize {
-            return Err(self.full(self.config.limits.frontends as usize, "ports", MORE));
+            return Err(self.full(self.config.limits.frontends as usize, "ports", CAPACITY_HINT));
         }
         let balancer = made(free.clone(), protocol);
-        told.troubles.extend(unsupported(&balancer));
+        evaluated.troubles.extend(unsupported(&balancer));
         let most = capacity::for_pods(&self.config.limits);
         if !self.backends.take(&balancer, &self.ports, most) {
-            return Err(self.full(most, "backends", MORE));
+            return Err(self.full(most, "backends", CAPACITY_HINT));
         }
         let places = free.iter().map(|vip| (*vip, port.port, protocol));
         self.taken.extend(places.clone().map(|place| (place, name)));
@@ -483,24 +484,24 @@ impl<'a> Adding<'a, '_> {
     }
 }
 
-/// What is wrong with slices that are not kept, but for those that nobody asks for.
+/// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.
 fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<Trouble> {
-    let odd = slices.iter().filter_map(|slice| match &slice.lacks {
+    let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
         Some(Lack::Sense(why)) => {
-            let why = format!("EndpointSlice {} is left out: {why}", slice.name);
+            let why = format!("EndpointSlice {} is ignored: {why}", slice.name);
             Some(Trouble::new("EndpointSliceRefused", why))
         }
         Some(Lack::Room) => {
             let why = format!(
-                "EndpointSlice {} is left out: it is one too many of this Service, or its \
-                 endpoints are too many for namespace {}",
+                "EndpointSlice {} is ignored: this Service has too many slices, or namespace \
+                 {} has too many endpoints",
                 slice.name, name.namespace
             );
             Some(Trouble::new("TooMany", why))
         }
         Some(Lack::Unasked(_)) | None => None,
     });
-    odd.min()
+    warnings.min()
 }
 
 #[cfg(test)]

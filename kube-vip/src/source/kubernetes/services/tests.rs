@@ -59,10 +59,10 @@ fn config(manager: &Manager, services: &[(&str, Service)], slices: &[(String, Sl
     for (number, (service, slice)) in slices.iter().enumerate() {
         all.add(name(service), Slice { name: number.to_string().into(), ..slice.clone() });
     }
-    again(manager, &services, &all, &mut Memory::default())
+    again(manager, &services, &all, &mut Cache::default())
 }
 
-fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Memory) -> Found {
+fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Cache) -> Found {
     let node =
         |address: &str| Node { addresses: vec![address.parse().unwrap()], ..Node::default() };
     let nodes = [("n1", node("10.0.0.1")), ("n2", node("10.0.0.2"))];
@@ -87,7 +87,7 @@ fn again(manager: &Manager, services: &Objects, slices: &Slices, memory: &mut Me
     (config, ports)
 }
 
-/// Each port with its addresses and who serves it.
+/// Formats each port with its addresses and backends.
 fn shown(ports: &ServicePorts) -> BTreeSet<String> {
     let backend = |it: &Backend| {
         let node = it.node.as_deref().unwrap_or("-");
@@ -103,7 +103,7 @@ fn shown(ports: &ServicePorts) -> BTreeSet<String> {
 
 #[test]
 fn what_has_not_changed_is_the_same_and_not_made_again() {
-    let (manager, mut memory) = (manager(&[]), Memory::default());
+    let (manager, mut memory) = (manager(&[]), Cache::default());
     let of = |it: &str, service| (name(it), Arc::new(service));
     let mut services: Objects =
         [of("a", web("10.0.0.7")), of("b", web("10.0.0.8")), of("c", web("10.0.0.9"))].into();
@@ -117,7 +117,7 @@ fn what_has_not_changed_is_the_same_and_not_made_again() {
     let mut before = again(&manager, &services, &slices, &mut memory).1;
     let mut expect = |services: &Objects, slices: &Slices, expected: &[bool]| {
         let now = again(&manager, services, slices, &mut memory);
-        assert_eq!(now, again(&manager, services, slices, &mut Memory::default()));
+        assert_eq!(now, again(&manager, services, slices, &mut Cache::default()));
         let is_old = |(place, new): (&TransportAddr, &Arc<LoadBalancer>)| {
             before.get(place).is_some_and(|old| Arc::ptr_eq(new, old))
         };
@@ -127,7 +127,7 @@ fn what_has_not_changed_is_the_same_and_not_made_again() {
     expect(&services, &slices, &[true, true, true]);
     put(&mut slices, slice("b", &[("10.1.1.9", "n1", '+')]));
     expect(&services, &slices, &[true, false, true]);
-    // It has no address of its own any more: the first by name keeps the port.
+    // c now shares a's address, and a keeps the port because its name sorts first.
     services.insert(name("c"), Arc::new(web("10.0.0.7")));
     expect(&services, &slices, &[true, true]);
     services.remove(&name("a"));
@@ -136,7 +136,7 @@ fn what_has_not_changed_is_the_same_and_not_made_again() {
 
 #[test]
 fn other_pods_alone_come_to_the_same_as_a_look_at_everything() {
-    let (manager, mut memory) = (manager(&[]), Memory::default());
+    let (manager, mut memory) = (manager(&[]), Cache::default());
     let both = [("", "TCP", 80), ("other", "TCP", 81)];
     let mut limited = web("10.0.0.6");
     limited.source_ranges = vec!["192.0.2.0/24".to_owned()];
@@ -161,7 +161,7 @@ fn other_pods_alone_come_to_the_same_as_a_look_at_everything() {
         ("a", &[("10.1.1.1", "n1", 'x'), ("10.1.1.2", "n2", '+')], Some(2)),
         ("a", &[("10.1.1.3", "n2", 'x'), ("10.1.1.2", "n2", '+')], Some(0)),
         ("a", &[("10.1.1.2", "n2", '+'), ("fd01::2", "n2", '+')], Some(2)),
-        // None of these are a matter of Pods alone.
+        // `None`: the change affects more than backends.
         ("a", &[], None),
         ("a", &[("10.1.1.2", "n2", '+')], None),
         ("b", &[("10.1.1.2", "n2", '+')], None),
@@ -177,7 +177,7 @@ fn other_pods_alone_come_to_the_same_as_a_look_at_everything() {
             ports.clone()
         });
         ports = again(&manager, &services, &slices, &mut memory).1;
-        assert_eq!(ports, again(&manager, &services, &slices, &mut Memory::default()).1);
+        assert_eq!(ports, again(&manager, &services, &slices, &mut Cache::default()).1);
         assert!(followed.is_none_or(|followed| followed == ports), "{service} {pods:?}");
     }
 }
@@ -195,7 +195,7 @@ fn endpoints_that_end_get_new_connections_only_where_there_are_no_others() {
                 &[("10.1.1.1", "n1", '+'), ("10.1.2.1", "n2", '-'), ("10.1.2.2", "n2", 'x')],
             ),
             slice("a", &[("fd01::1", "n1", '-')]),
-            // It is on its way from one slice to another.
+            // An endpoint that is moving between slices.
             slice("a", &[("10.1.1.1", "n1", '-')]),
             slice("b", &[("10.1.1.2", "n1", '-')]),
         ],
@@ -233,7 +233,7 @@ fn one_that_is_wrong_disturbs_no_other() {
     let pods = |it| slice(it, &[("10.1.1.1", "n1", '+')]);
     let all = ["0", "a", "b", "c", "d", "e", "f"];
     let services = [
-        // The oldest: what it had taken before it was refused is free again.
+        // The oldest Service is rejected, and must release the port that it had taken.
         ("0", service("10.0.0.9", &[("", "TCP", 80), ("x", "IPX", 81)])),
         ("a", web("10.0.0.9")),
         ("b", web("10.0.0.9")),
@@ -247,18 +247,18 @@ fn one_that_is_wrong_disturbs_no_other() {
     let served = ["a 10.0.0.9:80", "f 10.0.0.9:443"].map(|it| format!("shop/{it} > {pod}"));
     assert_eq!(shown(&ports), served.into());
     let expected = [
-        "Service shop/0: \"IPX\" is no protocol known here",
-        "Service shop/b: TCP port 80 of 10.0.0.9 is shop/a's",
+        "Service shop/0: invalid protocol \"IPX\"",
+        "Service shop/b: TCP port 80 of 10.0.0.9 is used by shop/a",
         "Service shop/c: 10.0.0.2 is the address of node n2",
         "Service shop/d: 0.0.0.0 has not been replaced",
-        "Service shop/e: \"10.0.0.300\" is neither an IP address nor a name",
+        "Service shop/e: invalid address \"10.0.0.300\"",
     ];
     let warnings = config.warnings();
     for (warning, expected) in warnings.iter().zip(expected) {
         assert!(warning.starts_with(expected), "{warning}");
     }
     assert_eq!(warnings.len(), expected.len());
-    // Nobody is told to look for the others there.
+    // Rejected Services get no address.
     let served = config.services.values().filter(|it| !it.vips.is_empty());
     let served: Vec<_> = served.map(|it| it.name.to_string()).collect();
     assert_eq!(served, ["shop/a", "shop/f"]);
@@ -305,7 +305,7 @@ fn so_many_names_of_a_namespace_are_looked_up() {
     assert_eq!([1, 256, 257, 1000].map(count), [2, 257, 257, 257]);
 }
 
-/// Services of several namespaces with so many Pods each, in their order; whether they are served, and their troubles.
+/// Evaluates (namespace, Service, Pod count) entries. Returns each name with `+` if served, and its error reasons.
 fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>)> {
     let (mut all, mut slices) = (Objects::new(), Slices::default());
     for (number, (namespace, service, pods)) in services.iter().enumerate() {
@@ -322,20 +322,20 @@ fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>
         slices.add(name.clone(), Slice { name: "1".into(), ports, backends, lacks: None });
         all.insert(name, Arc::new(service.clone()));
     }
-    let mut memory = Memory::default();
+    let mut memory = Cache::default();
     let found = again(&manager(&[]), &all, &slices, &mut memory);
-    assert_eq!(found, again(&manager(&[]), &all, &slices, &mut memory), "it stays so");
-    let told = |it: &Arc<config::Service>| {
+    assert_eq!(found, again(&manager(&[]), &all, &slices, &mut memory), "the cached result differs");
+    let evaluated = |it: &Arc<config::Service>| {
         let troubles = it.troubles.iter().map(|trouble| trouble.reason).collect();
         let served = if it.vips.is_empty() { "-" } else { "+" };
         (format!("{}{served}", it.name), troubles)
     };
-    let mut told: Vec<_> = found.0.services.values().map(told).collect();
-    told.sort();
-    told
+    let mut evaluated: Vec<_> = found.0.services.values().map(evaluated).collect();
+    evaluated.sort();
+    evaluated
 }
 
-/// With so many ports.
+/// A Service with `ports` TCP ports.
 fn wide(address: &str, ports: u16) -> Service {
     let ports: Vec<(String, u16)> = (1..=ports).map(|it| (format!("p{it}"), it)).collect();
     let ports: Vec<_> = ports.iter().map(|(name, port)| (&**name, "TCP", *port)).collect();
@@ -345,14 +345,14 @@ fn wide(address: &str, ports: u16) -> Service {
 #[test]
 fn who_asks_for_more_than_there_is_takes_it_from_nobody_else() {
     let too_many = vec!["TooMany"];
-    // There is room for 1024 ports and 8192 backends.
+    // The capacity is 1024 ports and 8192 backends.
     let others = || [("b", web("10.0.0.8"), 100), ("c", wide("10.0.0.9", 9), 200)];
     for hog in [(wide("10.0.0.7", 16), 1100), (wide("10.0.0.7", 4096), 1)] {
         let [one, two] = others();
-        let told = shared(&[("a", web("10.0.0.6"), 1), ("a", hog.0, hog.1), one, two]);
+        let evaluated = shared(&[("a", web("10.0.0.6"), 1), ("a", hog.0, hog.1), one, two]);
         let expected =
             [("a/00+", vec![]), ("a/01-", too_many.clone()), ("b/02+", vec![]), ("c/03+", vec![])];
-        assert_eq!(told, expected.map(|(name, troubles)| (name.to_owned(), troubles)));
+        assert_eq!(evaluated, expected.map(|(name, troubles)| (name.to_owned(), troubles)));
     }
 }
 
@@ -363,8 +363,8 @@ fn larger_tables_are_had_by_those_who_want_few() {
         service.annotations.extend([("table-size", "65537")]);
         service
     };
-    let told = shared(&[("a", large("10.0.0.7", 1000), 1), ("b", large("10.0.0.8", 3), 1)]);
-    assert_eq!(told, [("a/00+".to_owned(), vec!["TooMany"]), ("b/01+".to_owned(), vec![])]);
+    let evaluated = shared(&[("a", large("10.0.0.7", 1000), 1), ("b", large("10.0.0.8", 3), 1)]);
+    assert_eq!(evaluated, [("a/00+".to_owned(), vec!["TooMany"]), ("b/01+".to_owned(), vec![])]);
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn an_address_is_guarded_while_one_of_its_services_wants_that() {
         ("b", open(web("10.0.0.8"))),
         ("c", open(web("10.0.0.9"))),
         ("d", dns("10.0.0.9")),
-        // The control plane's.
+        // Shares the control-plane VIP.
         ("e", dns("10.0.0.6")),
     ];
     let pods = ["a", "b", "c", "d", "e"].map(|it| slice(it, &[("10.1.1.1", "n1", '+')]));

@@ -1,4 +1,4 @@
-//! What is known of each wanted address, and what an event changes in it. No I/O.
+//! The cache of routes and neighbour entries, updated by netlink events. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::view::{Hop, Mac};
 
-/// What the routes say.
+/// The result of a route lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Here,
@@ -21,23 +21,23 @@ pub(super) enum Route {
     None,
 }
 
-/// What the neighbour table says.
+/// The state of a kernel neighbour entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Neighbour {
     /// No entry, or one that was never used.
     Missing,
-    /// The kernel is asking.
-    Asking,
-    /// Nobody answered.
+    /// Resolution is in progress.
+    Incomplete,
+    /// Resolution timed out.
     Failed,
-    /// Learnt, to be confirmed from time to time.
+    /// Resolved dynamically; needs periodic confirmation.
     Known(Mac),
-    /// Set by somebody (permanent) or by the kind of link (no ARP).
+    /// A permanent or NOARP entry.
     Fixed(Mac),
-    /// The entry was removed, by hand or by the garbage collector. Its address is used until the
-    /// kernel has been asked, so that an answer within a moment changes nothing.
+    /// The entry was deleted or garbage-collected. Its MAC address stays in use until the next resolution attempt, to
+    /// avoid flapping.
     Vanished(Mac),
-    /// It has no Ethernet address and never will.
+    /// The neighbour has no Ethernet address.
     Unusable,
 }
 
@@ -51,7 +51,7 @@ impl Neighbour {
             _ => None,
         });
         match (message.header.state, mac) {
-            (NeighbourState::Incomplete, _) => Self::Asking,
+            (NeighbourState::Incomplete, _) => Self::Incomplete,
             (NeighbourState::Failed, _) => Self::Failed,
             (NeighbourState::None, _) => Self::Missing,
             (NeighbourState::Permanent | NeighbourState::Noarp, Some(mac)) => Self::Fixed(mac),
@@ -60,17 +60,17 @@ impl Neighbour {
         }
     }
 
-    /// The kernel does nothing about it by itself.
-    pub(super) fn wants_asking(self) -> bool {
+    /// Whether resolution must be triggered, because the kernel will not start it itself.
+    pub(super) fn needs_resolution(self) -> bool {
         matches!(self, Self::Missing | Self::Failed | Self::Vanished(_))
     }
 }
 
-/// What is looked up: an address that is wanted, or a router on the way to one.
+/// An address to resolve: a wanted address, or its gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub(super) address: IpAddr,
-    /// The interface a router is on; a link-local one may be on several.
+    /// For a gateway, its interface, since a link-local address may exist on several.
     pub(super) router_on: Option<u32>,
 }
 
@@ -80,23 +80,23 @@ impl From<IpAddr> for Target {
     }
 }
 
-/// What is to be done about an event, besides looking up what became dirty.
+/// The action that an event requires, besides looking up dirty entries.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Nothing,
-    /// The entries of these neighbours are gone and should be made again.
+    /// These neighbour entries were deleted and must be resolved again.
     Vanished(Vec<Target>),
 }
 
 #[derive(Debug)]
 struct Entry {
     /// `None` until it was looked up.
-    way: Option<Route>,
+    path: Option<Route>,
     neighbour: Neighbour,
     dirty: bool,
 }
 
-/// The wanted addresses, and the routers on the ways to them.
+/// The wanted addresses and their gateways.
 #[derive(Debug, Default)]
 pub(super) struct Table(BTreeMap<Target, Entry>);
 
@@ -106,32 +106,32 @@ impl Table {
         self.0.len()
     }
 
-    /// These are wanted, and no others.
+    /// Replaces the set of wanted addresses.
     pub(super) fn want(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.0
             .retain(|target, _| target.router_on.is_some() || addresses.contains(&target.address));
         for address in addresses {
-            let new = || Entry { way: None, neighbour: Neighbour::Missing, dirty: true };
+            let new = || Entry { path: None, neighbour: Neighbour::Missing, dirty: true };
             self.0.entry((*address).into()).or_insert_with(new);
         }
         self.keep_routers();
     }
 
-    /// The result of a look.
-    pub(super) fn found(&mut self, target: Target, way: Route, neighbour: Neighbour) {
+    /// Records the result of a lookup.
+    pub(super) fn found(&mut self, target: Target, path: Route, neighbour: Neighbour) {
         if let Some(entry) = self.0.get_mut(&target) {
-            *entry = Entry { way: Some(way), neighbour, dirty: false };
+            *entry = Entry { path: Some(path), neighbour, dirty: false };
             self.keep_routers();
         }
     }
 
-    /// Routers are wanted as long as a way leads through them.
+    /// Tracks exactly the gateways that current routes use.
     fn keep_routers(&mut self) {
         let routers: BTreeSet<Target> = self.0.values().filter_map(Entry::router).collect();
         self.0.retain(|target, _| target.router_on.is_none() || routers.contains(target));
         for router in routers {
-            let way = router.router_on.map(|interface| Route::OnLink { interface });
-            let new = || Entry { way, neighbour: Neighbour::Missing, dirty: true };
+            let path = router.router_on.map(|interface| Route::OnLink { interface });
+            let new = || Entry { path, neighbour: Neighbour::Missing, dirty: true };
             self.0.entry(router).or_insert_with(new);
         }
     }
@@ -156,13 +156,13 @@ impl Table {
         self.0.get(&target)?.interface()
     }
 
-    /// What is kept of a neighbour whose entry is gone; the next try to resolve it ends that.
+    /// The last state of a neighbour whose entry was deleted; retained until the next resolution attempt.
     pub(super) fn vanished(&self, target: Target, on: u32) -> Option<Neighbour> {
         let entry = self.0.get(&target).filter(|entry| entry.interface() == Some(on))?;
         Some(entry.neighbour).filter(|neighbour| matches!(neighbour, Neighbour::Vanished(_)))
     }
 
-    /// On-link neighbours without an address that might yet get one, in order.
+    /// The on-link neighbours that still await resolution, sorted.
     pub(super) fn unresolved(&self) -> Vec<Target> {
         let unresolved = |entry: &Entry| entry.is_unresolved().then_some(());
         self.select(unresolved).map(|(target, ())| target).collect()
@@ -181,21 +181,21 @@ impl Table {
         self.select(known).collect()
     }
 
-    /// Looks again at what is behind routers: a path MTU is learnt and forgotten without an event.
+    /// Marks routed addresses dirty, because path MTU changes raise no event.
     pub(super) fn dirty_routed(&mut self) {
         for entry in self.0.values_mut() {
-            entry.dirty |= matches!(entry.way, Some(Route::Via { .. }));
+            entry.dirty |= matches!(entry.path, Some(Route::Via { .. }));
         }
     }
 
-    /// The ways, of all wanted addresses that were looked up.
+    /// The next hop of each wanted address that has been looked up.
     pub(super) fn hops(&self) -> BTreeMap<IpAddr, Hop> {
         let wanted = self.0.iter().filter(|(target, _)| target.router_on.is_none());
         wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?))).collect()
     }
 
     fn hop(&self, entry: &Entry) -> Option<Hop> {
-        Some(match entry.way? {
+        Some(match entry.path? {
             Route::Here => Hop::Here,
             Route::Via { gateway, interface, mtu } => {
                 let router = entry.router().and_then(|router| self.0.get(&router));
@@ -213,7 +213,7 @@ impl Table {
         self.0.iter().filter_map(move |(target, entry)| Some((*target, choose(entry)?)))
     }
 
-    /// Takes in an event.
+    /// Applies a netlink event.
     pub(super) fn apply(&mut self, message: &RouteNetlinkMessage) -> Effect {
         use RouteNetlinkMessage as Message;
         match message {
@@ -223,8 +223,8 @@ impl Table {
                 self.route_changed(message);
                 Effect::Nothing
             }
-            // Routes that go with a link or an address go without an event of their own
-            // (fib_sync_down_dev in net/ipv4/fib_semantics.c).
+            // Routes that are removed along with a link or address raise no route event (fib_sync_down_dev in
+            // net/ipv4/fib_semantics.c).
             Message::NewLink(_)
             | Message::DelLink(_)
             | Message::NewAddress(_)
@@ -292,20 +292,20 @@ impl Table {
 
 impl Entry {
     fn interface(&self) -> Option<u32> {
-        match self.way {
+        match self.path {
             Some(Route::OnLink { interface }) => Some(interface),
             _ => None,
         }
     }
 
     fn is_unresolved(&self) -> bool {
-        let may_resolve = self.neighbour == Neighbour::Asking || self.neighbour.wants_asking();
+        let may_resolve = self.neighbour == Neighbour::Incomplete || self.neighbour.needs_resolution();
         may_resolve && self.interface().is_some()
     }
 
-    /// The router on the way there.
+    /// The route's gateway, if any.
     fn router(&self) -> Option<Target> {
-        match self.way {
+        match self.path {
             Some(Route::Via { gateway, interface, .. }) => {
                 Some(Target { address: gateway, router_on: Some(interface) })
             }
@@ -316,7 +316,7 @@ impl Entry {
     fn mac(&self) -> Option<Mac> {
         match self.neighbour {
             Neighbour::Known(mac) | Neighbour::Fixed(mac) | Neighbour::Vanished(mac) => Some(mac),
-            Neighbour::Missing | Neighbour::Asking | Neighbour::Failed | Neighbour::Unusable => {
+            Neighbour::Missing | Neighbour::Incomplete | Neighbour::Failed | Neighbour::Unusable => {
                 None
             }
         }

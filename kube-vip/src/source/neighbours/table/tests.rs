@@ -1,4 +1,4 @@
-//! What events change, without a kernel.
+//! Tests of the next-hop cache with synthetic netlink events.
 
 use super::*;
 
@@ -107,12 +107,12 @@ fn the_router_on_the_way_is_resolved_too() {
     assert_eq!(table.dirty_targets(), [router]);
     table.found(router, Route::OnLink { interface: 3 }, Neighbour::Missing);
     assert_eq!(table.unresolved(), [router]);
-    // Of the same address on another link nothing is known.
+    // An entry for the same address on another interface is ignored.
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(4, NeighbourState::Stale, Some(MAC))));
     assert_eq!(table.hops(), [(far, routed(None))].into());
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(3, NeighbourState::Stale, Some(MAC))));
     assert_eq!(table.hops(), [(far, routed(Some(MAC)))].into());
-    // No way leads through it any more.
+    // The gateway is dropped once no route uses it.
     table.found(far.into(), Route::None, Neighbour::Missing);
     assert!(table.dirty_targets().is_empty() && !table.has_unresolved());
     assert!(table.confirmable().is_empty());

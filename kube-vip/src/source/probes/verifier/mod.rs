@@ -15,7 +15,7 @@ use crate::view::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 
 /// The mean time between rounds while no path is suspect.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The wait for the control's answer.
+/// How long to wait for the reply to the control probe.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The wait for other answers after the control's: probes may take different receive queues.
 const REORDERING: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ const TUNNEL_LOSSES: u32 = 2 * MAX_LOSSES;
 /// A restarted peer sends no report until it has results again, a downgraded one never.
 const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// What a probe resembles.
+/// The kind of traffic that a path probe imitates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     Control,
@@ -84,7 +84,7 @@ impl Verifier {
         }
     }
 
-    /// This host's address, while there is anything to probe.
+    /// The probes' local address; `None` if there is no target.
     pub(super) fn source(&self) -> Option<IpAddr> {
         self.target.as_ref().map(|target| target.source)
     }

@@ -1,5 +1,4 @@
-//! Which addresses Services may have. None that somebody has already, in whatever spelling it is asked for, and only
-//! those of the networks that an administrator names, if he names any.
+//! Address admission for Services: rejects addresses that are in use in the cluster or outside the allowed networks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -11,98 +10,97 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::networks::{ALLOWED, Namespaces, ServiceNetworks};
 use kube_vip_kubernetes::services::{Ingress, Name, Services};
 
-use super::super::link_addresses::Told;
+use super::super::link_addresses::LinkAddresses;
 use crate::config::is_network;
 use crate::source::links::Links;
 use crate::text::{quote, words};
 
-/// What an address may belong to.
-pub(super) struct Estate<'a> {
-    /// The nodes, their Pods among them.
+/// The cluster state from which address ownership is derived.
+pub(super) struct AddressSources<'a> {
+    /// The nodes, with their Pod CIDRs.
     pub(super) nodes: &'a Nodes,
-    /// Their addresses on further links.
-    pub(super) told: &'a Told,
+    /// The nodes' addresses on additional interfaces.
+    pub(super) published: &'a LinkAddresses,
     /// This node's interfaces.
     pub(super) links: &'a Links,
     /// Virtual IPs of this agent's control plane.
     pub(super) control_plane: &'a [IpAddr],
-    /// Those of others, with the Leases that say so.
+    /// Control-plane VIPs of other agents, with the Leases that record them.
     pub(super) others: &'a BTreeMap<IpAddr, LeaseName>,
-    /// Where this agent finds the API server.
+    /// The API server address that this agent uses.
     pub(super) server: Option<IpAddr>,
-    /// The networks of Services' own addresses.
+    /// The cluster's Service CIDRs and cluster IPs.
     pub(super) service_networks: &'a ServiceNetworks,
-    /// All Services, those of other load balancers among them.
+    /// All Services, including those of other load balancers.
     pub(super) services: &'a Services,
-    /// The class that this agent serves.
+    /// The `loadBalancerClass` that this agent serves.
     pub(super) class: &'a str,
 }
 
-/// Says which addresses Services may have.
+/// Decides which addresses Services may use.
 pub(super) struct Admission<'a> {
-    addresses: HashMap<IpAddr, Holder<'a>>,
-    /// In their order, none within another.
+    addresses: HashMap<IpAddr, AddressOwner<'a>>,
+    /// Reserved networks, sorted and non-overlapping.
     networks: Vec<(IpNet, Purpose<'a>)>,
     allowed: Option<&'a [IpNet]>,
     namespaces: &'a Namespaces,
 }
 
-/// Who has an address.
+/// The current use of a reserved address.
 #[derive(Clone, Copy, Debug)]
-enum Holder<'a> {
+enum AddressOwner<'a> {
     Node(&'a str),
-    /// Other agents, as this Lease says.
+    /// A control-plane VIP, with its Lease if other agents manage it.
     ControlPlane(Option<&'a LeaseName>),
     ApiServer,
-    /// A Service, within the cluster.
+    /// A Service's cluster IP.
     Service(&'a Name),
-    /// A Service, by another load balancer.
+    /// Assigned to a Service by another load balancer.
     Foreign(&'a Name),
-    /// Everybody in a network.
     Broadcast,
-    /// Nobody.
+    /// A subnet's network address.
     Network,
 }
 
-/// What a network is for.
+/// The use of a reserved network.
 #[derive(Clone, Copy, Debug)]
 enum Purpose<'a> {
-    /// Pods of a node.
+    /// A node's Pod CIDR.
     Pods(&'a str),
-    /// Services within the cluster.
+    /// A Service CIDR.
     Services,
 }
 
-impl fmt::Display for Holder<'_> {
+impl fmt::Display for AddressOwner<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(node) => write!(f, "the address of node {node}, which would be cut off"),
             Self::ControlPlane(None) => f.write_str("the control plane's virtual IP"),
             Self::ControlPlane(Some(lease)) => {
-                write!(f, "the control plane's virtual IP, as Lease {lease} says")
+                write!(f, "the control plane's virtual IP, according to Lease {lease}")
             }
-            Self::ApiServer => f.write_str("where agents find the API server"),
-            Self::Service(name) => write!(f, "Service {name}'s within the cluster"),
-            Self::Foreign(name) => write!(f, "Service {name}'s, by another load balancer"),
+            Self::ApiServer => f.write_str("the API server's address"),
+            Self::Service(name) => write!(f, "the cluster IP of Service {name}"),
+            Self::Foreign(name) => write!(f, "assigned to Service {name} by another load balancer"),
             Self::Broadcast => f.write_str("the broadcast address of its network"),
-            Self::Network => f.write_str("the address of its network as a whole"),
+            Self::Network => f.write_str("the network address of its subnet"),
         }
     }
 }
 
 impl<'a> Admission<'a> {
-    /// `allowed` are the networks for Services of all namespaces but those that have their own.
+    /// `allowed` applies to namespaces without their own allowed-networks annotation.
     pub(super) fn new(
-        estate: &Estate<'a>,
+        estate: &AddressSources<'a>,
         allowed: Option<&'a [IpNet]>,
         namespaces: &'a Namespaces,
     ) -> Self {
         Self { addresses: addresses(estate), networks: networks(estate), allowed, namespaces }
     }
 
-    /// Why no Service of this namespace can have an address; nothing where one can.
+    /// The reason why Services in `namespace` cannot use `address`, or `None` if they can.
     pub(super) fn refusal(&self, namespace: &str, address: IpAddr) -> Option<String> {
-        const FREE: &str = "write a free one (annotation kube-vip.io/loadbalancerIPs)";
+        const FREE: &str = "set an unused address (annotation kube-vip.io/loadbalancerIPs)";
         if let Some(holder) = self.addresses.get(&address) {
             return Some(format!("{address} is {holder}; {FREE}"));
         }
@@ -110,15 +108,15 @@ impl<'a> Admission<'a> {
         let around = self.networks[..before].last().filter(|(it, _)| it.contains(&address));
         if let Some((network, purpose)) = around {
             let whose = match purpose {
-                Purpose::Pods(node) => format!("of Pods on node {node}"),
-                Purpose::Services => "of Services within the cluster".to_owned(),
+                Purpose::Pods(node) => format!("Pod CIDR of node {node}"),
+                Purpose::Services => "cluster's Service CIDR".to_owned(),
             };
-            return Some(format!("{address} is in {network}, the network {whose}; {FREE}"));
+            return Some(format!("{address} is in {network}, the {whose}; {FREE}"));
         }
         self.forbidden(namespace, address)
     }
 
-    /// Why an address is in none of the networks that an administrator has named.
+    /// The error message if `address` is outside the namespace's allowed networks.
     fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
         let own = self.namespaces.get(namespace).filter(|text| !text.0.trim().is_empty());
         let (all, whose) = match own {
@@ -129,8 +127,9 @@ impl<'a> Admission<'a> {
                         Some(network) => all.push(network),
                         None => {
                             return Some(format!(
-                                "{} in the annotation {ALLOWED} of namespace {namespace} is no \
-                                 network, so its Services get no address; write it like 10.0.0.0/24",
+                                "invalid network {} in the annotation {ALLOWED} of namespace \
+                                 {namespace}: expected a CIDR like 10.0.0.0/24; its Services \
+                                 get no address",
                                 quote(word)
                             ));
                         }
@@ -145,27 +144,26 @@ impl<'a> Admission<'a> {
         }
         let all: Vec<String> = all.iter().map(ToString::to_string).collect();
         Some(format!(
-            "{address} is in none of the networks that Services of namespace {namespace} may have \
-             addresses of: {} ({whose})",
+            "{address} is outside the allowed networks of namespace {namespace}: {} ({whose})",
             all.join(", ")
         ))
     }
 }
 
-fn addresses<'a>(estate: &Estate<'a>) -> HashMap<IpAddr, Holder<'a>> {
-    let Estate { nodes, told, links, control_plane, others, server, services, class, .. } = *estate;
-    // Of two reasons the last is told.
+fn addresses<'a>(estate: &AddressSources<'a>) -> HashMap<IpAddr, AddressOwner<'a>> {
+    let AddressSources { nodes, published, links, control_plane, others, server, services, class, .. } = *estate;
+    // Later entries take precedence.
     let mut all = HashMap::new();
-    for (name, addresses) in told {
-        all.extend(addresses.iter().map(|it| (it.to_canonical(), Holder::Node(name))));
+    for (name, addresses) in published {
+        all.extend(addresses.iter().map(|it| (it.to_canonical(), AddressOwner::Node(name))));
     }
     for (name, service) in services.iter() {
         let places = service.ingress.iter().filter_map(Ingress::address);
         match &service.class {
             Some(other) if other != class => {
-                all.extend(places.map(|it| (it, Holder::Foreign(name))));
+                all.extend(places.map(|it| (it, AddressOwner::Foreign(name))));
             }
-            // An agent that was killed has left it on the node's link, which takes it for its own now.
+            // A node may report a VIP that a killed agent left on its interface as its own address.
             _ => places.for_each(|it| {
                 all.remove(&it);
             }),
@@ -175,15 +173,15 @@ fn addresses<'a>(estate: &Estate<'a>) -> HashMap<IpAddr, Holder<'a>> {
     all.extend(networks.flat_map(ends));
     for (name, networks) in estate.service_networks {
         let single = networks.0.iter().filter(|it| is_single(it));
-        all.extend(single.map(|it| (it.addr(), Holder::Service(name))));
+        all.extend(single.map(|it| (it.addr(), AddressOwner::Service(name))));
     }
     for (name, node) in nodes {
-        all.extend(node.addresses.iter().map(|it| (it.to_canonical(), Holder::Node(name))));
+        all.extend(node.addresses.iter().map(|it| (it.to_canonical(), AddressOwner::Node(name))));
     }
-    all.extend(server.map(|it| (it, Holder::ApiServer)));
-    all.extend(others.iter().map(|(it, lease)| (*it, Holder::ControlPlane(Some(lease)))));
-    // A kubelet may take it for its node's.
-    all.extend(control_plane.iter().map(|it| (*it, Holder::ControlPlane(None))));
+    all.extend(server.map(|it| (it, AddressOwner::ApiServer)));
+    all.extend(others.iter().map(|(it, lease)| (*it, AddressOwner::ControlPlane(Some(lease)))));
+    // Added last, because a kubelet may report the VIP as a node address.
+    all.extend(control_plane.iter().map(|it| (*it, AddressOwner::ControlPlane(None))));
     all
 }
 
@@ -191,17 +189,17 @@ fn is_single(network: &IpNet) -> bool {
     network.prefix_len() == network.max_prefix_len()
 }
 
-/// What a network has that is no host's: its own address and that for all (RFC 1122 §3.2.1.3), or that of any router
-/// there (RFC 4291 §2.6.1). Two are enough for a link between two (RFC 3021, RFC 6164).
-fn ends<'a>(network: &IpNet) -> impl Iterator<Item = (IpAddr, Holder<'a>)> + use<'a> {
+/// A subnet's reserved addresses: network and broadcast (RFC 1122 §3.2.1.3), or subnet-router anycast (RFC 4291
+/// §2.6.1). Point-to-point subnets have none (RFC 3021, RFC 6164).
+fn ends<'a>(network: &IpNet) -> impl Iterator<Item = (IpAddr, AddressOwner<'a>)> + use<'a> {
     let is_wide = network.prefix_len() + 1 < network.max_prefix_len();
-    let first = (network.network(), Holder::Network);
-    let last = (network.broadcast(), Holder::Broadcast);
+    let first = (network.network(), AddressOwner::Network);
+    let last = (network.broadcast(), AddressOwner::Broadcast);
     let last = Some(last).filter(|_| network.addr().is_ipv4());
     std::iter::once(first).chain(last).filter(move |_| is_wide)
 }
 
-fn networks<'a>(estate: &Estate<'a>) -> Vec<(IpNet, Purpose<'a>)> {
+fn networks<'a>(estate: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
     let of_pods = estate
         .nodes
         .iter()
@@ -209,11 +207,11 @@ fn networks<'a>(estate: &Estate<'a>) -> Vec<(IpNet, Purpose<'a>)> {
     let of_services = estate.service_networks.values().flat_map(|it| &it.0);
     let of_services = of_services.filter(|it| !is_single(it));
     let of_services = of_services.map(|it| (it.trunc(), Purpose::Services));
-    // Ranges that nodes are in too are not for Pods alone: people have made them too large, or as their link is.
+    // Skip ranges that contain a node: they are oversized or shared with the node network.
     let nodes: Vec<IpAddr> = estate.nodes.values().flat_map(|it| &it.addresses).copied().collect();
     let mut all: Vec<_> = of_pods.chain(of_services).collect();
     all.sort_by_key(|(network, _)| (network.network(), network.prefix_len()));
-    // The widest of those that begin at the same address comes first; what is within it adds nothing.
+    // The sort puts enclosing networks first, so nested ones can be dropped.
     let mut apart: Vec<(IpNet, Purpose<'_>)> = Vec::with_capacity(all.len());
     for (network, purpose) in all {
         let is_within = apart.last().is_some_and(|(last, _)| last.contains(&network));

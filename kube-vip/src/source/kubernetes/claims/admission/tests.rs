@@ -16,7 +16,7 @@ fn nodes() -> Nodes {
         ..Node::default()
     };
     let n1 = node("10.0.0.11", &["10.244.1.0/24", "fd44::1:0/112"]);
-    // Somebody has made the range for Pods so large that nodes are in it.
+    // An oversized Pod CIDR that contains the nodes.
     let n2 = node("10.0.0.12", &["10.0.0.0/24"]);
     [("n1".to_owned(), n1), ("n2".to_owned(), n2)].into()
 }
@@ -30,8 +30,8 @@ fn links() -> Links {
 /// Why an address is refused to a namespace.
 fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String {
     let (nodes, links) = (nodes(), links());
-    let told = [("n1", vec!["fd00::11", "10.0.0.88"]), ("n2", vec!["10.1.0.12"])];
-    let told = told.map(|(node, all)| (node.to_owned(), all.into_iter().map(ip).collect())).into();
+    let published = [("n1", vec!["fd00::11", "10.0.0.88"]), ("n2", vec!["10.1.0.12"])];
+    let published = published.map(|(node, all)| (node.to_owned(), all.into_iter().map(ip).collect())).into();
     let network = |it: &str| it.parse::<IpNet>().unwrap();
     let own = Networks(vec![network("10.96.0.0/16"), network("fd96::/112")]);
     let name = |it: &str| Name { namespace: "other".into(), name: it.into() };
@@ -46,9 +46,9 @@ fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String 
     let lease = LeaseName { namespace: "lan".to_owned(), name: "vip".to_owned() };
     let namespaces = [("limited", "10.0.1.0/24, 10.0.2.7"), ("wrong", "10.0.1/24"), ("blank", " ")];
     let namespaces = namespaces.map(|(it, text)| (it.to_owned(), Allowed(text.into()))).into();
-    let estate = Estate {
+    let estate = AddressSources {
         nodes: &nodes,
-        told: &told,
+        published: &published,
         links: &links,
         control_plane: &[ip("10.0.0.100")],
         others: &[(ip("10.0.0.101"), lease)].into(),
@@ -69,23 +69,23 @@ fn an_address_that_somebody_has_is_nobody_elses() {
         ("10.0.0.12", "is the address of node n2"),
         ("10.1.0.12", "is the address of node n2"),
         ("fd00::11", "is the address of node n1"),
-        // An agent that was killed has left it there.
+        // A VIP left on n1 by a killed agent.
         ("10.0.0.88", ""),
         ("10.0.0.100", "is the control plane's virtual IP"),
-        ("10.0.0.101", "is the control plane's virtual IP, as Lease lan/vip says"),
-        ("10.9.9.9", "is where agents find the API server"),
-        ("10.0.0.60", "is Service other/foreign's, by another load balancer"),
-        ("10.244.1.5", "is in 10.244.1.0/24, the network of Pods on node n1"),
-        ("fd44::1:9", "is in fd44::1:0/112, the network of Pods on node n1"),
-        ("10.96.0.10", "is in 10.96.0.0/16, the network of Services within the cluster"),
-        ("fd96::10", "is in fd96::/112, the network of Services within the cluster"),
-        ("10.97.0.7", "is Service other/db's within the cluster"),
+        ("10.0.0.101", "is the control plane's virtual IP, according to Lease lan/vip"),
+        ("10.9.9.9", "is the API server's address"),
+        ("10.0.0.60", "is assigned to Service other/foreign by another load balancer"),
+        ("10.244.1.5", "is in 10.244.1.0/24, the Pod CIDR of node n1"),
+        ("fd44::1:9", "is in fd44::1:0/112, the Pod CIDR of node n1"),
+        ("10.96.0.10", "is in 10.96.0.0/16, the cluster's Service CIDR"),
+        ("fd96::10", "is in fd96::/112, the cluster's Service CIDR"),
+        ("10.97.0.7", "is the cluster IP of Service other/db"),
         ("10.0.0.255", "is the broadcast address"),
-        ("10.0.0.0", "is the address of its network"),
-        ("fd00::", "is the address of its network"),
-        // A link between two has neither.
+        ("10.0.0.0", "is the network address"),
+        ("fd00::", "is the network address"),
+        // A /31 has no network or broadcast address.
         ("10.5.0.1", ""),
-        // Only a virtual IP has no network around it.
+        // A /32 on an interface is a VIP, not a subnet.
         ("10.0.0.77", ""),
         ("10.0.0.50", ""),
         ("10.244.2.5", ""),
@@ -104,7 +104,7 @@ fn an_administrator_names_the_networks_for_all_and_for_a_namespace() {
     for (namespace, address, expected) in [
         ("shop", "10.0.0.50", ""),
         ("shop", "fd00::50", ""),
-        ("shop", "8.8.8.8", "8.8.8.8 is in none of the networks"),
+        ("shop", "8.8.8.8", "8.8.8.8 is outside the allowed networks"),
         ("shop", "8.8.8.8", "10.0.0.0/24, fd00::/64 (svc_allowed_networks)"),
         ("shop", "10.0.0.11", "is the address of node n1"),
         (

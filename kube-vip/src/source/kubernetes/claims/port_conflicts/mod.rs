@@ -1,8 +1,8 @@
-//! Ports that several Services ask for: who serves one keeps it, whatever was made first.
+//! Resolves port conflicts between Services. The current holder keeps a port, regardless of age.
 //!
-//! The word for that is the Services' status. All nodes read the same there, it outlives agents and owners, and who may
-//! edit Services may not write it. Only where nobody's status says anything the older Service comes first, which is up to
-//! [`services`](crate::source::kubernetes::services).
+//! The holder is read from the Service status, which is the same on all nodes, survives restarts and is not writable
+//! by tenants. If no status lists the port, [`services`](crate::source::kubernetes::services) gives it to the oldest
+//! Service.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -15,84 +15,82 @@ use tokio::time::Instant;
 
 use crate::config::{self, ServicesByName, Trouble};
 
-/// For so long a Service's ports stay its own after its last Pod has gone: it may have others soon, and somebody in
-/// another namespace may wait for just that.
-const KEPT: Duration = Duration::from_secs(600);
+/// How long a Service keeps its ports after losing its last endpoint, so that another namespace cannot take them
+/// while its Pods restart.
+const RESERVATION_TIME: Duration = Duration::from_secs(600);
 
-/// A Service, and the addresses that it may have.
-pub(super) struct Wish<'a> {
+/// A Service and its admitted addresses.
+pub(super) struct ServiceRequest<'a> {
     pub(super) name: &'a Name,
     pub(super) service: Arc<Service>,
     pub(super) vips: Vec<IpAddr>,
-    /// Somebody serves it.
     pub(super) has_pods: bool,
 }
 
-/// What a Service had when its last Pod went.
-pub(super) struct Missed {
+/// The addresses and ports reserved for a Service that has lost its last endpoint.
+pub(super) struct Reservation {
     uid: Arc<str>,
     since: Instant,
     vips: Vec<IpAddr>,
     ports: Vec<IngressPort>,
 }
 
-impl Missed {
-    /// When others may have it.
+impl Reservation {
+    /// When the reservation expires.
     pub(super) fn end(&self) -> Instant {
-        self.since + KEPT
+        self.since + RESERVATION_TIME
     }
 }
 
 /// A port that a Service does not get.
 struct Loss<'a> {
-    /// The Service's place among all.
+    /// The index of the losing Service.
     number: usize,
     port: IngressPort,
     vip: IpAddr,
-    /// Who has it.
     holder: &'a Name,
 }
 
-/// Takes the ports out of Services that others have, and says why. They are in the order in which they would get them.
+/// Removes ports that another Service holds, and returns the errors. The Services must be sorted oldest first.
 pub(super) fn decide(
-    wishes: &mut [Wish<'_>],
-    missed: &BTreeMap<Name, Missed>,
+    requests: &mut [ServiceRequest<'_>],
+    reservations: &BTreeMap<Name, Reservation>,
 ) -> BTreeMap<Name, Vec<Trouble>> {
     let (mut first, mut shared) = (HashMap::new(), BTreeMap::<IpAddr, Vec<usize>>::new());
-    for (number, wish) in wishes.iter().enumerate() {
-        for vip in &wish.vips {
-            // Mostly an address is one Service's.
+    for (number, request) in requests.iter().enumerate() {
+        for vip in &request.vips {
+            // Most addresses are not shared, so allocate only for those that are.
             if let Some(other) = first.insert(*vip, number) {
                 shared.entry(*vip).or_insert_with(|| vec![other]).push(number);
             }
         }
     }
     let lost: Vec<Loss<'_>> =
-        shared.iter().flat_map(|(vip, numbers)| contest(*vip, numbers, &*wishes, missed)).collect();
+        shared.iter().flat_map(|(vip, numbers)| contest(*vip, numbers, &*requests, reservations)).collect();
     let mut troubles: BTreeMap<Name, Vec<Trouble>> = BTreeMap::new();
     for Loss { number, port, vip, holder } in lost {
-        let wish = &mut wishes[number];
+        let request = &mut requests[number];
         let is_it = |it: &Port| (it.port, it.protocol) == (port.port, port.protocol);
-        Arc::make_mut(&mut wish.service).ports.retain(|it| !is_it(it));
+        Arc::make_mut(&mut request.service).ports.retain(|it| !is_it(it));
         let why = format!(
-            "{} port {} of {vip} is {holder}'s; give one of the two another port or address",
+            "{} port {} of {vip} is used by {holder}; give one of the two another port or address",
             &*port.protocol, port.port
         );
-        troubles.entry(wish.name.clone()).or_default().push(Trouble::new("PortTaken", why));
+        troubles.entry(request.name.clone()).or_default().push(Trouble::new("PortTaken", why));
     }
     troubles
 }
 
-/// Who does not get which ports of an address that these Services share.
+/// Finds the losers of port conflicts on one shared address.
 fn contest<'a>(
     vip: IpAddr,
     numbers: &[usize],
-    wishes: &[Wish<'a>],
-    missed: &BTreeMap<Name, Missed>,
+    requests: &[ServiceRequest<'a>],
+    reservations: &BTreeMap<Name, Reservation>,
 ) -> Vec<Loss<'a>> {
     let mut asked: BTreeMap<IngressPort, Vec<usize>> = BTreeMap::new();
     for number in numbers {
-        for port in &wishes[*number].service.ports {
+        for port in &requests[*number].service.ports {
             let port = IngressPort { port: port.port, protocol: port.protocol };
             asked.entry(port).or_default().push(*number);
         }
@@ -100,16 +98,16 @@ fn contest<'a>(
     let mut lost = Vec::new();
     for (port, all) in asked.into_iter().filter(|(_, all)| all.len() > 1) {
         let misses = |number: &usize| {
-            let Wish { name, service, .. } = &wishes[*number];
-            let had = missed.get(*name).filter(|had| had.uid == service.uid);
+            let ServiceRequest { name, service, .. } = &requests[*number];
+            let had = reservations.get(*name).filter(|had| had.uid == service.uid);
             had.is_some_and(|had| had.vips.contains(&vip) && had.ports.contains(&port))
         };
-        let served = all.iter().position(|number| serves(&wishes[*number].service, vip, &port));
+        let served = all.iter().position(|number| serves(&requests[*number].service, vip, &port));
         let Some(place) = served.or_else(|| all.iter().position(misses)) else { continue };
-        let Wish { name: holder, has_pods, .. } = wishes[all[place]];
+        let ServiceRequest { name: holder, has_pods, .. } = requests[all[place]];
         for (rank, number) in all.iter().copied().enumerate().filter(|(rank, _)| *rank != place) {
-            let is_near = wishes[number].name.namespace == holder.namespace;
-            // Those that come later lose it anyway, unless it is nobody's for the moment.
+            let is_near = requests[number].name.namespace == holder.namespace;
+            // Younger Services lose later anyway. A holder without endpoints yields only to its own namespace.
             let loses = if has_pods { rank < place } else { !is_near };
             if loses {
                 lost.push(Loss { number, port, vip, holder });
@@ -122,14 +120,14 @@ fn contest<'a>(
 /// Whether a Service's status has a port.
 fn serves(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
     let there = service.ingress.iter().filter(|it| it.address() == Some(vip));
-    // Others write no ports there, and mean all.
+    // Other controllers list no ports, which means all ports.
     { there }.any(|it| it.ports.is_empty() || it.ports.contains(port))
 }
 
-/// Notes which Services nobody serves any more that were `served`, and forgets those that are. Returns the addresses
-/// that this concerns.
+/// Reserves the ports of Services that have lost their last endpoint, and releases obsolete reservations. Returns the
+/// affected addresses.
 pub(super) fn note(
-    missed: &mut BTreeMap<Name, Missed>,
+    reservations: &mut BTreeMap<Name, Reservation>,
     served: &ServicesByName,
     now: &ServicesByName,
 ) -> Vec<IpAddr> {
@@ -139,11 +137,11 @@ pub(super) fn note(
     let (since, mut addresses) = (Instant::now(), Vec::new());
     for Change { key: name, old, new } in served.changes(now) {
         if !new.is_some_and(waits) {
-            addresses.extend(missed.remove(name).into_iter().flat_map(|it| it.vips));
+            addresses.extend(reservations.remove(name).into_iter().flat_map(|it| it.vips));
         } else if let Some(old) = old.filter(|it| !it.vips.is_empty()) {
             let (uid, vips, ports) = (Arc::clone(&old.uid), old.vips.clone(), old.ports.clone());
             addresses.extend(&vips);
-            missed.insert(name.clone(), Missed { uid, since, vips, ports });
+            reservations.insert(name.clone(), Reservation { uid, since, vips, ports });
         }
     }
     addresses
