@@ -97,7 +97,7 @@ mod tests {
 
     use tokio::time::timeout;
 
-    use super::free;
+    use super::wait_for_lock;
     use crate::publish::InstanceLock;
     use crate::testing::TempDir;
 
