@@ -1,18 +1,18 @@
-//! A few addresses more or fewer, without the kernel's list of thousands.
+//! Adds and removes a few addresses without dumping the kernel's address list, which may hold thousands.
 //!
-//! The caller knows that the last plan is in force. Whatever is not as expected is left to a call that lists them.
+//! The caller guarantees that the previous plan is applied. Any unexpected result falls back to a full dump.
 
 use kube_vip_base::CowSet;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
-use super::{AT_ONCE, Addresses, Report, entry};
+use super::{BATCH_SIZE, Addresses, Report, entry};
 use crate::host::netlink::Requests;
 use crate::plan::HeldAddress;
 
 impl Addresses {
-    /// As [`build`](Self::build), where `from` is held already.
+    /// Incremental [`build`](Self::build): assumes that the addresses in `from` are already configured.
     pub async fn build_from(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -28,8 +28,8 @@ impl Addresses {
         Report { added, foreign: self.foreign.iter().cloned().collect(), ..Report::default() }
     }
 
-    /// As [`retire`](Self::retire), where nothing of ours is held but `from` and `to`, and nothing that another program
-    /// has left.
+    /// Incremental [`retire`](Self::retire): assumes that `from` and `to` cover all our addresses, and that no other
+    /// program has left a VIP behind.
     pub async fn retire_from(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -50,8 +50,8 @@ impl Addresses {
         to: &CowSet<HeldAddress>,
         added: &mut Vec<HeldAddress>,
     ) -> Option<()> {
-        for wanted in few(to.difference(from))? {
-            // Only reading one back tells whether this kernel keeps the marks.
+        for wanted in single_batch(to.difference(from))? {
+            // Whether this kernel keeps our marks is known only after an address has been read back.
             let keeps_marks = *self.added.values().next()?;
             let index = if_nametoindex(wanted.interface.as_str()).ok()?;
             let flags = NLM_F_CREATE | NLM_F_EXCL;
@@ -68,9 +68,9 @@ impl Addresses {
         to: &CowSet<HeldAddress>,
         removed: &mut Vec<HeldAddress>,
     ) -> Option<()> {
-        for held in few(from.difference(to))? {
+        for held in single_batch(from.difference(to))? {
             let index = if_nametoindex(held.interface.as_str()).ok()?;
-            // Any other may be somebody else's.
+            // An address that this process did not add may belong to another program.
             self.added.get(&(index, held.address))?;
             let message = entry::message(index, held.address, self.tag, u32::MAX);
             let message = RouteNetlinkMessage::DelAddress(message);
@@ -82,6 +82,6 @@ impl Addresses {
     }
 }
 
-fn few<'a>(all: impl Iterator<Item = &'a HeldAddress>) -> Option<Vec<&'a HeldAddress>> {
-    Some(all.take(AT_ONCE + 1).collect::<Vec<_>>()).filter(|all| all.len() <= AT_ONCE)
+fn single_batch<'a>(all: impl Iterator<Item = &'a HeldAddress>) -> Option<Vec<&'a HeldAddress>> {
+    Some(all.take(BATCH_SIZE + 1).collect::<Vec<_>>()).filter(|all| all.len() <= BATCH_SIZE)
 }

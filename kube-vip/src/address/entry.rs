@@ -1,4 +1,4 @@
-//! One address as the kernel keeps it: how we make ours, and how we know them again.
+//! Builds the netlink message for a VIP address, and recognises our addresses in a dump.
 
 use std::net::IpAddr;
 
@@ -9,12 +9,11 @@ use rtnetlink::packet_route::address::{
 
 use crate::host::netlink::{LOOPBACK, local_address};
 
-/// `IFA_PROTO` (Linux 5.18): who put it there. The kernel's own numbers end at 3.
+/// Our `IFA_PROTO` value (Linux 5.18), which identifies an address's creator. The kernel uses 0 to 3.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
 
-/// The request for one of ours. The tag is kept as the metric (`IFA_RT_PRIORITY`, Linux 4.18), which
-/// has no other effect: it is that of the prefix route, and ours have none. After `valid` seconds the
-/// kernel takes it away, unless it is `u32::MAX`.
+/// Builds the message for a VIP that expires after `valid` seconds (`u32::MAX`: never). The tag is stored as the
+/// prefix route's metric (`IFA_RT_PRIORITY`, Linux 4.18), which is harmless because VIPs have no prefix route.
 pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
@@ -25,12 +24,12 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
     } else {
         message.header.family = AddressFamily::Inet6;
         message.header.prefix_len = 128;
-        // The election decides who has it; detection would only delay it by seconds.
+        // The election ensures uniqueness; duplicate address detection would only add seconds of delay.
         flags |= AddressFlags::Nodad;
     }
-    // Deprecated from the start: good for answering, but not chosen as the source of a new
-    // connection (RFC 6724 §5, rule 3). For IPv4 Linux has no such rule; there a /32 is not chosen
-    // because it shares no network with any next hop (`inet_select_addr` in net/ipv4/devinet.c).
+    // A deprecated address accepts traffic but is not chosen as the source of new connections (RFC 6724 §5, rule 3).
+    // Linux has no such rule for IPv4, but skips a /32 because it shares no subnet with any next hop
+    // (`inet_select_addr` in net/ipv4/devinet.c).
     let mut lifetime = CacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = valid;
@@ -52,7 +51,7 @@ pub(super) fn confine(message: &mut AddressMessage) {
     }
 }
 
-/// An address that is there.
+/// An address from the kernel's dump.
 #[derive(Debug)]
 pub(super) struct Entry {
     message: AddressMessage,
@@ -92,17 +91,17 @@ impl Entry {
         &self.message
     }
 
-    /// One of an instance's. A kernel that drops the one mark has the other.
+    /// Whether the address has this instance's marks. Kernels without `IFA_PROTO` keep only the metric.
     pub(super) fn is_marked(&self, tag: u32) -> bool {
         self.metric == Some(tag) && self.protocol.is_none_or(|protocol| protocol == PROTOCOL)
     }
 
-    /// Whether it stands for itself alone, and for no network.
+    /// Whether this is a /32 or /128.
     pub(super) fn is_host(&self) -> bool {
         self.message.header.prefix_len == if self.address.is_ipv4() { 32 } else { 128 }
     }
 
-    /// The same, without a word of who has put it there.
+    /// Whether this is a /32 or /128 without a metric or protocol.
     pub(super) fn is_unmarked_host(&self) -> bool {
         self.is_host() && !self.has_marks()
     }
@@ -111,12 +110,12 @@ impl Entry {
         self.metric.is_some() || self.protocol.is_some()
     }
 
-    /// Seconds until the kernel takes it away; `u32::MAX` where it never does.
+    /// The remaining lifetime in seconds; `u32::MAX` if permanent.
     pub(super) fn valid(&self) -> u32 {
         self.valid
     }
 
-    /// Nobody has made it an ordinary address meanwhile.
+    /// Whether the address is still deprecated, and not blocked by duplicate address detection.
     pub(super) fn is_usable(&self) -> bool {
         let bad = AddressFlags::Tentative | AddressFlags::Dadfailed;
         self.flags.contains(AddressFlags::Deprecated) && !self.flags.intersects(bad)

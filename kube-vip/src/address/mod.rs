@@ -1,10 +1,8 @@
-//! Driver: VIPs as local addresses of the owner.
+//! Configures VIPs as local addresses on their owner.
 //!
-//! Ours are told from other people's by two marks in the kernel's own records, so that a restart
-//! after `kill -9` knows what is left over: a protocol number that says "kube-vip" and a metric that
-//! says which instance, since two of them on one host are usual. What is there without the marks
-//! belongs to somebody else and is never removed, unless it is a virtual IP that changes hands: another
-//! program has left it then, and this host would answer for it beside the owner.
+//! Our addresses carry two marks, so that an agent recognises them after `kill -9`: a protocol number for kube-vip,
+//! and a metric for the instance, since hosts often run two. Unmarked addresses are never removed, except for a
+//! floating VIP that another program left behind: this host would answer for it as well as the owner.
 
 mod delta;
 mod entry;
@@ -31,93 +29,80 @@ use crate::host::netlink::{NetlinkError, Requests};
 use crate::instance::tag;
 use crate::plan::HeldAddress;
 
-/// An address that is not as it should be.
+/// A failure to list, add or remove an address.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// The kernel's list cannot be read.
     #[error(transparent)]
     List(#[from] NetlinkError),
-    /// The interface is not there.
-    #[error("cannot hold {} on {}: {cause}", wanted.address, wanted.interface)]
+    /// The interface does not exist.
+    #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
     Interface {
-        /// What should be held.
         wanted: HeldAddress,
-        /// The kernel's word.
         cause: io::Error,
     },
-    /// Refused.
-    #[error("cannot hold {} on {}: {cause}", wanted.address, wanted.interface)]
+    #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
     Add {
-        /// What should be held.
         wanted: HeldAddress,
-        /// The kernel's word.
         cause: NetlinkError,
     },
-    /// Taken, and not there a moment later.
-    #[error("{} on {} was added and is gone again", wanted.address, wanted.interface)]
+    #[error("{} on {} disappeared right after it was added", wanted.address, wanted.interface)]
     Lost {
-        /// What should be held.
         wanted: HeldAddress,
     },
-    /// Refused.
-    #[error("cannot remove {} from {}: {cause}", held.address, held.interface)]
+    #[error("failed to remove {} from {}: {cause}", held.address, held.interface)]
     Remove {
-        /// What should not be held any more.
         held: HeldAddress,
-        /// The kernel's word.
         cause: NetlinkError,
     },
 }
 
-/// What was done, and everything that could not be: one failure does not stop the others.
+/// The address changes and errors of one call. A failed address does not stop the others.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Held now, and not before.
     pub added: Vec<HeldAddress>,
-    /// Held before, and not now.
     pub removed: Vec<HeldAddress>,
-    /// Held already, by somebody else's doing.
+    /// Desired addresses that another program had already configured.
     pub foreign: Vec<HeldAddress>,
-    /// What is not as it should be.
     pub errors: Vec<AddressError>,
 }
 
-/// Seconds that an address stays without an agent, where it is to go by itself: longer than an agent
-/// may hang before others take over, so that none loses it to a slow turn.
+/// The lifetime of an expiring address, in seconds. It exceeds the watchdog's timeout, so that a slow reconciliation
+/// does not lose the address.
 const LIFETIME: u32 = 15;
-// The clock may have moved a second before the last build, and the kernel looks for what is over about once a second.
+// The margin allows for a second between the clock update and the build, and for the kernel's expiry timer, which
+// runs about once a second.
 const _: () = assert!(LIFETIME + 3 <= EXPIRY);
-/// With so many seconds left it is extended.
-const EXTEND: u32 = 11;
+/// An address is refreshed when this many seconds of its lifetime remain.
+const REFRESH_THRESHOLD: u32 = 11;
 
-/// So many requests are under way together: the kernel answers each at once, waiting for it takes longer.
-const AT_ONCE: usize = 64;
+/// Netlink requests in flight. Awaiting a reply takes longer than the kernel needs to handle the request.
+const BATCH_SIZE: usize = 64;
 
-/// Makes the wanted addresses local ones.
+/// Reconciles the host's addresses with the desired VIPs.
 pub struct Addresses {
     tag: u32,
-    /// They go by themselves, unless they are built again.
+    /// Addresses expire unless `build` refreshes them.
     limited: bool,
-    /// Those on `lo` have global scope.
+    /// Addresses on `lo` get global scope.
     global_scope: bool,
-    /// Added by this process, by interface index and address, and whether the kernel kept the
-    /// marks: old ones do not, and any change by others strips them.
+    /// The addresses that this process added, by ifindex and address. The value is whether the kernel kept our marks:
+    /// old kernels do not, and a change by another program strips them.
     added: BTreeMap<(u32, IpAddr), bool>,
-    /// Wanted, but here before us: said once.
+    /// Desired addresses that another program configured, remembered to warn only once.
     foreign: BTreeSet<HeldAddress>,
-    /// Told whenever some of them are done: the kernel takes seconds for thousands.
+    /// Updated after each batch, because thousands of addresses take seconds.
     progress: watch::Sender<Instant>,
-    /// The signal by which this process is told to end, once it is.
-    told: watch::Receiver<Option<SignalKind>>,
-    /// Which addresses on which interfaces change hands.
+    /// The shutdown signal, once received.
+    shutdown: watch::Receiver<Option<SignalKind>>,
+    /// Identifies floating VIPs.
     moving: Moving,
 }
 
-/// Whether an address on an interface is a virtual IP that goes from host to host.
+/// Returns whether an address on an interface is a VIP that moves between hosts.
 pub type Moving = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
 
 impl Addresses {
-    /// For one of possibly several instances on this host; a restart must give the same name.
+    /// `instance` distinguishes agents on one host, and must stay the same across restarts.
     pub fn new(instance: &str) -> Self {
         Self {
             tag: tag(instance),
@@ -126,44 +111,44 @@ impl Addresses {
             added: BTreeMap::new(),
             foreign: BTreeSet::new(),
             progress: watch::Sender::new(Instant::now()),
-            told: watch::channel(None).1,
+            shutdown: watch::channel(None).1,
             moving: Box::new(|_, _| false),
         }
     }
 
-    /// Has this told whenever a part of something long is done.
+    /// Sets the channel that is updated after each batch of changes.
     pub fn set_progress(&mut self, progress: watch::Sender<Instant>) {
         self.progress = progress;
     }
 
-    /// Adds nothing more once this process is told to end: for thousands that would take seconds.
-    pub fn end_with(&mut self, told: watch::Receiver<Option<SignalKind>>) {
-        self.told = told;
+    /// Stops adding addresses once a shutdown signal arrives, because thousands would take seconds.
+    pub fn end_with(&mut self, shutdown: watch::Receiver<Option<SignalKind>>) {
+        self.shutdown = shutdown;
     }
 
-    /// Says which addresses change hands. One that another program has left here is taken over.
+    /// Sets the predicate for floating VIPs. One that another program left on this host is adopted.
     pub fn take_over(&mut self, moving: Moving) {
         self.moving = moving;
     }
 
-    /// Whether the kernel is to take them away some seconds after the last [`Addresses::build`]. Nobody else would do
-    /// so after a crash, and the host could not reach the next owner: its servers' answers to that one, which
-    /// translates in the VIP's name for a host without agent, would stay on the host.
+    /// Sets whether addresses expire a few seconds after the last [`Addresses::build`]. Otherwise a crash leaves the
+    /// VIP configured, and replies from local backends never reach the next owner, which uses the VIP as its NAT
+    /// source.
     pub fn limit(&mut self, limited: bool) {
         self.limited = limited;
     }
 
-    /// Whether addresses on `lo` get global scope, as daemons need that announce connected routes.
+    /// Sets whether addresses on `lo` get global scope, which routing daemons need to redistribute them.
     pub fn set_global_scope(&mut self, global: bool) {
         self.global_scope = global;
     }
 
-    /// Whether they have to be extended.
+    /// Whether addresses expire and so need periodic refreshing.
     pub fn are_limited(&self) -> bool {
         self.limited
     }
 
-    /// Adds what is missing and repairs what is ours but not as we made it.
+    /// Adds missing addresses, and repairs ours if their attributes have changed.
     pub async fn build(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
         if let Err(error) = self.try_build(desired, &mut report).await {
@@ -172,7 +157,7 @@ impl Addresses {
         report
     }
 
-    /// Removes what is ours and not wanted, from whatever interface.
+    /// Removes our addresses that are no longer desired, from all interfaces.
     pub async fn retire(&mut self, desired: &CowSet<HeldAddress>) -> Report {
         let mut report = Report::default();
         if let Err(error) = self.try_retire(desired, &mut report).await {
@@ -181,10 +166,10 @@ impl Addresses {
         report
     }
 
-    /// Removes everything that is ours, at the end.
+    /// Removes all our addresses at shutdown.
     pub async fn clear(&mut self) -> Report {
         for HeldAddress { interface, address } in &self.foreign {
-            info!(%address, %interface, "left in place: it was here before");
+            info!(%address, %interface, "keeping an address that kube-vip did not add");
         }
         self.retire(&CowSet::new()).await
     }
@@ -196,7 +181,7 @@ impl Addresses {
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let places = by_place(&entries);
+        let places = index_entries(&entries);
         let leading = self.leading(&entries);
         let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
         for wanted in desired.iter() {
@@ -211,23 +196,23 @@ impl Addresses {
             };
             let found = places.get(&(index, wanted.address));
             let flags = match found {
-                Some(entry) if self.is_left(name, entry) => {
-                    info!(address = %wanted.address, interface = name, "left by another program: taken over");
+                Some(entry) if self.is_orphaned_vip(name, entry) => {
+                    info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
                     NLM_F_CREATE | NLM_F_REPLACE
                 }
                 Some(entry) if !self.owns(entry) => {
                     self.note_foreign(wanted, report);
                     continue;
                 }
-                Some(entry) if self.is_as_made(entry) && !leading.contains(&index) => continue,
+                Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => continue,
                 Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             missing.push((wanted, index, flags));
         }
         let mut changed = Vec::new();
-        for some in missing.chunks(AT_ONCE) {
-            if self.told.borrow().is_some() {
+        for some in missing.chunks(BATCH_SIZE) {
+            if self.shutdown.borrow().is_some() {
                 break;
             }
             let added = some.iter().map(|(wanted, index, flags)| async {
@@ -235,7 +220,7 @@ impl Addresses {
                     && leading.contains(index)
                     && let Some(entry) = places.get(&(*index, wanted.address))
                 {
-                    // The kernel puts a new one behind the others.
+                    // Re-adding the VIP moves it behind the interface's own address.
                     let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
                     let _ = requests.change("move an address", message, 0).await;
                 }
@@ -244,7 +229,7 @@ impl Addresses {
             for (wanted, index, result) in join_all(added).await {
                 match result {
                     Ok(()) => changed.push((wanted, index)),
-                    // Somebody was faster; the next call finds out who.
+                    // Another process added it first; the next call checks its marks.
                     Err(error) if error.errno() == Some(libc::EEXIST) => {}
                     Err(cause) => {
                         report.errors.push(AddressError::Add { wanted: wanted.clone(), cause });
@@ -260,14 +245,14 @@ impl Addresses {
         Ok(())
     }
 
-    /// Reads back what was added.
+    /// Checks that the added addresses appear in a fresh dump.
     fn verify(
         &mut self,
         entries: &[Entry],
         changed: Vec<(&HeldAddress, u32)>,
         report: &mut Report,
     ) {
-        let places = by_place(entries);
+        let places = index_entries(entries);
         let are_most = 2 * changed.len() > self.added.len();
         for (wanted, index) in changed {
             let Some(entry) = places.get(&(index, wanted.address)) else {
@@ -290,27 +275,27 @@ impl Addresses {
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let places = by_place(&entries);
+        let places = index_entries(&entries);
         self.added.retain(|place, _| places.contains_key(place));
-        // To ask for a name takes three system calls.
+        // Interface names are cached, because each lookup takes three system calls.
         let (mut names, mut gone) = (BTreeMap::new(), Vec::new());
         for entry in entries.iter().filter(|entry| self.owns(entry) || entry.is_unmarked_host()) {
             let name = names.entry(entry.index()).or_insert_with_key(|it| if_indextoname(*it));
-            // An interface that is gone took its addresses along.
+            // A deleted interface has no addresses left.
             let Ok(name) = name else { continue };
             let name = name.to_string_lossy();
-            let is_left = self.is_left(&name, entry);
+            let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
             let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
-            if desired.contains(&held) || !is_left && !self.owns(entry) {
+            if desired.contains(&held) || !is_orphaned_vip && !self.owns(entry) {
                 continue;
             }
-            if is_left {
+            if is_orphaned_vip {
                 let HeldAddress { address, interface } = &held;
-                warn!(%address, %interface, "left by another program: removed, since this host does not own it");
+                warn!(%address, %interface, "removing a VIP left by another program, because this host does not own it");
             }
             gone.push((entry, held));
         }
-        for some in gone.chunks(AT_ONCE) {
+        for some in gone.chunks(BATCH_SIZE) {
             let removed = some.iter().map(|(entry, held)| async {
                 let action = format!("remove {} from {}", held.address, held.interface);
                 let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
@@ -332,19 +317,19 @@ impl Addresses {
         Ok(())
     }
 
-    /// Ours by its marks, or because we added it and nobody has put marks of their own on it.
+    /// Whether the address has our marks, or has none and was added by this process.
     fn owns(&self, entry: &Entry) -> bool {
         let added = || self.added.contains_key(&(entry.index(), entry.address()));
         entry.is_marked(self.tag) || !entry.has_marks() && added()
     }
 
-    /// Whether it is a virtual IP that another program has put there, which is not at work here any more.
-    fn is_left(&self, interface: &str, entry: &Entry) -> bool {
+    /// Whether the address is a floating VIP that another program left behind.
+    fn is_orphaned_vip(&self, interface: &str, entry: &Entry) -> bool {
         entry.is_unmarked_host() && !self.owns(entry) && (self.moving)(interface, &entry.address())
     }
 
-    /// Interfaces whose first IPv4 address is one of ours, though they have one of their own: kubelets and network
-    /// plugins take the first for the node's.
+    /// The interfaces on which one of our VIPs precedes the node's own IPv4 address. The kubelet and CNI plugins
+    /// treat the first address as the node's.
     fn leading(&self, entries: &[Entry]) -> BTreeSet<u32> {
         let mut first = BTreeMap::new();
         let mut leading = BTreeSet::new();
@@ -357,11 +342,11 @@ impl Addresses {
         leading
     }
 
-    fn is_as_made(&self, entry: &Entry) -> bool {
+    fn is_up_to_date(&self, entry: &Entry) -> bool {
         let marks_kept = self.added.get(&(entry.index(), entry.address())) == Some(&true);
         let lasts = match entry.valid() {
             u32::MAX => !self.limited,
-            left => self.limited && left > EXTEND,
+            left => self.limited && left > REFRESH_THRESHOLD,
         };
         entry.is_usable() && lasts && (entry.is_marked(self.tag) || !marks_kept)
     }
@@ -386,16 +371,16 @@ impl Addresses {
         report.foreign.push(wanted.clone());
         if self.foreign.insert(wanted.clone()) {
             let HeldAddress { interface, address } = wanted;
-            warn!(%address, %interface, "the address is there already and not ours: it will stay when this host does not own it any more");
+            warn!(%address, %interface, "the VIP is already configured by another program; it will not be removed when \
+             this host loses ownership");
         }
     }
 }
 
-/// Addresses that are there, by interface index and address. One may be there with several prefix lengths: then
-/// it is the first.
-type Places<'a> = HashMap<(u32, IpAddr), &'a Entry>;
+/// Addresses by ifindex and IP. If an IP has several prefix lengths, the first entry wins.
+type AddressIndex<'a> = HashMap<(u32, IpAddr), &'a Entry>;
 
-fn by_place(entries: &[Entry]) -> Places<'_> {
+fn index_entries(entries: &[Entry]) -> AddressIndex<'_> {
     let places = entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry));
     places.collect()
 }

@@ -1,4 +1,4 @@
-//! Against the kernel, in namespaces of their own.
+//! Tests the address driver against the kernel, in private network namespaces.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn assert_clean(report: &Report) {
     assert!(report.errors.is_empty(), "{:?}", report.errors);
 }
 
-/// The link with its own address of each family.
+/// Creates a link with one IPv4 and one IPv6 node address.
 fn host() -> Peer {
     let peer = Peer::new("up0", "far0");
     ip("addr add 192.0.2.1/24 dev up0");
@@ -30,7 +30,7 @@ fn host() -> Peer {
     peer
 }
 
-/// (prefix length, flags) of an address as the `ip` command tells them.
+/// The JSON that `ip addr show` prints for an address; null if it is absent.
 fn details(address: &str) -> serde_json::Value {
     let output = ip("-j -d addr show dev up0");
     let links: serde_json::Value = serde_json::from_str(&output).unwrap();
@@ -43,7 +43,7 @@ fn details(address: &str) -> serde_json::Value {
 fn vips_are_held_with_these_attributes_and_nothing_besides() {
     in_namespace(|| async {
         let _peer = host();
-        // Detection is on for this link, and would take a second.
+        // Duplicate address detection would take a second on this link.
         sysctl("net/ipv6/conf/up0/accept_dad", "1");
         let routes = [ip("route show"), ip("-6 route show")];
         let mut addresses = Addresses::new("test");
@@ -71,14 +71,14 @@ fn vips_are_held_with_these_attributes_and_nothing_besides() {
 
 #[test]
 #[ignore = "needs root"]
-fn who_is_told_to_end_adds_nothing_more() {
+fn adds_no_addresses_after_shutdown_signal() {
     in_namespace(|| async {
         let _peer = host();
-        let (tell, told) = watch::channel(None);
+        let (sender, shutdown) = watch::channel(None);
         let mut addresses = Addresses::new("test");
-        addresses.end_with(told);
+        addresses.end_with(shutdown);
         assert_eq!(addresses.build(&held("up0", &VIPS[..1])).await.added.len(), 1);
-        tell.send_replace(Some(SignalKind::terminate()));
+        sender.send_replace(Some(SignalKind::terminate()));
         let report = addresses.build(&held("up0", &VIPS)).await;
         assert_clean(&report);
         assert!(report.added.is_empty());
@@ -94,7 +94,7 @@ fn vips_answer_but_are_never_a_source() {
         peer.ip("addr add 192.0.2.2/24 dev far0");
         peer.ip("addr add 2001:db8::2/64 dev far0 nodad");
         assert_clean(&Addresses::new("test").build(&held("up0", &VIPS)).await);
-        // As a renewed lease might: the VIP is the first address of the interface now.
+        // Re-add the node's address, as a DHCP client might, so that the VIP comes first.
         ip("addr del 192.0.2.1/24 dev up0");
         ip("addr add 192.0.2.1/24 dev up0");
         ip("route add default via 192.0.2.2");
@@ -114,7 +114,7 @@ fn vips_answer_but_are_never_a_source() {
                 socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
                 socket.connect((vip.parse::<IpAddr>().unwrap(), 9)).unwrap();
                 socket.send(b"x").unwrap();
-                // Nobody listens there: the answer is an ICMP error from the VIP's host.
+                // The port is closed, so the VIP's host replies with an ICMP error.
                 let error = socket.recv(&mut [0; 1]).unwrap_err();
                 assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused, "{vip}");
             }
@@ -142,7 +142,7 @@ fn building_again_changes_nothing_and_repairs_what_others_changed() {
             assert_eq!(details(address)["deprecated"], true);
         }
         assert!(addresses.build(&desired).await.added.is_empty());
-        // The marks are back, too.
+        // A new driver recognises the addresses, so the marks were restored too.
         assert_eq!(Addresses::new("test").clear().await.removed.len(), 2);
     });
 }
@@ -244,7 +244,7 @@ fn what_was_here_before_stays() {
         assert!(report.removed.is_empty());
         assert!(!details(VIPS[0]).is_null() && !details(VIPS[1]).is_null());
 
-        // Once the other one has taken it away it is ours.
+        // Once the other program has removed the address, the driver adds its own.
         ip("addr del 192.0.2.10/32 dev up0");
         assert_eq!(addresses.build(&desired).await.added.len(), 1);
         assert_eq!(addresses.clear().await.removed.len(), 1);
@@ -277,7 +277,7 @@ fn a_virtual_ip_that_another_program_has_left_goes_or_becomes_ours() {
         let leave = || {
             ip("addr add 192.0.2.10/32 dev up0");
             ip("addr add 2001:db8::10/128 dev up0 nodad");
-            // Somebody's own, by the same program.
+            // Not a VIP, so it must stay.
             ip("addr add 192.0.2.11/32 dev up0");
         };
         let mut addresses = Addresses::new("test");
@@ -311,7 +311,7 @@ fn the_hosts_own_address_comes_first() {
             let shown = ip("-4 -o addr show dev up0");
             shown.split_whitespace().nth(3).unwrap().to_owned()
         };
-        // As a renewed lease might.
+        // Re-add the node's address, as a DHCP client might.
         ip("addr del 192.0.2.1/24 dev up0");
         ip("addr add 192.0.2.1/24 dev up0");
         assert_eq!(first(), "192.0.2.10/32");
@@ -333,7 +333,7 @@ fn single_changes_need_no_list_and_leave_other_peoples_addresses_alone() {
         let few = held("up0", &[first]);
         assert_eq!(addresses.build_from(&CowSet::new(), &few).await.added.len(), 1);
 
-        // A list would show that it is missing.
+        // Only a full dump would notice this deletion.
         ip(&format!("addr del {first}/32 dev up0"));
         let more = held("up0", &[first, VIPS[0], VIPS[1]]);
         assert_eq!(addresses.build_from(&few, &more).await.added.len(), 2);

@@ -1,4 +1,4 @@
-//! Keeps the kernel programs and their maps as desired.
+//! Applies the desired state to the eBPF data plane, or to the nftables fallback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,21 +15,21 @@ use super::ebpf::attach::{Attachment, Egress, Ingress, Target, chain};
 use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
 use super::ebpf::closed_port::ClosedPort;
-use super::ebpf::interfaces::{Interfaces, Means};
+use super::ebpf::interfaces::{Interfaces, AttachContext};
 use super::ebpf::ipv6::{Loaded, Loading};
-use super::ebpf::kernel::{Kernel, clear, show_others};
+use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
 use super::ebpf::object::Hook;
 use super::ebpf::pins::Pins;
 use super::ebpf::preload::Begun;
 use super::ebpf::records::{Records, Travels};
 use super::ebpf::snapshot::World;
-use super::ebpf::sync::{Changes, MANY, SyncError};
+use super::ebpf::sync::{Changes, COMPACTION_THRESHOLD, SyncError};
 use super::ebpf::vacated::is_vacated;
 use super::ebpf::{counters, hidden_pins, remedy};
 use super::fence::{Fence, FenceError};
 use super::fence_kind::Strength;
-use super::nftables::driver::Ruled;
-use super::nftables::{self, FenceHook, OwnClients};
+use super::nftables::driver::NftDataPlane;
+use super::nftables::{self, FenceHook, LocalClientRules};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::host::capabilities;
 use crate::plan::DataPlane;
@@ -41,31 +41,31 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The data plane of one instance on this host.
 pub struct Driver {
     kernel: Option<Kernel>,
-    /// Why there are no kernel programs.
+    /// Why eBPF is unavailable.
     pub unavailable: Option<String>,
-    /// What stands in for them.
-    ruled: Option<Ruled>,
-    /// Rules of an earlier agent that had no programs may be there.
+    /// The fallback when eBPF is unavailable.
+    nft: Option<NftDataPlane>,
+    /// The instance name, until a previous agent's nftables rules have been removed.
     leftover: Option<String>,
     fence: Fence,
     interfaces: Interfaces,
     sockets: Sockets,
-    own_clients: OwnClients,
+    own_clients: LocalClientRules,
     rules_refreshed: Option<Instant>,
 }
 
-/// Who spreads connections over backends.
+/// The load balancer implementation in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Balancer {
-    /// The kernel programs.
+    /// eBPF programs.
     Programs,
-    /// Rules of the packet filter, by address translation.
+    /// nftables NAT rules.
     Rules,
-    /// Nobody, for this reason.
+    /// No load balancing, for the given reason.
     Nobody(String),
 }
 
-/// Why the data plane is not as desired.
+/// A failure to update the data plane.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// A map could not be written.
@@ -77,23 +77,23 @@ pub enum DriverError {
 }
 
 impl Driver {
-    /// One that does nothing, and has nothing in the kernel.
+    /// Creates a no-op driver without kernel state.
     pub(crate) fn idle() -> Self {
         Self {
             kernel: None,
             unavailable: None,
-            ruled: None,
+            nft: None,
             leftover: None,
             fence: Fence::none(),
             interfaces: Interfaces::default(),
             sockets: Sockets::default(),
-            own_clients: OwnClients::of(""),
+            own_clients: LocalClientRules::of(""),
             rules_refreshed: None,
         }
     }
 
-    /// Loads the programs, or takes over what an earlier agent of this instance left in the kernel.
-    /// Where that does not go the host does without, and says why.
+    /// Loads the eBPF programs, or takes over those of a previous agent of this instance. On failure, logs the reason
+    /// and falls back to nftables.
     pub fn open(instance: &str, limits: &Limits, preloaded: Option<Begun>) -> Self {
         Self::open_for(Hook::Tc, instance, limits, preloaded)
     }
@@ -109,7 +109,7 @@ impl Driver {
                 if kernel.pins.is_some() {
                     hidden_pins::note(instance);
                 }
-                let (leftover, own_clients) = (Some(instance.to_owned()), OwnClients::of(instance));
+                let (leftover, own_clients) = (Some(instance.to_owned()), LocalClientRules::of(instance));
                 Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
             }
             Err(error) => {
@@ -124,41 +124,41 @@ impl Driver {
         }
     }
 
-    /// One whose rules of the packet filter stand in for the programs, for this reason.
+    /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
     pub(crate) fn without_programs(instance: &str, reason: String) -> Self {
         clear(instance);
-        let ruled = Ruled::open(instance);
-        let instead = match ruled.unbalanced() {
-            None => "nf_tables balances, by address translation".to_owned(),
-            Some(reason) => format!("nothing is balanced ({reason})"),
+        let nft = NftDataPlane::open(instance);
+        let instead = match nft.unbalanced() {
+            None => "nftables balances with NAT".to_owned(),
+            Some(reason) => format!("load balancing is disabled ({reason})"),
         };
-        warn!("no kernel programs: {reason}; the kernel answers for the VIPs, {instead}");
+        warn!("eBPF is unavailable: {reason}; the kernel answers for the VIPs, {instead}");
         if let Some(remedy) = remedy::find() {
-            warn!("to change that, {remedy}");
+            warn!("to enable eBPF, {remedy}");
         }
-        let (fence, own_clients) = (ruled.fence(), OwnClients::of(instance));
-        Self { unavailable: Some(reason), ruled: Some(ruled), fence, own_clients, ..Self::idle() }
+        let (fence, own_clients) = (nft.fence(), LocalClientRules::of(instance));
+        Self { unavailable: Some(reason), nft: Some(nft), fence, own_clients, ..Self::idle() }
     }
 
-    /// Silences the VIPs at once where there are no kernel programs: an agent that was killed may have
-    /// left their addresses here. `interfaces` come with their numbers.
+    /// Fences the VIPs immediately in nftables mode, because a killed agent may have left their addresses configured.
+    /// `interfaces` maps names to indices.
     ///
     /// # Errors
     ///
-    /// There are too many.
+    /// There are more VIPs than lease slots.
     pub fn silence<'v>(
         &mut self,
         interfaces: BTreeMap<String, u32>,
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<(), DriverError> {
-        self.ruled.as_mut().map_or(Ok(false), |ruled| ruled.judge(interfaces, vips)).map(drop)
+        self.nft.as_mut().map_or(Ok(false), |nft| nft.set_vips(interfaces, vips)).map(drop)
     }
 
     /// Makes nftables rules expire after the agent's death, once its addresses have.
     pub(crate) fn expire_rules(&mut self) {
         self.own_clients.lifetime = Some(Duration::from_secs(EXPIRY.into()));
-        if let Some(ruled) = &mut self.ruled {
-            ruled.lifetime = self.own_clients.lifetime;
+        if let Some(nft) = &mut self.nft {
+            nft.lifetime = self.own_clients.lifetime;
         }
     }
 
@@ -167,7 +167,7 @@ impl Driver {
         if self.rules_refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             self.rules_refreshed = Some(Instant::now());
             self.own_clients.refresh();
-            self.ruled.iter().for_each(Ruled::refresh);
+            self.nft.iter().for_each(NftDataPlane::refresh);
         }
     }
 
@@ -181,29 +181,29 @@ impl Driver {
             kernel.set_vacated(true);
         }
         // Ports on the host's own address are still in use.
-        if let Some(ruled) = &mut self.ruled
+        if let Some(nft) = &mut self.nft
             && !desired.vips.values().any(|vip| vip.host_address)
         {
-            ruled.lifetime = Some(Duration::ZERO);
-            if let Err(error) = ruled.apply(desired, &self.fence) {
-                warn!("failed to disable the nftables rules; they expire in {EXPIRY} s: {error}");
+            nft.lifetime = Some(Duration::ZERO);
+            if let Err(error) = nft.apply(desired, &self.fence) {
+                warn!(%error, "failed to disable the nftables rules; they expire in {EXPIRY} s");
             }
         }
     }
 
-    /// Whether the kernel programs know no IPv6 yet.
+    /// Whether the eBPF programs were loaded without IPv6 support.
     pub fn lacks_ipv6(&self) -> bool {
         self.kernel.as_ref().is_some_and(|kernel| !kernel.limits.ipv6)
     }
 
-    /// Has this called whenever a part of something long is done: thousands of tables take seconds.
+    /// Sets a callback that runs after each batch of Maglev tables, because thousands take seconds.
     pub fn set_progress(&mut self, progress: impl Fn() + Send + Sync + 'static) {
         if let Some(kernel) = &mut self.kernel {
-            kernel.mirror.set_progress(progress);
+            kernel.map_sync.set_progress(progress);
         }
     }
 
-    /// Whether there are kernel programs, and none that an earlier agent has left.
+    /// Whether the eBPF data plane started empty, without a previous agent's state.
     pub fn begins_anew(&self) -> bool {
         self.kernel.as_ref().is_some_and(|kernel| kernel.begins_anew)
     }
@@ -213,7 +213,7 @@ impl Driver {
         ipv6 && self.lacks_ipv6()
     }
 
-    /// Begins to load the programs again, over the same maps. What is there already goes on.
+    /// Starts reloading the programs in the background, with the same maps. The attached programs keep running.
     pub fn load_whole(&self, ipv6: bool) -> Option<Loading> {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
@@ -221,16 +221,16 @@ impl Driver {
         Some(Loading::begin(hook, limits, kernel.pins.as_ref()?))
     }
 
-    /// Has them take the place of the others at the next [`apply`](Self::apply).
+    /// Adopts reloaded programs. The next [`apply`](Self::apply) attaches them.
     pub fn take_up(&mut self, Loaded { mut object, limits }: Loaded) {
         let Some(kernel) = &mut self.kernel else { return };
         if let Some(pins) = &kernel.pins {
-            show_others(&mut object, std::slice::from_ref(pins.maps()), pins);
+            publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
         }
-        // Whoever reads these maps has them already, and their memory.
+        // Readers keep the map handles and ring buffer mappings that they already have.
         let (maps, known) = (&mut object.maps, &kernel.object.maps.ipv6);
-        if let Err(error) = known.give_way(&maps.ipv6) {
-            warn!("connections over IPv6 are not told of: {}", chain(&error));
+        if let Err(error) = known.redirect_to(&maps.ipv6) {
+            warn!(error = %chain(&error), "failed to switch flow maps; IPv6 flows are not replicated");
         }
         maps.ipv6 = Arc::clone(known);
         (maps.events, maps.travels, maps.clock) = (None, None, None);
@@ -241,107 +241,107 @@ impl Driver {
         info!("reloaded the eBPF programs with IPv6");
     }
 
-    /// The fence, for the election.
+    /// A handle to the fence, through which the election renews leases.
     pub fn fence(&self) -> Fence {
         self.fence.clone()
     }
 
-    /// The hand that moves the clock, once.
+    /// Takes the writer of `CLOCK`. Later calls return a no-op writer.
     pub fn clock_writer(&mut self) -> ClockWriter {
         ClockWriter::new(self.kernel.as_mut().and_then(|kernel| kernel.object.maps.clock.take()))
     }
 
-    /// `EVENTS`, once for each set of loaded programs.
+    /// Takes the `EVENTS` ring buffer; `None` if it was already taken.
     pub fn events(&mut self) -> Option<RingBuf<MapData>> {
         self.kernel.as_mut()?.object.maps.events.take()
     }
 
-    /// The records of connections, once, for whoever finds out where clients are.
+    /// Takes the flow maps, for tracking the next hops of clients; `None` if they were already taken.
     pub fn records(&mut self) -> Option<Records> {
         self.kernel.as_mut()?.object.maps.records[0].take()
     }
 
-    /// Clients that are to stay with the backends they came to.
+    /// The session affinity state.
     pub fn sessions(&mut self) -> Option<Sessions> {
         let kernel = self.kernel.as_mut()?;
-        let sessions = kernel.mirror.sessions();
+        let sessions = kernel.map_sync.sessions();
         if let Some(records) = kernel.object.maps.records[1].take() {
             sessions.read_from(records);
         }
         Some(sessions)
     }
 
-    /// What whoever speaks with other hosts needs, once.
+    /// Takes the handles for flow replication; `None` if they were already taken.
     pub fn travels(&mut self) -> Option<Travels> {
         let kernel = self.kernel.as_mut()?;
         let travels = kernel.object.maps.travels.take()?;
-        Some(Travels { sessions: kernel.mirror.sessions(), ..travels })
+        Some(Travels { sessions: kernel.map_sync.sessions(), ..travels })
     }
 
-    /// What the maps say now that `desired` has been applied, by this configuration.
+    /// A snapshot of the maps. `desired` must have been applied.
     pub fn world(&self, desired: &DataPlane, config: &Config) -> Option<World> {
-        Some(self.kernel.as_ref()?.mirror.world(desired, config))
+        Some(self.kernel.as_ref()?.map_sync.world(desired, config))
     }
 
-    /// Makes everything as desired: maps, ownership, then the interfaces.
+    /// Updates the maps, leases and attachments to match `desired`.
     ///
     /// # Errors
     ///
-    /// What could not be written; the rest is, and the next call tries again.
+    /// A write failed. Earlier writes remain, and the next call retries.
     pub fn apply(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let result = self.apply_changes(desired);
         if let Some(kernel) = self.kernel.as_mut().filter(|_| result.is_err()) {
-            kernel.mirror.distrust();
+            kernel.map_sync.force_resync();
         }
         result
     }
 
-    /// Has the next [`apply`](Self::apply) tidy up what single changes leave behind.
+    /// Makes the next [`apply`](Self::apply) check the attachments and clear stale filter bits.
     pub fn audit(&mut self) {
         self.interfaces.audit();
         if let Some(kernel) = &mut self.kernel {
-            kernel.mirror.audit();
+            kernel.map_sync.audit();
         }
     }
 
     fn apply_changes(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let Some(kernel) = &mut self.kernel else {
-            if let Some(ruled) = &mut self.ruled {
-                ruled.apply(desired, &self.fence)?;
+            if let Some(nft) = &mut self.nft {
+                nft.apply(desired, &self.fence)?;
             }
             return Ok(Changes::default());
         };
-        let mut addresses = kernel.mirror.changed_vips(desired);
+        let mut addresses = kernel.map_sync.changed_vips(desired);
         addresses.extend(self.fence.take_lapsed());
-        // First of all: nothing may be answered any more while the rest is being changed.
-        for (vip, index) in kernel.mirror.lost_leases(&addresses, desired) {
+        // End lost leases first, so that this host stops answering before anything else changes.
+        for (vip, index) in kernel.map_sync.lost_leases(&addresses, desired) {
             self.fence.give_up(&vip, index)?;
         }
-        let leases = kernel.mirror.number_leases_of(&addresses, desired)?;
+        let leases = kernel.map_sync.number_leases_of(&addresses, desired)?;
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
         let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
-        let changes = kernel.mirror.apply(&mut kernel.object.maps, desired, closed)?;
-        let means =
-            Means { object: &mut kernel.object, pins: kernel.pins.as_ref(), tag: kernel.tag };
-        self.interfaces.apply(means, desired)?;
+        let changes = kernel.map_sync.apply(&mut kernel.object.maps, desired, closed)?;
+        let context =
+            AttachContext { object: &mut kernel.object, pins: kernel.pins.as_ref(), tag: kernel.tag };
+        self.interfaces.apply(context, desired)?;
         if let Some(instance) = self.leftover.take()
             && let Err(error) = nftables::remove_left(&instance)
         {
-            warn!("rules of an agent without kernel programs stay behind: {error}");
+            warn!(%error, "failed to remove the nftables rules of a previous agent");
         }
         for (index, vip, grant) in leases {
             if let Some(grant) = grant {
                 self.fence.take_up(&vip, index, grant.epoch)?;
             }
         }
-        if changes.vips > MANY {
+        if changes.vips > COMPACTION_THRESHOLD {
             self.fence.pack();
         }
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
-        let unled = self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
-        self.own_clients.apply(desired, unled);
+        let needs_nat = self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
+        self.own_clients.apply(desired, needs_nat);
         Ok(changes)
     }
 
@@ -350,40 +350,38 @@ impl Driver {
         self.interfaces.iter()
     }
 
-    /// What is not attached as it should be, in a line; the kernel is asked.
+    /// Queries the kernel, and describes the first interface with a missing or detached program.
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
         self.attachments().find_map(|(name, at)| {
             let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
             if let Some(lost) = at.lost(&target) {
-                return Some(format!("{name}: somebody has detached the {lost}"));
+                return Some(format!("{name}: another process has detached the {lost}"));
             }
             let reason = || at.reason.as_deref().unwrap_or("programs are missing");
             (!at.is_whole()).then(|| format!("{name}: {}", reason()))
         })
     }
 
-    /// What ends this host's ownership at that interface if nobody else does: no claim to a VIP leaves
-    /// there without a lease, whoever makes it.
+    /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
     pub fn strength(&self, interface: &str) -> Strength {
         let mut attached = self.attachments().filter(|(name, _)| *name == interface);
-        match &self.ruled {
-            Some(ruled) if ruled.way().is_some() => Strength::Rules,
+        match &self.nft {
+            Some(nft) if nft.fence_hook().is_some() => Strength::Rules,
             Some(_) => Strength::Lifetime,
             None if attached.any(|(_, at)| at.egress != Egress::None) => Strength::Programs,
             None => Strength::None,
         }
     }
 
-    /// Whether rules of the packet filter stand in for the programs.
+    /// Whether the nftables fallback is in use.
     pub fn has_rules(&self) -> bool {
-        self.ruled.is_some()
+        self.nft.is_some()
     }
 
-    /// Who balances here.
     pub fn balancer(&self) -> Balancer {
-        match &self.ruled {
-            Some(ruled) => match ruled.unbalanced() {
+        match &self.nft {
+            Some(nft) => match nft.unbalanced() {
                 None => Balancer::Rules,
                 Some(reason) => Balancer::Nobody(reason.to_owned()),
             },
@@ -394,40 +392,40 @@ impl Driver {
         }
     }
 
-    /// What is wanting in the rules that stand in for the programs.
+    /// Why the nftables fence is incomplete or missing, if it is.
     pub fn unruled(&self) -> Option<&str> {
-        let ruled = self.ruled.as_ref()?;
-        match ruled.way() {
+        let nft = self.nft.as_ref()?;
+        match nft.fence_hook() {
             Some(FenceHook::Egress) => None,
-            Some(FenceHook::Output) => Some("this kernel judges only what it sends itself"),
-            None => ruled.trouble(),
+            Some(FenceHook::Output) => Some("this kernel has no nftables egress hook, so packet sockets are not fenced"),
+            None => nft.last_error(),
         }
     }
 
-    /// The programs for sockets of this host's processes.
+    /// The cgroup programs that balance connections from local processes.
     pub fn sockets(&self) -> &Sockets {
         &self.sockets
     }
 
-    /// What arrived for a frontend.
+    /// The packets and bytes received for a frontend.
     pub fn frontend_traffic(&self, port: &TransportAddr) -> Traffic {
         let count = |kernel: &Kernel| {
-            let id = kernel.mirror.frontend_id(port)?;
+            let id = kernel.map_sync.frontend_id(port)?;
             Some(counters::frontend(&kernel.object.maps, id))
         };
         self.kernel.as_ref().and_then(count).unwrap_or_default()
     }
 
-    /// What went to a backend and came back.
+    /// The packets and bytes to and from a backend.
     pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
         let count = |kernel: &Kernel| {
-            let id = kernel.mirror.backend_id(backend)?;
+            let id = kernel.map_sync.backend_id(backend)?;
             Some(counters::backend(&kernel.object.maps, id))
         };
         self.kernel.as_ref().and_then(count).unwrap_or_default()
     }
 
-    /// Packets by what became of them.
+    /// The non-zero packet counters, by reason.
     pub fn reasons(&self) -> Vec<(Reason, u64)> {
         self.kernel
             .as_ref()
@@ -435,14 +433,14 @@ impl Driver {
             .unwrap_or_default()
     }
 
-    /// Takes everything out of the kernel. Returns the interfaces with a clsact qdisc of ours.
+    /// Removes all kernel state. Returns the interfaces to which this instance added a clsact qdisc.
     pub fn close(mut self) -> BTreeSet<u32> {
-        // Silence first.
+        // Stop answering for the VIPs first.
         if let Err(error) = self.fence.give_up_all() {
-            warn!("{error}");
+            warn!(%error, "failed to end the VIP leases");
         }
-        if let Some(ruled) = &self.ruled {
-            ruled.close();
+        if let Some(nft) = &self.nft {
+            nft.close();
         }
         self.sockets.detach();
         self.own_clients.close();
@@ -452,7 +450,7 @@ impl Driver {
         if let Some(pins) = self.kernel.take().and_then(|kernel| kernel.pins)
             && let Err(error) = pins.remove()
         {
-            warn!("pins stay behind: {error}");
+            warn!(%error, "failed to remove the bpffs pins");
         }
         qdiscs
     }

@@ -1,8 +1,8 @@
-//! The fence: writes until when this host owns what.
+//! The fence: writes each VIP's ownership deadline into the kernel, which enforces it.
 //!
-//! An election *offers* terms, over and over, and the driver *takes up* the grant that they belong to
-//! once everything is in place for it. Only then do terms get into the kernel, at once when they are
-//! offered, whatever else the agent is busy with. What was given up stays so, whoever offers.
+//! The election repeatedly *offers* terms. The driver activates their grant with `take_up` once the data plane is
+//! ready. From then on each offer is written immediately, bypassing the main loop. After `give_up`, offers have no
+//! effect.
 //!
 //! A killed agent's lease ends when its successor starts, because the new process does not know what the old one
 //! was granted.
@@ -17,11 +17,11 @@ use aya::maps::{Array, MapData, MapError};
 use kube_vip_common::lease::{LEASES, Lease};
 
 use super::ebpf::sys::read_batches;
-use super::nftables::{Claims, TunnelFence};
+use super::nftables::{NftFence, TunnelFence};
 use crate::host::boot_time;
 use crate::host::memory::pack;
 
-/// A handle; all copies are the same fence.
+/// A shared handle to the kernel-enforced VIP leases.
 #[derive(Clone)]
 pub struct Fence {
     inner: Arc<Mutex<Inner>>,
@@ -29,75 +29,73 @@ pub struct Fence {
 
 struct Inner {
     leases: Leases,
-    /// By VIP.
+    /// The lease state of each VIP.
     known: BTreeMap<IpAddr, LeaseState>,
-    /// Places whose lease was ended here, and not begun since: the kernel need not be asked again.
+    /// The lease indices known to have ended, which need no further map lookup.
     ended: BTreeSet<u32>,
-    /// VIPs whose grant was taken up and has been withdrawn since.
+    /// The VIPs whose active grant has been withdrawn.
     lapsed: BTreeSet<IpAddr>,
-    /// In WireGuard mode, it gets a copy of each term.
+    /// The WireGuard fence, which receives a copy of each term.
     tunnels: Option<TunnelFence>,
 }
 
-/// Where the kernel looks a lease up.
+/// The kernel's store of lease deadlines.
 enum Leases {
-    /// In `LEASES`: the programs do. Once more for batches.
+    /// The eBPF map `LEASES`, with a second descriptor for batch reads.
     Map(Array<MapData, Lease>, OwnedFd),
-    /// In rules of the packet filter.
-    Rules(Claims),
-    /// Nowhere.
+    /// nftables rules.
+    Rules(NftFence),
+    /// Deadlines are not enforced.
     None,
 }
 
 #[derive(Default)]
 struct LeaseState {
     offered: Option<Term>,
-    /// Its number, and the grant that was taken up.
+    /// The lease index and epoch of the active grant.
     taken_up: Option<(u32, u64)>,
 }
 
-/// What an election offers: ownership by a grant, and until when.
+/// A period of VIP ownership that the election offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Term {
-    /// Number of the grant.
+    /// Identifies the grant.
     pub epoch: u64,
-    /// Nanoseconds since boot ([`boot_time`]); `u64::MAX` where it has no end of its own.
+    /// The deadline in nanoseconds since boot ([`boot_time`]); `u64::MAX` for none.
     pub until: u64,
 }
 
 /// A lease could not be written.
 #[derive(Debug, thiserror::Error)]
-#[error("writing lease {index}")]
+#[error("failed to write lease {index}")]
 pub struct FenceError {
-    /// Which one.
     pub index: u32,
-    /// What the kernel said.
     pub source: LeaseError,
 }
 
-/// What the kernel said to a lease.
+/// The cause of a failed lease update.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaseError {
-    /// Of `LEASES`.
+    /// Accessing the `LEASES` map failed.
     #[error(transparent)]
     Map(#[from] MapError),
-    /// Of the packet filter's rules.
+    /// Updating the nftables rules failed.
     #[error(transparent)]
     Rules(#[from] io::Error),
 }
 
 impl Fence {
-    /// The fence in that map, for the kernel programs.
+    /// Creates the eBPF fence. `again` is a second descriptor of `leases`.
     pub fn new(leases: Array<MapData, Lease>, again: OwnedFd) -> Self {
         Self::around(Leases::Map(leases, again))
     }
 
-    /// The fence in rules of the packet filter.
-    pub(super) fn of_rules(claims: Claims) -> Self {
-        Self::around(Leases::Rules(claims))
+    /// Creates the nftables fence.
+    pub(super) fn of_rules(nft_fence: NftFence) -> Self {
+        Self::around(Leases::Rules(nft_fence))
     }
 
-    /// Nothing is fenced.
+    /// Creates a fence that enforces nothing.
     pub fn none() -> Self {
         Self::around(Leases::None)
     }
@@ -118,22 +116,14 @@ impl Fence {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Offers a term, which counts at once where its grant has been taken up.
-    ///
-    /// # Errors
-    ///
-    /// What the kernel said.
+    /// Offers a term, which takes effect immediately if its grant is active.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
         inner.known.entry(*vip).or_default().offered = Some(term);
         inner.write(vip)
     }
 
-    /// Ends ownership at once, and takes back what was offered.
-    ///
-    /// # Errors
-    ///
-    /// What the kernel said.
+    /// Ends ownership immediately, and discards the offered term.
     pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let Some(known) = inner.known.get_mut(vip) else { return Ok(()) };
@@ -141,7 +131,7 @@ impl Fence {
         let Some((index, _)) = known.taken_up else { return Ok(()) };
         inner.end(index)?;
         inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
-        // Not before: whoever tries once more must not be told that it has ended.
+        // Clear this only after the writes succeed, or a retry would falsely report success.
         if let Some(known) = inner.known.get_mut(vip) {
             known.taken_up = None;
         }
@@ -151,22 +141,18 @@ impl Fence {
         Ok(())
     }
 
-    /// The VIPs whose grants have been withdrawn since the last call. The same grant may be offered again before any
-    /// plan has seen it go, and then has to be taken up though nothing has changed.
+    /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
+    /// withdrawal, it must be reactivated although the plan is unchanged.
     pub(super) fn take_lapsed(&self) -> BTreeSet<IpAddr> {
         std::mem::take(&mut self.lock().lapsed)
     }
 
-    /// Begins ownership by a grant, for as long as was offered; one that holds already goes on.
-    /// `index` is the lease's place in the map.
-    ///
-    /// # Errors
-    ///
-    /// What the kernel said.
+    /// Activates a grant, starting or continuing ownership until the offered deadline. `index` is the lease's index
+    /// in the map.
     pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let taken_up = Some((index, epoch));
-        // What is offered has been written since. Rules may have been flushed.
+        // The map already holds the latest offer, but nftables rules may have been flushed.
         let same = inner.known.get(vip).is_some_and(|known| known.taken_up == taken_up);
         if same && matches!(inner.leases, Leases::Map(..)) {
             return Ok(());
@@ -181,26 +167,22 @@ impl Fence {
         written
     }
 
-    /// Ends ownership at once; what is offered counts no more until it is taken up.
-    ///
-    /// # Errors
-    ///
-    /// What the kernel said.
+    /// Ends ownership immediately. Offers have no effect until the next [`take_up`](Self::take_up).
     pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
         let mut inner = self.lock();
         if let Some(known) = inner.known.get_mut(vip) {
             known.taken_up = None;
         }
-        // Also where an earlier agent had taken it up.
+        // End the lease even if it is unknown here, since a previous agent may have written it.
         inner.end(index)?;
         inner.write_tunnel(vip).map_err(|error| failed(index, error))
     }
 
-    /// The same with everything that was taken up.
+    /// Ends ownership of all VIPs.
     ///
     /// # Errors
     ///
-    /// The first that the kernel refused; all are tried.
+    /// Returns the first error after trying all leases.
     pub fn give_up_all(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let taken = inner.known.values_mut().filter_map(|known| known.taken_up.take());
@@ -209,11 +191,11 @@ impl Fence {
         results.fold(Ok(()), Result::and)
     }
 
-    /// Ends what an agent before this one has left in the map.
+    /// Ends the leases of a previous agent.
     ///
     /// # Errors
     ///
-    /// The first that the kernel refused; all are tried.
+    /// Returns the first error after trying all leases.
     pub fn end_left(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let now = boot_time();
@@ -226,11 +208,11 @@ impl Fence {
         results.fold(Ok(()), Result::and)
     }
 
-    /// Whether this host may speak for the VIPs of a lease now: it holds, or nothing keeps deadlines.
+    /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
     pub fn lets_speak(&self, vip: &IpAddr) -> bool {
         let kept = match &self.lock().leases {
             Leases::Map(..) => true,
-            Leases::Rules(claims) => claims.way().is_some(),
+            Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
             Leases::None => false,
         };
         !kept || self.remaining(vip).is_some()
@@ -255,26 +237,25 @@ impl Fence {
         self.lock().tunnels.as_ref().is_some_and(|it| it.is_open(vip, boot_time()))
     }
 
-    /// Removes the fence of tunnels, which must be gone.
+    /// Removes the WireGuard fence. The tunnels must be deleted first.
     pub(crate) fn close_tunnels(&self) -> io::Result<()> {
         let tunnels = self.lock().tunnels.take();
         tunnels.map_or(Ok(()), TunnelFence::close)
     }
 
-    /// Gives back the memory that thousands of VIPs have to spare.
+    /// Releases spare memory after a bulk update.
     pub(super) fn pack(&self) {
         let mut inner = self.lock();
         pack(&mut inner.known);
         pack(&mut inner.ended);
     }
 
-    /// Nanoseconds that remain of a lease that was taken up; nothing where it is not held, `u64::MAX`
-    /// without end.
+    /// The nanoseconds left of a VIP's lease; `None` if it is not held, `u64::MAX` if it has no deadline.
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
         let inner = self.lock();
         let (index, _) = inner.known.get(vip)?.taken_up?;
         let lease = match &inner.leases {
-            Leases::Rules(claims) => claims.written(index),
+            Leases::Rules(nft_fence) => nft_fence.written(index),
             leases => leases.get(index).ok()?,
         };
         let now = boot_time();
@@ -286,7 +267,7 @@ impl Fence {
 }
 
 impl Inner {
-    /// Writes the term that is offered, where its grant is the one that was taken up.
+    /// Writes the offered term if it belongs to the active grant.
     fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
         let Some(LeaseState { offered: Some(term), taken_up: Some((index, epoch)) }) =
             self.known.get(vip)
@@ -316,7 +297,7 @@ impl Inner {
             .set(vip, Lease { until: term.map_or(0, |(term, _)| term.until), ..Lease::default() })
     }
 
-    /// Ends a lease that holds now, and leaves in the map from when to when it held.
+    /// Ends a lease by setting its deadline to now, which preserves its start time.
     fn end(&mut self, index: u32) -> Result<(), FenceError> {
         if matches!(self.leases, Leases::Map(..)) && self.ended.contains(&index) {
             return Ok(());
@@ -335,7 +316,7 @@ impl Leases {
     fn get(&self, index: u32) -> Result<Lease, FenceError> {
         match self {
             Self::Map(map, _) => map.get(&index, 0).map_err(|error| failed(index, error)),
-            Self::Rules(claims) => Ok(claims.get(index)),
+            Self::Rules(nft_fence) => Ok(nft_fence.get(index)),
             Self::None => Ok(Lease::default()),
         }
     }
@@ -343,13 +324,13 @@ impl Leases {
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
             Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
-            Self::Rules(claims) => claims.set(index, lease).map_err(|error| failed(index, error)),
+            Self::Rules(nft_fence) => nft_fence.set(index, lease).map_err(|error| failed(index, error)),
             Self::None => Ok(()),
         }
     }
 }
 
-/// Those that hold now.
+/// The indices of the unexpired leases.
 fn held(map: BorrowedFd<'_>, now: u64) -> io::Result<Vec<u32>> {
     let mut held = Vec::new();
     let read = read_batches(map, "LEASES", |indices: &[u32], leases: &[Lease]| {

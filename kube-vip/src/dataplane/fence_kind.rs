@@ -1,20 +1,20 @@
-//! What ends the ownership of a host whose agent does not.
+//! The mechanisms that end VIP ownership when an agent hangs or dies.
 
-/// From the weakest to the strongest.
+/// A fencing mechanism, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strength {
-    /// Nothing.
+    /// No fencing.
     None,
-    /// The VIP's lifetime as an address of this host: seconds.
+    /// The address expires after several seconds.
     Lifetime,
-    /// Rules of the packet filter, by the deadline.
+    /// nftables rules enforce the lease deadline.
     Rules,
-    /// The kernel programs, by the deadline.
+    /// eBPF programs enforce the lease deadline.
     Programs,
 }
 
 impl Strength {
-    /// Good enough where hosts elect: the next owner begins when the deadline has passed.
+    /// Whether the deadline is enforced. Elections need this, because the next owner starts as soon as it passes.
     pub fn keeps_deadlines(self) -> bool {
         self >= Self::Rules
     }

@@ -1,4 +1,4 @@
-//! Driver: the kernel programs and their maps.
+//! The data plane driver: load balancing and VIP fencing with eBPF, or with nftables as a fallback.
 
 pub(crate) mod ebpf;
 mod nftables;

@@ -1,26 +1,26 @@
-//! The kernel programs' clock.
+//! Reads the clock that the eBPF programs use for lease deadlines.
 
 use std::fs;
 use std::sync::OnceLock;
 
-/// Nanoseconds of `CLOCK_BOOTTIME` as `bpf_ktime_get_boot_ns` reads it. A time namespace shows its
-/// processes another one (`time_namespaces(7)`, Linux 5.6), the programs know none.
+/// `CLOCK_BOOTTIME` in nanoseconds, as `bpf_ktime_get_boot_ns` returns it. eBPF ignores time namespaces
+/// (`time_namespaces(7)`, Linux 5.6), so their offset is subtracted.
 pub fn boot_time() -> u64 {
     static OFFSET: OnceLock<i64> = OnceLock::new();
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel fills the struct; this clock exists since Linux 2.6.39.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
-    // Both are shorter on machines of 32 bits.
+    // Both fields are narrower on 32-bit targets.
     let shown = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
-    // A process stays in the namespace that it was started in.
+    // The agent never changes its time namespace, so the offset is cached.
     let offset = OFFSET.get_or_init(|| {
-        // Where there are no time namespaces there is no such file.
+        // The file is missing on kernels without time namespaces.
         offset(&fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default())
     });
     shown.wrapping_add_signed(offset.wrapping_neg())
 }
 
-/// Nanoseconds by which this clock is ahead of the host's.
+/// Parses the boot time offset in `/proc/self/timens_offsets`, in nanoseconds.
 fn offset(text: &str) -> i64 {
     let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let found = words.into_iter().find_map(|words| match words[..] {

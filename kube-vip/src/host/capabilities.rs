@@ -1,22 +1,22 @@
-//! What the process may do, looked at before anything is done.
+//! Checks the process's Linux capabilities at startup.
 
 use std::fs;
 
 use socket2::{Domain, Socket, Type};
 
-/// Numbers of include/uapi/linux/capability.h.
+/// Capability numbers from include/uapi/linux/capability.h.
 const NET_ADMIN: (u32, &str) = (12, "NET_ADMIN");
 const NET_RAW: (u32, &str) = (13, "NET_RAW");
 
-/// Why the kernel refuses somebody who has the capability.
-pub(crate) const FORBIDDEN: &str = "a profile of SELinux or seccomp forbids it (the manifests that `kube-vip manifest` \
-                             prints have what lifts it)";
+/// The likely cause of a permission error when the capability is present.
+pub(crate) const FORBIDDEN: &str = "denied by an SELinux or seccomp profile (manifests from `kube-vip manifest` include the \
+ required settings)";
 
-/// Says what is missing to hold and announce an address. What the kernel programs need besides is
-/// found out by loading them: without them the agent works, and says so.
+/// Checks the capabilities needed to configure and announce a VIP. Those for eBPF are optional, and are tested by
+/// loading the programs.
 ///
 /// # Errors
-/// The missing capability, by name.
+/// The error names the missing capability.
 pub(crate) fn check() -> anyhow::Result<()> {
     let status = fs::read_to_string("/proc/self/status")?;
     let effective = effective(&status);
@@ -27,27 +27,27 @@ pub(crate) fn check() -> anyhow::Result<()> {
              securityContext.capabilities.add: [NET_ADMIN, NET_RAW, BPF, PERFMON])"
         );
     }
-    // They count for the network that belongs to the same users; a profile may forbid it all the same.
+    // Capabilities apply only within their user namespace, and a security profile may still deny the call.
     if let Err(error) = Socket::new(Domain::PACKET, Type::RAW, None) {
         let users = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-        let way_out = match are_the_hosts(&users) {
+        let remedy = match is_initial_user_namespace(&users) {
             true => FORBIDDEN,
             false => {
-                "this container has users of its own, who have no rights in the host's network (in a \
-                 manifest: leave out hostUsers: false)"
+                "this container runs in a user namespace, which has no privileges in the \
+                 host's network (in a manifest: remove hostUsers: false)"
             }
         };
-        anyhow::bail!("no packet can be sent in spite of capability NET_RAW ({error}): {way_out}");
+        anyhow::bail!("failed to open a packet socket despite capability NET_RAW ({error}): {remedy}");
     }
     Ok(())
 }
 
-/// Whether users have the same numbers as on the host, by `/proc/self/uid_map` (`user_namespaces(7)`).
-fn are_the_hosts(map: &str) -> bool {
+/// Whether `/proc/self/uid_map` is the identity mapping of the initial user namespace (`user_namespaces(7)`).
+fn is_initial_user_namespace(map: &str) -> bool {
     map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// What is missing to load kernel programs, for whoever was refused.
+/// Names a missing capability that loading eBPF programs requires, if any.
 pub(crate) fn missing_for_programs() -> Option<&'static str> {
     const SYS_ADMIN: u64 = 1 << 21;
     const PERFMON: u64 = 1 << 38;
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn a_container_with_users_of_its_own_is_known() {
-        assert!(are_the_hosts("         0          0 4294967295\n"));
-        assert!(!are_the_hosts("         0     100000      65536\n"));
-        assert!(!are_the_hosts("         0          0          1\n"));
+        assert!(is_initial_user_namespace("         0          0 4294967295\n"));
+        assert!(!is_initial_user_namespace("         0     100000      65536\n"));
+        assert!(!is_initial_user_namespace("         0          0          1\n"));
     }
 }

@@ -1,18 +1,18 @@
-//! How many files an agent may have open.
+//! Raises the limit on open files.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// What every system allows.
-const USUAL: usize = 1024;
+/// The usual soft limit, assumed if the query fails.
+const DEFAULT_LIMIT: usize = 1024;
 
-/// Raises the limit as far as the system lets this process, and says where it is then. Each VIP is a locked file, and
-/// each connection through a proxy two sockets, where shells and services are given a thousand.
+/// Raises `RLIMIT_NOFILE` to its hard limit, and returns the resulting limit. Each VIP needs a lock file and each
+/// proxied connection two sockets, so 1024 is too few.
 pub(crate) fn allow_all() -> usize {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return USUAL };
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return DEFAULT_LIMIT };
     let limit = match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
         Ok(()) => hard,
         Err(_) => soft,
     };
-    // It may be said to be endless.
+    // The limit may be `RLIM_INFINITY`.
     usize::try_from(limit).unwrap_or(usize::MAX)
 }

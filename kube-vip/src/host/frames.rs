@@ -1,4 +1,4 @@
-//! ARP, neighbour discovery and UDP frames, byte by byte. No I/O.
+//! Builds and parses ARP, neighbour discovery and UDP frames. No I/O.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -11,7 +11,7 @@ use crate::view::Mac;
 const MIN_FRAME: usize = 60;
 /// Ethernet 14, IPv6 40, neighbour advertisement 24, one option of 8.
 const ADVERTISEMENT: usize = 86;
-/// The same without the option.
+/// Ethernet 14, IPv6 40, neighbour solicitation 24.
 const SOLICITATION: usize = 78;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
@@ -22,8 +22,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
 pub(crate) const UDP: u8 = 17;
 
-/// Every frame that says once where a VIP is: both ARP forms, because some implementations
-/// heed only the one and some only the other, or one neighbour advertisement.
+/// The frames of one announcement: a neighbour advertisement, or both forms of gratuitous ARP, because some devices
+/// accept only one of them.
 pub(crate) fn announcement(mac: Mac, address: IpAddr) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(vip) => vec![arp_request(mac, vip).to_vec(), arp_reply(mac, vip).to_vec()],
@@ -31,20 +31,18 @@ pub(crate) fn announcement(mac: Mac, address: IpAddr) -> Vec<Vec<u8>> {
     }
 }
 
-/// An ARP announcement: a request for the VIP by the VIP (RFC 5227 §1.1, §2.3). Nothing is
-/// asked, so the target hardware address is left zero.
+/// A gratuitous ARP request, with a zero target hardware address (RFC 5227 §1.1, §2.3).
 pub(crate) fn arp_request(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
     arp(1, (mac, vip), (Mac::default(), vip))
 }
 
-/// A reply nobody asked for, in the form of RFC 5944 §4.6: the target hardware address is the
-/// one to be remembered, too.
+/// A gratuitous ARP reply, whose target hardware address equals the sender's (RFC 5944 §4.6).
 pub(crate) fn arp_reply(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
     arp(2, (mac, vip), (mac, vip))
 }
 
-/// Asks who has an address without naming one as sender, so that no cache learns anything (RFC 5227
-/// §2.1.1, RFC 4862 §5.4.2).
+/// A duplicate address probe. Its sender address is unspecified, so it updates no cache (RFC 5227 §2.1.1, RFC 4862
+/// §5.4.2).
 pub(crate) fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => arp(1, (mac, Ipv4Addr::UNSPECIFIED), (Mac::default(), v4)).to_vec(),
@@ -52,7 +50,7 @@ pub(crate) fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Who says in this frame to have which address: the sender of ARP, the target of an advertisement.
+/// The IP and MAC address that a frame claims: the ARP sender, or the target of a neighbour advertisement.
 pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let mac = |at| frame.get(at..at + 6)?.try_into().ok().map(Mac);
     match frame.get(12..14)? {
@@ -60,7 +58,7 @@ pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
             let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
             Some((sender.into(), mac(22)?))
         }
-        // Without extension headers, as RFC 4861 senders write it.
+        // Neighbour advertisements (RFC 4861) are sent without extension headers.
         [0x86, 0xdd] if frame.get(20) == Some(&58) && frame.get(54) == Some(&136) => {
             let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
             Some((target.into(), mac(6)?))
@@ -91,7 +89,7 @@ fn arp(
 /// clear, and the target link-layer address that caches are to take.
 ///
 /// The router flag is clear even on a host that forwards: caches keep it per address, to know
-/// whether a default router still is one (§7.3.3), and a VIP is nobody's router.
+/// whether a default router still is one (§7.3.3), and a VIP is never a router.
 pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISEMENT] {
     const OVERRIDE: u8 = 0x20;
     const TARGET_LINK_LAYER_ADDRESS: u8 = 2;
@@ -108,7 +106,7 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
     frame
 }
 
-/// A solicitation from nobody, to those whose addresses end as this one does.
+/// A neighbour solicitation from `::` to the address's solicited-node group.
 fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
     let mut message = [0; 24];
     message[0] = 135;
@@ -125,7 +123,7 @@ pub(crate) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c].into()
 }
 
-/// Everything before the message, and its checksum.
+/// Writes a neighbour discovery frame: the Ethernet and IPv6 headers, then the checksummed message.
 fn put_discovery(
     mut at: &mut [u8],
     mac: Mac,
@@ -144,7 +142,7 @@ fn put_discovery(
     at.put_slice(message);
 }
 
-/// A frame around an IP packet.
+/// Wraps an IP packet in an Ethernet frame.
 pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     put_ethernet(&mut frame, destination, source, if v4 { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 });
@@ -168,7 +166,7 @@ pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]
     [&header, &addresses, payload].concat()
 }
 
-/// RFC 768.
+/// Builds a UDP datagram (RFC 768).
 pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let length = 8 + payload.len() as u16;
     let header = [from.port(), to.port(), length].map(u16::to_be_bytes).concat();
@@ -190,20 +188,20 @@ fn put_ethernet(at: &mut impl BufMut, destination: Mac, source: Mac, ethertype: 
     at.put_u16(ethertype);
 }
 
-/// RFC 2464 §7.
+/// The MAC address of an IPv6 multicast group (RFC 2464 §7).
 fn multicast_mac(group: Ipv6Addr) -> Mac {
     let [.., a, b, c, d] = group.octets();
     Mac([0x33, 0x33, a, b, c, d])
 }
 
-/// RFC 4443 §2.3: over the pseudo-header of RFC 8200 §8.1 and the message; as it lies in memory.
+/// The checksum over the pseudo-header and message, in network byte order (RFC 4443 §2.3, RFC 8200 §8.1).
 fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let pseudo = [[0, 0, 0, message.len() as u8], [0, 0, 0, ICMPV6]].concat();
     let (source, destination) = (source.octets(), destination.octets());
     internet_checksum(&[&source, &destination, &pseudo, message])
 }
 
-/// RFC 1071, as it lies in memory. Only the last part may have an odd length.
+/// The RFC 1071 checksum, in network byte order. Only the last part may have an odd length.
 fn internet_checksum(parts: &[&[u8]]) -> u16 {
     let pairs = parts.iter().flat_map(|part| part.chunks(2));
     let words = pairs.map(|pair| u16::from_ne_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
@@ -234,7 +232,7 @@ mod tests {
                 socket.set_read_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
                 let packet = ip(from.ip(), to.ip(), UDP, 64, &udp(from, to, b"odd"));
                 let frame = ethernet(Mac([2; 6]), MAC, to.is_ipv4(), &packet);
-                // A new link needs a moment.
+                // Retry until the new link is up.
                 let received = (0..50).find_map(|_| {
                     let _ = PacketSocket::open().unwrap().send(70, &frame);
                     socket.recv_from(&mut [0; 8]).ok()
@@ -244,7 +242,7 @@ mod tests {
         });
     }
 
-    /// Written out by hand from RFC 826, RFC 5227 and RFC 5944.
+    /// The expected bytes follow RFC 826, RFC 5227 and RFC 5944.
     #[test]
     fn arp_frames_have_these_bytes() {
         let vip = Ipv4Addr::new(192, 0, 2, 10);
@@ -306,12 +304,12 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_known_by_whoever_makes_it() {
+    fn claims_are_parsed_from_arp_and_advertisements() {
         let mac = Mac([2, 0, 0, 0, 0, 7]);
         let (v4, v6): (Ipv4Addr, Ipv6Addr) = ([10, 0, 0, 100].into(), "fd00::100".parse().unwrap());
         assert_eq!(claim(&arp_reply(mac, v4)), Some((v4.into(), mac)));
         assert_eq!(claim(&neighbour_advertisement(mac, v6)), Some((v6.into(), mac)));
-        // A question claims nothing.
+        // A probe claims no address.
         assert_eq!(claim(&probe(mac, v6.into())), None);
         let asked = claim(&probe(mac, v4.into())).map(|(address, _)| address);
         assert_eq!(asked, Some(IpAddr::from([0, 0, 0, 0])));
@@ -319,7 +317,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// What the receiver checks (RFC 1071): pseudo-header and message together sum up to ones.
+        /// The pseudo-header and message must sum to all ones (RFC 1071).
         #[test]
         fn a_receiver_finds_the_checksum_right(mac: [u8; 6], vip: u128) {
             let frame = neighbour_advertisement(Mac(mac), Ipv6Addr::from(vip));
@@ -329,7 +327,7 @@ mod tests {
             let sum = covered.chunks(2).fold(0u64, |sum, pair| {
                 sum + u64::from(pair[0]) * 256 + u64::from(pair[1])
             });
-            // Ones' complement zero, however many times 0xffff it holds.
+            // Any multiple of 0xffff is zero in ones' complement.
             proptest::prop_assert_eq!(sum % 0xffff, 0);
         }
     }

@@ -1,4 +1,4 @@
-//! The Linux host, as sources and drivers both need it. Nothing here knows of either.
+//! Linux facilities shared by sources and drivers. This module depends on neither.
 
 mod boot_time;
 pub(crate) mod capabilities;

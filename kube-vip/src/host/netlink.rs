@@ -1,7 +1,7 @@
-//! Talking to the kernel's routing tables: one connection for requests, another for events.
+//! An rtnetlink client, with separate connections for requests and events.
 //!
-//! They are kept apart because an event carries the sequence number of whoever caused it, and
-//! because a flood of events must not cost a request its answer.
+//! They are separate because an event carries the sequence number of the request that caused it, and because a burst
+//! of events must not displace a reply.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,37 +26,33 @@ use tracing::debug;
 use super::netlink_message::Compact;
 
 /// The kernel answers within the system call; a longer wait means that the answer was lost.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Events that fit while the agent is not scheduled. Memory is taken only while they wait.
+/// The receive buffer for events, in bytes. Memory is used only while events are queued.
 pub(crate) const EVENT_BUFFER: usize = 4 << 20;
 
-/// The number of `lo` (`LOOPBACK_IFINDEX`, include/net/flow.h).
+/// The index of `lo` (`LOOPBACK_IFINDEX`, include/net/flow.h).
 pub(crate) const LOOPBACK: u32 = 1;
 
-/// A request the kernel refused, or that never got to it.
+/// A failed netlink request.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// No socket.
-    #[error("cannot open a netlink socket for {purpose}: {cause}")]
+    #[error("failed to open a netlink socket for {purpose}: {cause}")]
     Open {
-        /// What it was to be used for.
         purpose: &'static str,
-        /// The kernel's word.
         cause: io::Error,
     },
-    /// The kernel said no.
-    #[error("cannot {action}: {cause}")]
+    /// The kernel returned an error.
+    #[error("failed to {action}: {cause}")]
     Refused {
-        /// What was asked for.
+        /// The operation, such as "list routes".
         action: String,
-        /// The kernel's word.
         cause: io::Error,
     },
-    /// The connection ended, or nothing came back.
-    #[error("cannot {action}: no answer from the kernel")]
+    /// The request timed out, or the connection closed.
+    #[error("failed to {action}: no netlink reply from the kernel")]
     NoAnswer {
-        /// What was asked for.
+        /// The operation, such as "list routes".
         action: String,
     },
 }
@@ -81,51 +77,51 @@ impl Requests {
     pub(crate) fn open() -> Result<Self, NetlinkError> {
         let (mut connection, handle, _) = proto::new_connection(NETLINK_ROUTE)
             .map_err(|cause| NetlinkError::Open { purpose: "requests", cause })?;
-        // Otherwise an answer cut short by the connection's end looks like a whole one.
+        // Without these messages, a truncated reply would look complete.
         connection.set_forward_done(true);
         connection.set_forward_ack(true);
         Ok(Self { handle, task: tokio::spawn(connection) })
     }
 
-    /// All objects of a kind. A dump that changed while it was read is read again.
+    /// Lists all objects of a kind, retrying if a concurrent change interrupts the dump.
     pub(crate) async fn dump(
         &self,
         action: &str,
         message: RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
-        const TRIES: u32 = 5;
-        for _ in 0..TRIES {
-            let (answers, whole) = self.ask(action, message.clone(), NLM_F_DUMP).await?;
+        const MAX_ATTEMPTS: u32 = 5;
+        for _ in 0..MAX_ATTEMPTS {
+            let (answers, whole) = self.exchange(action, message.clone(), NLM_F_DUMP).await?;
             if whole {
                 return Ok(answers);
             }
-            debug!(action, "changed while it was read, reading again");
+            debug!(action, "netlink dump was interrupted; retrying");
         }
-        // What is missing or doubled is corrected by the event that the change caused.
-        self.ask(action, message, NLM_F_DUMP).await.map(|(answers, _)| answers)
+        // Accept an inconsistent dump: the change's event will correct it.
+        self.exchange(action, message, NLM_F_DUMP).await.map(|(answers, _)| answers)
     }
 
-    /// One object.
+    /// Fetches a single object.
     pub(crate) async fn get(
         &self,
         action: &str,
         message: RouteNetlinkMessage,
     ) -> Result<Option<RouteNetlinkMessage>, NetlinkError> {
-        let (answers, _) = self.ask(action, message, 0).await?;
+        let (answers, _) = self.exchange(action, message, 0).await?;
         Ok(answers.into_iter().next())
     }
 
-    /// A change; `flags` besides request and acknowledgement.
+    /// Sends a change and waits for its acknowledgement. `flags` are added to `NLM_F_REQUEST | NLM_F_ACK`.
     pub(crate) async fn change(
         &self,
         action: &str,
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> Result<(), NetlinkError> {
-        self.ask(action, message, NLM_F_ACK | flags).await.map(drop)
+        self.exchange(action, message, NLM_F_ACK | flags).await.map(drop)
     }
 
-    async fn ask(
+    async fn exchange(
         &self,
         action: &str,
         message: RouteNetlinkMessage,
@@ -137,15 +133,11 @@ impl Requests {
         request.header.flags = NLM_F_REQUEST | flags;
         let kernel = SocketAddr::new(0, 0);
         let replies = self.handle.request(request, kernel).map_err(|_| no_answer())?;
-        tokio::time::timeout(PATIENCE, collect(action, replies)).await.map_err(|_| no_answer())?
+        tokio::time::timeout(REQUEST_TIMEOUT, collect(action, replies)).await.map_err(|_| no_answer())?
     }
 }
 
-/// Removes the clsact qdisc from an interface, unless somebody else has put filters there meanwhile,
-/// which would go with it.
-///
-/// # Errors
-/// What the kernel said.
+/// Removes an interface's clsact qdisc, unless that would delete another program's filters.
 pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
     let at = |parent| {
@@ -164,10 +156,7 @@ pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     requests.change("remove the clsact qdisc", message, 0).await
 }
 
-/// The numbers of the interfaces that have an XDP program.
-///
-/// # Errors
-/// What the kernel said.
+/// The indices of the interfaces that have an XDP program.
 pub(crate) async fn links_with_xdp() -> Result<Vec<u32>, NetlinkError> {
     let query = RouteNetlinkMessage::GetLink(LinkMessage::default());
     let links = Requests::open()?.dump("list the interfaces", query).await?;
@@ -184,11 +173,8 @@ pub(crate) async fn links_with_xdp() -> Result<Vec<u32>, NetlinkError> {
     Ok(links.into_iter().filter_map(index).collect())
 }
 
-/// Sets a parameter of an interface's IPv4 by its number (`IPV4_DEVCONF_…`, include/uapi/linux/ip.h), also where
-/// `/proc/sys` cannot be written, as in most containers.
-///
-/// # Errors
-/// What the kernel said.
+/// Sets an interface's `IPV4_DEVCONF_*` parameter (include/uapi/linux/ip.h). This works even if `/proc/sys` is
+/// read-only, as in most containers.
 pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io::Result<()> {
     /// `IFLA_INET_CONF`.
     const CONF: u16 = 1;
@@ -203,7 +189,7 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
     let mut link = LinkMessage::default();
     link.header.index = interface;
     link.attributes = vec![LinkAttribute::AfSpecUnspec(vec![of_ipv4])];
-    ask_now(RouteNetlinkMessage::SetLink(link))
+    request_blocking(RouteNetlinkMessage::SetLink(link))
 }
 
 /// Sends one request, for callers that are not async: the kernel answers within the system call.
@@ -219,7 +205,7 @@ pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<S
     Ok(socket)
 }
 
-fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
+fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
     let (answer, _) = send_now(message, NLM_F_ACK)?.recv_from_full()?;
     let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer);
     match answer.map_err(io::Error::other)?.payload {
@@ -227,11 +213,11 @@ fn ask_now(message: RouteNetlinkMessage) -> io::Result<()> {
             .code
             .map_or(Ok(()), |code| Err(io::Error::from_raw_os_error(code.get().saturating_abs()))),
         NetlinkPayload::InnerMessage(_) => Ok(()),
-        _ => Err(io::Error::other("the kernel has not answered")),
+        _ => Err(io::Error::other("no netlink reply from the kernel")),
     }
 }
 
-/// The answers, and whether they belong to one moment.
+/// Collects the replies, and returns whether they are complete and consistent.
 async fn collect(
     action: &str,
     replies: impl Stream<Item = NetlinkMessage<Compact>>,
@@ -267,30 +253,29 @@ impl Drop for Requests {
     }
 }
 
-/// Something happened.
+/// A netlink notification.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// This.
     Message(RouteNetlinkMessage),
-    /// More than could be kept: look at everything.
+    /// The receive buffer overflowed, so the caller must dump the state again.
     Lost,
 }
 
-/// A connection that only listens.
+/// A subscription to netlink multicast groups.
 pub(crate) struct Events {
     messages: futures_util::stream::BoxStream<'static, NetlinkMessage<Compact>>,
     task: JoinHandle<()>,
 }
 
 impl Events {
-    /// Events of these groups from now on; `buffer` bytes of them are kept by the kernel.
+    /// Subscribes to `groups`, with a receive buffer of `buffer` bytes.
     pub(crate) fn open(groups: &[MulticastGroup], buffer: usize) -> Result<Self, NetlinkError> {
         let open = |cause| NetlinkError::Open { purpose: "events", cause };
         let (mut connection, _, messages) = proto::new_connection(NETLINK_ROUTE).map_err(open)?;
         let socket = connection.socket_mut().socket_mut();
         socket.bind_auto().map_err(open)?;
         groups.iter().try_for_each(|group| socket.add_membership(*group as u32)).map_err(open)?;
-        // Beyond net.core.rmem_max only with CAP_NET_ADMIN; less is no reason to give up.
+        // Exceeding `net.core.rmem_max` needs `CAP_NET_ADMIN`. A smaller buffer is acceptable.
         let _ = setsockopt(socket, sockopt::RcvBuf, &buffer);
         let _ = setsockopt(socket, sockopt::RcvBufForce, &buffer);
         let messages = messages.map(|(message, _): (_, SocketAddr)| message).boxed();
@@ -310,13 +295,13 @@ impl Events {
         }
     }
 
-    /// As if the socket had failed.
+    /// Simulates a socket failure.
     #[cfg(test)]
     pub(crate) fn kill(&self) {
         self.task.abort();
     }
 
-    /// An event that has already happened.
+    /// Returns a queued event without waiting.
     pub(crate) fn waiting(&mut self) -> Option<Event> {
         self.next().now_or_never().flatten()
     }
@@ -328,7 +313,7 @@ impl Drop for Events {
     }
 }
 
-/// The host's own end: on a point-to-point link `IFA_ADDRESS` is the other one
+/// The local address in a message. On a point-to-point link `IFA_ADDRESS` is the peer's
 /// (`include/uapi/linux/if_addr.h`).
 pub(crate) fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     let mut end = None;

@@ -1,4 +1,4 @@
-//! A packet socket: whole Ethernet frames.
+//! Sends and receives raw Ethernet frames through an `AF_PACKET` socket.
 
 use std::io::{self, Read as _};
 use std::mem::size_of;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use kube_vip_common::mark::AGENT_PRIORITY;
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
 
-/// Takes frames out.
+/// A sink for Ethernet frames.
 pub trait Wire: Send {
-    /// Sends one frame, without waiting for anything.
+    /// Sends one frame without blocking.
     fn send(&mut self, interface: u32, frame: &[u8]) -> io::Result<()>;
 }
 
@@ -33,8 +33,7 @@ const CLAIMS: [SockFilter; 9] = {
     ]
 };
 
-/// Sends whole Ethernet frames. One serves all interfaces: it is bound to none, so that none of
-/// them going down or away puts an error on it that the others would see.
+/// A raw socket for all interfaces. It is unbound, so that one interface going down causes no error for the others.
 #[derive(Debug)]
 pub struct PacketSocket(Socket);
 
@@ -45,21 +44,21 @@ impl PacketSocket {
         Socket::new(Domain::PACKET, Type::RAW, None).map(Self)
     }
 
-    /// The same for an agent that has kernel programs: they judge what it says by its lease, whenever it comes.
+    /// Opens a socket whose frames the eBPF fence recognises as the agent's, and always checks against the lease.
     pub fn open_fenced() -> io::Result<Self> {
         let socket = Self::open()?;
-        // Refused without CAP_NET_ADMIN: then only its lease silences what it says late.
+        // This fails without `CAP_NET_ADMIN`; the frames then get only the ordinary lease check.
         let _ = socket.0.set_priority(AGENT_PRIORITY);
         Ok(socket)
     }
 
-    /// Opens one that receives besides, whatever passes on any interface, in either direction.
+    /// Opens a socket that also receives all frames on all interfaces, in both directions.
     pub fn open_listening() -> io::Result<Self> {
         let everything = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
         Socket::new(Domain::PACKET, Type::RAW, Some(everything)).map(Self)
     }
 
-    /// The same for one that sees only who says to have an address, however much passes besides.
+    /// Opens a socket that receives only ARP and neighbour advertisements.
     pub fn open_for_claims() -> io::Result<Self> {
         let socket = Self::open_listening()?;
         socket.0.attach_filter(&CLAIMS)?;
@@ -70,13 +69,13 @@ impl PacketSocket {
         self.0
     }
 
-    /// Waits for a frame; nothing if none comes within this time. Longer ones are cut.
+    /// Receives a frame, truncated to the buffer; `None` on timeout.
     pub fn receive<'a>(
         &self,
         buffer: &'a mut [u8],
         within: Duration,
     ) -> io::Result<Option<&'a [u8]>> {
-        // Zero would be for ever.
+        // A zero timeout would block forever.
         self.0.set_read_timeout(Some(within.max(Duration::from_millis(1))))?;
         match (&self.0).read(buffer) {
             Ok(length) => Ok(Some(&buffer[..length])),
@@ -88,7 +87,7 @@ impl PacketSocket {
 
 impl Wire for PacketSocket {
     fn send(&mut self, interface: u32, frame: &[u8]) -> io::Result<()> {
-        // The kernel waits neither for the queue nor for memory, and neither may the agent.
+        // The agent must not block on a full queue or on memory.
         self.0.send_to_with_flags(frame, &link_address(interface), libc::MSG_DONTWAIT).map(drop)
     }
 }
@@ -99,7 +98,7 @@ fn link_address(interface: u32) -> SockAddr {
     // made of integers, for which zeroes are values.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     address.sll_family = libc::AF_PACKET as libc::sa_family_t;
-    // The frame carries its own addresses: of this one the kernel reads only the interface.
+    // The frame includes its MAC addresses, so the kernel needs only the ifindex.
     address.sll_ifindex = interface.cast_signed();
     // SAFETY: the storage holds a sockaddr_ll of this length, its family set.
     unsafe { SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as libc::socklen_t) }

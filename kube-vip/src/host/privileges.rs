@@ -1,41 +1,41 @@
-//! An agent runs for months and listens to the network: what it never does it gives up the right to, for good.
+//! Permanently drops unneeded capabilities, since the agent is long-lived and listens on the network.
 
 use std::collections::HashSet;
 
 use caps::{CapSet, Capability};
 use tracing::debug;
 
-/// What is kept of what there is. Containers and systemd give less, which is enough.
+/// The capabilities to keep if present. Containers and systemd grant a sufficient subset.
 const NEEDED: [Capability; 8] = [
     Capability::CAP_NET_ADMIN,
     Capability::CAP_NET_RAW,
     Capability::CAP_BPF,
     Capability::CAP_PERFMON,
-    // Ports below 1024 that are proxied.
+    // For proxying ports below 1024.
     Capability::CAP_NET_BIND_SERVICE,
-    // More files than usual; before Linux 5.11 room for maps too.
+    // For raising the open file limit and, before Linux 5.11, the locked memory limit for maps.
     Capability::CAP_SYS_RESOURCE,
-    // Files that somebody has given to another user.
+    // For files owned by other users.
     Capability::CAP_DAC_OVERRIDE,
     Capability::CAP_FOWNER,
 ];
 
-/// Gives up all capabilities but those that an agent needs, for this thread and those that it begins. `anything`
-/// says that the kernel may want the right to everything for what those others are enough for elsewhere.
-pub(crate) fn give_up(anything: bool) {
-    if let Err(error) = try_give_up(anything) {
-        // It can do no more than before.
-        debug!("capabilities are kept: {error}");
+/// Drops unneeded capabilities in this thread and those that it spawns. Set `keep_sys_admin` if the kernel may
+/// require `CAP_SYS_ADMIN` despite the narrower ones.
+pub(crate) fn give_up(keep_sys_admin: bool) {
+    if let Err(error) = try_give_up(keep_sys_admin) {
+        // Not fatal: the process keeps the capabilities that it started with.
+        debug!(%error, "failed to drop capabilities");
     }
 }
 
-fn try_give_up(anything: bool) -> Result<(), caps::errors::CapsError> {
+fn try_give_up(keep_sys_admin: bool) -> Result<(), caps::errors::CapsError> {
     let supported = caps::runtime::thread_all_supported();
     let mut needed: HashSet<Capability> = NEEDED.into();
-    if anything || !supported.contains(&Capability::CAP_BPF) {
+    if keep_sys_admin || !supported.contains(&Capability::CAP_BPF) {
         needed.insert(Capability::CAP_SYS_ADMIN);
     }
-    // First, because it takes a capability that goes next; who lacks that has been given little.
+    // Shrink the bounding set first, because that needs `CAP_SETPCAP`. A process without it is already restricted.
     for other in supported.difference(&needed) {
         let _ = caps::drop(None, CapSet::Bounding, *other);
     }
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn what_is_given_up_is_gone_and_what_is_needed_is_not() {
         let before = caps::read(None, CapSet::Permitted).unwrap();
-        // Capabilities are a thread's.
+        // Capabilities are per thread.
         let after = std::thread::spawn(|| {
             give_up(false);
             [CapSet::Permitted, CapSet::Effective].map(|set| caps::read(None, set).unwrap())

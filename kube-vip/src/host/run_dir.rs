@@ -1,4 +1,4 @@
-//! The directory of sockets and locks, and how files in it are opened: for nobody but root.
+//! Manages the root-only runtime directory for sockets and lock files.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
@@ -10,17 +10,16 @@ use std::path::{Path, PathBuf};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 
-/// Names another place for sockets and locks, for hosts without a writable `/run`.
+/// Overrides the runtime directory, for hosts without a writable `/run`.
 pub const RUN_DIR_VARIABLE: &str = "KUBE_VIP_RUN_DIR";
 
-/// Where they are on every host.
+/// The default runtime directory.
 pub(crate) const USUAL: &str = "/run/kube-vip";
 
-/// Where they are in a container whose root is read-only and that nothing is mounted into: every
-/// container has this one to itself.
+/// The fallback for containers with a read-only root and no volume. Each container has a private `/dev/shm`.
 pub(crate) const SHARED_MEMORY: &str = "/dev/shm/kube-vip";
 
-/// Where sockets and locks of all instances on this host are.
+/// The directory for the sockets and locks of all instances on this host.
 pub fn run_dir() -> PathBuf {
     match std::env::var_os(RUN_DIR_VARIABLE) {
         Some(dir) if !dir.is_empty() => dir.into(),
@@ -33,17 +32,14 @@ fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {
     if there(USUAL) && !there(SHARED_MEMORY) { SHARED_MEMORY } else { USUAL }
 }
 
-/// Whether nothing can be made there, nor in what is there of the way to it.
+/// Whether the path, or its nearest existing ancestor, is on a read-only file system.
 fn is_read_only(path: &Path) -> bool {
     let found = path.ancestors().find_map(|place| statvfs(place).ok());
     found.is_some_and(|place| place.flags().contains(FsFlags::ST_RDONLY))
 }
 
-/// Makes the directory. One that an earlier version has made, for all to look into, is closed; where
-/// somebody has named another place its mode is his.
-///
-/// # Errors
-/// The file system's.
+/// Creates the directory. An existing default directory, which older versions left world-readable, is restricted to
+/// mode 0700; a custom one keeps its mode.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     if [USUAL, SHARED_MEMORY].iter().any(|usual| Path::new(usual) == dir) {
@@ -55,9 +51,9 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
 
 fn close(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
-    // Everybody may make directories in the shared memory's.
+    // Any user can create directories in `/dev/shm`.
     if !found.is_dir() || found.uid() != geteuid().as_raw() {
-        let message = format!("user {} has made it; remove it", found.uid());
+        let message = format!("untrusted path owned by user {}; remove it", found.uid());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     if found.mode() & 0o077 == 0 {
@@ -66,25 +62,20 @@ fn close(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
-/// Opens a file to read and write, and makes it if need be. A link that somebody else has put there
-/// leads nowhere.
-///
-/// # Errors
-/// The file system's.
+/// Opens or creates a file with mode 0600, without following a symlink.
 pub(crate) fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let file = options.mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)?;
     if file.metadata()?.mode() & 0o077 != 0 {
-        // Of an earlier version. Who has opened it already keeps it.
+        // Older versions used a wider mode. Descriptors that are already open stay valid.
         file.set_permissions(Permissions::from_mode(0o600))?;
     }
     Ok(file)
 }
 
-/// Whether a lock on a file is held by somebody who cannot be an agent: a process of another user than
-/// root, or one that is gone and has left the file to another. `/proc/locks` names only processes that can be
-/// seen from here (`proc_locks(5)`).
+/// Whether a file is locked by a process that cannot be an agent: one that is not root, or that exited after passing
+/// on its descriptor. `/proc/locks` lists only processes in this PID namespace (`proc_locks(5)`).
 pub(crate) fn is_held_by_others(file: &File) -> bool {
     let Ok(meta) = file.metadata() else { return false };
     let holders = || -> Vec<u32> {
@@ -94,14 +85,14 @@ pub(crate) fn is_held_by_others(file: &File) -> bool {
     let may_be_agent =
         |pid: &u32| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| it.uid() == 0);
     let found = holders();
-    // Once more, or it may have been an agent that has just ended, and another one has the lock now.
+    // Read again, in case an agent has just exited and another has taken the lock.
     !found.is_empty() && !found.iter().any(may_be_agent) && holders() == found
 }
 
-/// The process that has that file locked, by a line of `/proc/locks`.
+/// Parses a line of `/proc/locks`, and returns the PID if it holds a lock on this file.
 fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
     let mut words = line.split_whitespace().skip(1);
-    // Who waits has `->` there.
+    // Lines of waiting processes have `->` in this column.
     if words.next()? != "FLOCK" {
         return None;
     }
@@ -169,7 +160,7 @@ mod tests {
     fn a_container_with_a_read_only_root_has_a_place_too() {
         assert_eq!(choose(|_| false), USUAL);
         assert_eq!(choose(|place| place.starts_with("/run")), SHARED_MEMORY);
-        // Then the error names the usual one.
+        // If neither is writable, the error should name the default.
         assert_eq!(choose(|_| true), USUAL);
         assert!(!is_read_only(Path::new("/dev/shm/a/b/c")));
     }

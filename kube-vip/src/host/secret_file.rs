@@ -1,11 +1,11 @@
-//! Files with a secret in them: nobody but root is to read them.
+//! Writes secret files, and checks that only root can read them.
 
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// Writes the whole file or none, for nobody else to read.
+/// Writes a file atomically, with mode 0600.
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_owned();
     name.push(".new");
@@ -20,15 +20,14 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&new, path)
 }
 
-/// Who else can read it, in words for people, with the way out; nothing where only root can, or where
-/// there is no such file.
+/// Returns a warning with a remedy if the file exists and users other than root can read it.
 pub(crate) fn exposure(path: &Path) -> Option<String> {
     const READ: u32 = 0o4;
     const ENTER: u32 = 0o1;
     let place = fs::canonicalize(path).ok()?;
     let may = |path: &Path, right: u32| {
         fs::metadata(path).is_ok_and(|it| {
-            // Nobody but root is in root's group.
+            // Assume that only root is in group 0.
             let group = if it.gid() == 0 { 0 } else { right << 3 };
             it.mode() & (right | group) != 0
         })
@@ -37,8 +36,8 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
     is_open.then(|| {
         let (path, mode) = (path.display(), fs::metadata(&place).map_or(0, |it| it.mode() & 0o777));
         format!(
-            "{path} has mode {mode:04o}: other users of this host can read the secret in it, and whoever \
-             has that can take every VIP; `chmod 600 {path}`"
+            "{path} has mode {mode:04o}: other users of this host can read the secret and use \
+             it to take over every VIP; run `chmod 600 {path}`"
         )
     })
 }
@@ -79,7 +78,7 @@ mod tests {
             (0o755, 0o644, None, true),
             (0o755, 0o604, None, true),
             (0o755, 0o600, None, false),
-            // Nobody else gets there.
+            // The parent directory blocks access.
             (0o700, 0o644, None, false),
             (0o755, 0o640, group, true),
             (0o755, 0o640, Some(0), false),

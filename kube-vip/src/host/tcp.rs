@@ -1,4 +1,4 @@
-//! TCP sockets: listening, and signatures.
+//! TCP listeners and MD5 signatures.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use tokio::net::TcpListener;
 
 const BACKLOG: i32 = 1024;
 
-/// A socket for both families where that is asked for, or for IPv4 where there is no IPv6.
+/// Listens on an address. `[::]` is dual-stack, and falls back to `0.0.0.0` if IPv6 is disabled.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let any = address.is_ipv6() && address.ip().is_unspecified();
     match bind_one(address, any) {
@@ -36,7 +36,7 @@ fn bind_one(address: SocketAddr, both: bool) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Has all segments to and from an address signed (RFC 2385); before `connect` or `listen`. Its port does not count.
+/// Enables TCP MD5 signatures (RFC 2385) for `remote`, whose port is ignored. Call this before `connect` or `listen`.
 ///
 /// # Errors
 /// The key has more than 80 bytes, or the kernel lacks `CONFIG_TCP_MD5SIG`.
@@ -66,7 +66,7 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
         libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, length)
     };
     let refused = |errno| {
-        io::Error::other(format!("the kernel refuses TCP MD5 (CONFIG_TCP_MD5SIG): {errno}"))
+        io::Error::other(format!("failed to enable TCP MD5 (requires CONFIG_TCP_MD5SIG): {errno}"))
     };
     nix::errno::Errno::result(result).map(drop).map_err(refused)
 }

@@ -1,4 +1,4 @@
-//! TLS as a client: a certificate authority from a file, or anybody.
+//! TLS client configuration, with either a CA file or no certificate verification.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
 
 use crate::config::Trust;
 
-/// The settings of one check's connections. The file is read again when it has changed.
+/// A health check's TLS configuration. The CA file is reloaded when it changes.
 pub(crate) struct Settings {
     trust: Trust,
     made: Option<(Option<SystemTime>, Arc<ClientConfig>)>,
@@ -30,7 +30,7 @@ impl Settings {
         Self { trust, made: None }
     }
 
-    /// What a connection is made with now.
+    /// Returns the current configuration, rebuilding it if needed.
     pub(crate) fn get(&mut self) -> Result<Arc<ClientConfig>, String> {
         let changed = match &self.trust {
             Trust::Anybody => None,
@@ -54,7 +54,7 @@ impl Settings {
 fn make(trust: &Trust) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
-        Trust::Anybody => Arc::new(Anybody(Arc::clone(&provider))),
+        Trust::Anybody => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
         Trust::CaFile(path) => {
             let roots = Arc::new(read_roots(path)?);
             let verifier =
@@ -67,15 +67,12 @@ fn make(trust: &Trust) -> Result<ClientConfig, String> {
         .map_err(|error| error.to_string())?;
     let mut config =
         config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
-    // A resumed session would not look at the certificate again.
+    // A resumed session would skip certificate verification.
     config.resumption = Resumption::disabled();
     Ok(config)
 }
 
-/// Whether checks can be made with that file.
-///
-/// # Errors
-/// It cannot be read, or has no certificate.
+/// Checks that a CA file is readable and contains a certificate.
 pub(crate) fn check_ca_file(path: &Path) -> Result<(), String> {
     read_roots(path).map(drop)
 }
@@ -90,16 +87,16 @@ fn read_roots(path: &Path) -> Result<RootCertStore, String> {
         roots.add(certificate).map_err(|error| format!("{shown}: {error}"))?;
     }
     if roots.is_empty() {
-        return Err(format!("{shown}: no certificate in it"));
+        return Err(format!("{shown}: no certificate found"));
     }
     Ok(roots)
 }
 
-/// Believes every certificate, but not that who shows it has its key without proof.
+/// Accepts any certificate, but still verifies the handshake signature.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,11 +1,11 @@
-//! Netlink attributes, as `nf_tables` wants them: numbers in network order.
+//! Encodes and parses netlink attributes for nftables, whose integers are big-endian.
 
 /// Set on an attribute that is made of others (`NLA_F_NESTED`).
 pub(super) const NESTED: u16 = 1 << 15;
-/// Length and kind.
+/// The size of `struct nlattr`.
 const HEADER: usize = 4;
 
-/// Writes attributes one after the other.
+/// Appends attributes to a buffer.
 pub(super) struct Attributes<'b>(pub(super) &'b mut Vec<u8>);
 
 impl Attributes<'_> {
@@ -13,7 +13,7 @@ impl Attributes<'_> {
         self.with(kind, |it| it.0.extend(value))
     }
 
-    /// A name, with the zero at its end.
+    /// Appends a NUL-terminated string.
     pub(super) fn text(&mut self, kind: u16, value: &str) -> &mut Self {
         self.with(kind, |it| {
             it.0.extend(value.as_bytes());
@@ -76,7 +76,7 @@ pub(super) fn data(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     find(find(attributes, kind)?, 1)
 }
 
-/// Everything in netlink begins at a multiple of four bytes.
+/// Pads to netlink's four-byte alignment.
 pub(super) fn pad(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len().next_multiple_of(4), 0);
 }

@@ -1,9 +1,9 @@
-//! Changes of the packet filter, written down one after the other.
+//! Encodes nftables transactions as netlink batches.
 
 use std::time::Duration;
 
 use super::attributes::{Attributes, pad};
-use super::expression::{self, Expression, UNNAMED, Unnamed, Verdict};
+use super::expression::{self, Expression, UNNAMED, AnonymousSet, Verdict};
 
 /// The subsystem's number in the upper byte of each message's type (`NFNL_SUBSYS_NFTABLES`).
 const NF_TABLES: u16 = 10;
@@ -11,7 +11,7 @@ const NF_TABLES: u16 = 10;
 const BEGIN: u16 = 16;
 const END: u16 = 17;
 
-/// Where a message has its flags.
+/// The offset of `nlmsg_flags`.
 const FLAGS: usize = 6;
 const REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 const ACK: u8 = libc::NLM_F_ACK as u8;
@@ -24,38 +24,36 @@ const CONSTANT: u32 = 0x2;
 const MAP: u32 = 0x8;
 const TIMEOUT: u32 = 0x10;
 
-/// Whose packets a table sees.
+/// An nftables address family (`NFPROTO_*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
-    /// IPv4.
     Ipv4 = 2,
-    /// ARP of the kernel's own.
+    /// The `arp` family, which sees only the kernel's own ARP.
     Arp = 3,
-    /// Everything that passes a device.
+    /// The `netdev` family, which sees all frames of a device.
     Device = 5,
-    /// IPv6.
     Ipv6 = 10,
 }
 
-/// A table by name.
+/// Identifies an nftables table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Table<'n> {
-    /// Two families may each have one of that name.
+    /// Table names are unique only within a family.
     pub(crate) family: Family,
     /// Up to 255 bytes.
     pub(crate) name: &'n str,
 }
 
-/// Where a chain is asked about packets.
+/// The hook and priority of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook<'n> {
-    /// On the way out of these devices, just before the traffic control (Linux 5.16).
+    /// Egress of these devices, just before TC (Linux 5.16).
     Egress(&'n [&'n str]),
-    /// When the kernel's own ARP leaves (`NF_ARP_OUT`).
+    /// ARP sent by the kernel (`NF_ARP_OUT`).
     ArpOutput,
-    /// When what this host sends by IPv6 leaves (`NF_INET_LOCAL_OUT`).
+    /// Locally generated IPv6 packets (`NF_INET_LOCAL_OUT`).
     Ipv6Output,
-    /// When something has arrived that is for this host itself (`NF_INET_LOCAL_IN`).
+    /// Packets for local delivery (`NF_INET_LOCAL_IN`).
     Input,
     /// Arriving packets, after conntrack and before destination NAT.
     Prerouting,
@@ -69,46 +67,44 @@ pub(crate) enum Hook<'n> {
     Reroute,
     /// Like [`Prerouting`](Self::Prerouting), but ahead of it.
     AfterConntrack,
-    /// Translates where connections go that arrive (`NF_INET_PRE_ROUTING`) …
+    /// Destination NAT of incoming connections (`NF_INET_PRE_ROUTING`).
     TranslateArriving,
-    /// … and those that begin on this host.
+    /// Destination NAT of local connections (`NF_INET_LOCAL_OUT`).
     TranslateOwn,
-    /// Translates where connections come from that leave (`NF_INET_POST_ROUTING`).
+    /// Source NAT (`NF_INET_POST_ROUTING`).
     TranslateLeaving,
 }
 
 /// A set, or a map to verdicts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Set<'n> {
-    /// Its name.
     pub(crate) name: &'n str,
-    /// What `nft` is to take the keys for: its own number of that type.
+    /// The `nft` data type id, which determines how keys are printed.
     pub(crate) kind: u32,
-    /// Bytes of a key.
+    /// The key length in bytes.
     pub(crate) length: u32,
-    /// Keys lead to verdicts.
+    /// The set is a verdict map.
     pub(crate) map: bool,
     /// Elements may have a lifetime.
     pub(crate) timeout: bool,
 }
 
-/// Something in a set.
+/// An element of a set or verdict map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Element<'n> {
-    /// As long as the set says.
+    /// Must have the set's key length.
     pub(crate) key: &'n [u8],
-    /// What a map says of it.
+    /// The value, in a verdict map.
     pub(crate) verdict: Option<Verdict<'n>>,
-    /// It is in the set for so long, in whole milliseconds and then whole ticks of the kernel, both
-    /// rounded down; nothing: until it is taken out.
+    /// The timeout, rounded down to milliseconds and then to jiffies; `None` never expires.
     pub(crate) lifetime: Option<Duration>,
 }
 
-/// What is to change, in order.
+/// An ordered list of changes that the kernel applies atomically.
 #[derive(Debug)]
 pub(crate) struct Batch {
     bytes: Vec<u8>,
-    /// Where the last message begins.
+    /// The offset of the last message.
     last: usize,
     sets: u32,
 }
@@ -120,9 +116,8 @@ impl Batch {
         batch
     }
 
-    /// Makes a table, if it is not there. An owned one (Linux 6.9) can be changed by nobody but the
-    /// socket that this batch goes through, also not by `nft flush ruleset`; it stays when that is
-    /// closed, and then is everybody's.
+    /// Creates a table if it is missing. An owned table (Linux 6.9) can be changed only through the sending socket,
+    /// and survives `nft flush ruleset`. When the socket closes, the table persists without an owner.
     pub(crate) fn add_table(&mut self, table: Table<'_>, owned: bool) {
         /// `NFT_TABLE_F_OWNER` and `NFT_TABLE_F_PERSIST`.
         const OWNED: u32 = 0x2 | 0x4;
@@ -134,14 +129,14 @@ impl Batch {
         });
     }
 
-    /// Removes a table with all that is in it.
+    /// Deletes a table and its contents.
     pub(crate) fn delete_table(&mut self, table: Table<'_>) {
         self.message(2, table.family, 0, |it| {
             it.text(1, table.name);
         });
     }
 
-    /// Makes a chain; without a hook it is for others to lead to.
+    /// Creates a base chain, or a regular chain if `hook` is `None`.
     pub(crate) fn add_chain(&mut self, table: Table<'_>, name: &str, hook: Option<Hook<'_>>) {
         self.message(3, table.family, CREATE, |it| {
             it.text(1, table.name).text(3, name);
@@ -164,7 +159,7 @@ impl Batch {
         });
     }
 
-    /// Takes all rules out of a chain.
+    /// Flushes a chain.
     pub(crate) fn empty_chain(&mut self, table: Table<'_>, chain: &str) {
         self.message(8, table.family, 0, |it| {
             it.text(1, table.name).text(2, chain);
@@ -184,23 +179,22 @@ impl Batch {
         });
     }
 
-    /// Makes a set.
     pub(crate) fn add_set(&mut self, table: Table<'_>, set: Set<'_>) {
         let flags = if set.map { MAP } else { 0 } | if set.timeout { TIMEOUT } else { 0 };
         self.set(table, set, flags);
     }
 
-    /// Makes a map from numbers to verdicts for one rule, which has to come next; it is gone with it.
-    /// A number is its place in the list.
-    pub(crate) fn add_unnamed(&mut self, table: Table<'_>, verdicts: &[Verdict<'_>]) -> Unnamed {
+    /// Creates an anonymous map from each index in `verdicts` to its verdict. The next rule must use the map, which
+    /// is deleted with that rule.
+    pub(crate) fn add_unnamed(&mut self, table: Table<'_>, verdicts: &[Verdict<'_>]) -> AnonymousSet {
         /// `TYPE_INTEGER` of nft.
         const INTEGER: u32 = 4;
-        /// An attribute has room for 64 KiB.
-        const AT_ONCE: usize = 500;
+        /// A netlink attribute is limited to 64 KiB.
+        const BATCH_SIZE: usize = 500;
         let set = Set { name: UNNAMED, kind: INTEGER, length: 4, map: true, timeout: false };
         let number = self.set(table, set, MAP | ANONYMOUS | CONSTANT);
         let elements: Vec<_> = (0u32..).map(u32::to_ne_bytes).zip(verdicts).collect();
-        for some in elements.chunks(AT_ONCE) {
+        for some in elements.chunks(BATCH_SIZE) {
             let some = some.iter().map(|(key, verdict)| Element {
                 key,
                 verdict: Some(**verdict),
@@ -208,7 +202,7 @@ impl Batch {
             });
             self.elements(table, UNNAMED, Some(number), some);
         }
-        Unnamed(number)
+        AnonymousSet(number)
     }
 
     fn set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
@@ -223,7 +217,7 @@ impl Batch {
             }
             it.u32(10, number);
             if flags & ANONYMOUS != 0 {
-                /// For `nft`: a `u32` about the keys, which are in the host's order.
+                /// The type and length of the user data that tells `nft` that keys are in host byte order.
                 const KEYS: [u8; 2] = [0, 4];
                 it.bytes(13, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
             }
@@ -231,7 +225,6 @@ impl Batch {
         number
     }
 
-    /// Puts something into a set.
     pub(crate) fn add_element(&mut self, table: Table<'_>, set: &str, element: Element<'_>) {
         self.elements(table, set, None, [element].into_iter());
     }
@@ -257,23 +250,23 @@ impl Batch {
         });
     }
 
-    /// Takes everything out of a set.
+    /// Flushes a set.
     pub(crate) fn empty_set(&mut self, table: Table<'_>, set: &str) {
         self.message(14, table.family, 0, |it| {
             it.text(1, table.name).text(2, set);
         });
     }
 
-    /// The question whether a table is there: no part of a batch.
-    pub(super) fn question(table: Table<'_>) -> Vec<u8> {
+    /// Builds a standalone `NFT_MSG_GETTABLE` request.
+    pub(super) fn query(table: Table<'_>) -> Vec<u8> {
         request(NF_TABLES << 8 | 1, ACK.into(), table.family as u8, |it| {
             it.text(1, table.name);
         })
     }
 
-    /// The messages as they travel. The last change is acknowledged, and so the whole.
+    /// Returns the encoded batch. Only the last change requests an acknowledgement, which covers all of them.
     pub(super) fn finish(mut self) -> Vec<u8> {
-        // Of the 16 bits of its flags this one is in the lower byte.
+        // `NLM_F_ACK` is in the low byte of the 16-bit flags.
         self.bytes[self.last + FLAGS + usize::from(cfg!(target_endian = "big"))] |= ACK;
         self.write(END, 0, 0, NF_TABLES, |_| ());
         self.bytes
@@ -289,7 +282,7 @@ impl Batch {
         self.write(NF_TABLES << 8 | kind, flags, family as u8, 0, content);
     }
 
-    /// `struct nlmsghdr`, `struct nfgenmsg`, attributes.
+    /// Appends a message: `struct nlmsghdr`, `struct nfgenmsg` and attributes.
     fn write(
         &mut self,
         kind: u16,
@@ -303,7 +296,7 @@ impl Batch {
         bytes.extend([0; 4]);
         bytes.extend(kind.to_ne_bytes());
         bytes.extend((REQUEST | flags).to_ne_bytes());
-        // Neither a sequence number nor a port: answers are to the batch.
+        // The sequence number and port id stay zero, since replies apply to the whole batch.
         bytes.extend([0; 8]);
         bytes.extend([family, 0]);
         bytes.extend(resource.to_be_bytes());
@@ -314,7 +307,7 @@ impl Batch {
     }
 }
 
-/// One message that is no part of a batch.
+/// Builds a single message outside a batch.
 pub(super) fn request(
     kind: u16,
     flags: u16,
@@ -329,9 +322,8 @@ pub(super) fn request(
 impl Hook<'_> {
     fn write(self, out: &mut Attributes<'_>) {
         const DEVICE: u16 = 1;
-        // Where packets pass or end priority 0 does: whoever lets one pass does not speak for the
-        // others, so the order is nobody's business. Of those that translate the first one counts; all
-        // others stand at -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
+        // Plain filter chains use priority 0: an accept does not skip other chains, so order is irrelevant. The first
+        // NAT chain to match wins, so ours precede the usual -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
         let (number, priority) = match self {
             Self::Egress(_) | Self::ArpOutput => (1, 0),
             Self::Ipv6Output => (3, 0),

@@ -1,5 +1,4 @@
-//! Connections that the kernel tracks (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`): to forget
-//! those that lead nowhere.
+//! Lists and deletes conntrack entries (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,34 +13,34 @@ use super::{Filter, FilterError};
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 /// `CTA_TUPLE_ORIG` and `CTA_TUPLE_REPLY`.
-const FIRST: u16 = 1;
+const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 /// `CTA_STATUS`, and its bit `IPS_SEEN_REPLY`.
 const STATUS: u16 = 3;
 const SEEN_REPLY: u8 = 1 << 1;
-/// The kernel puts at most so much into one answer.
-const PART: usize = 32 << 10;
+/// The maximum size of one datagram of a dump.
+const MAX_DATAGRAM: usize = 32 << 10;
 
-/// A connection with ports.
+/// A conntrack entry of a protocol with ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Connection {
-    /// Its number in the IP header.
+    /// The IP protocol number.
     pub(crate) protocol: u8,
-    /// Where its first packet was sent.
+    /// The original destination.
     pub(crate) target: SocketAddr,
-    /// Who answers.
+    /// The destination after NAT.
     pub(crate) server: SocketAddr,
-    /// Whom its packets come from and go to, then those of the replies.
+    /// The source and destination of the original direction, then those of the reply.
     pub(crate) addresses: [IpAddr; 4],
     /// The source port after NAT.
     pub(crate) source_port: u16,
     /// A reply has been seen.
     pub(crate) is_replied: bool,
-    /// What the kernel calls it.
+    /// The encoded original tuple, which identifies the entry.
     name: Vec<u8>,
 }
 
-/// Has the kernel forget the connections from and to these addresses that `only` selects.
+/// Deletes the conntrack entries that involve one of `addresses` and match `only`.
 pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
     if addresses.is_empty() {
         return;
@@ -49,27 +48,28 @@ pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
     let is_meant = |it: &Connection| {
         it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
     };
+    let list = || addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
     match tokio::task::block_in_place(|| Filter::open()?.forget(is_meant)) {
-        Ok(count) => info!("{count} tracked connections to and from {addresses:?} are forgotten"),
-        Err(error) => warn!("tracked connections to and from {addresses:?} stay: {error}"),
+        Ok(count) => info!(count, addresses = %list(), "deleted conntrack entries"),
+        Err(error) => warn!(addresses = %list(), %error, "failed to delete conntrack entries"),
     }
 }
 
 impl Filter {
     /// Visits all tracked connections.
     pub(crate) fn connections(&self, mut each: impl FnMut(Connection)) -> Result<(), FilterError> {
-        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), PART, |message| {
+        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), MAX_DATAGRAM, |message| {
             Connection::read(message).into_iter().for_each(&mut each);
         })
     }
 
-    /// Has the kernel forget these connections; how many there were. Their next packet is a new one.
+    /// Deletes the matching conntrack entries, and returns their number. Their next packet starts a new connection.
     pub(crate) fn forget(&self, these: impl Fn(&Connection) -> bool) -> Result<usize, FilterError> {
         let mut found = Vec::new();
         self.connections(|it| found.extend(Some(it).filter(&these)))?;
         for connection in &found {
             match self.send(&connection.deletion()) {
-                // It has ended by itself.
+                // The entry has already expired.
                 Err(FilterError::Refused(error)) if error.kind() == io::ErrorKind::NotFound => {}
                 result => result?,
             }
@@ -79,9 +79,9 @@ impl Filter {
 }
 
 impl Connection {
-    /// What stands behind the headers of an answer; nothing where it has no ports.
+    /// Parses the attributes of a conntrack message; `None` if the protocol has no ports.
     fn read(message: &[u8]) -> Option<Self> {
-        let name = attributes::find(message, FIRST)?;
+        let name = attributes::find(message, ORIGINAL)?;
         let (protocol, client, target) = ends(name)?;
         let (_, server, answered) = ends(attributes::find(message, REPLY)?)?;
         let addresses = [client, target, server, answered].map(|end| end.ip());
@@ -98,23 +98,23 @@ impl Connection {
         })
     }
 
-    /// Has the kernel forget it.
+    /// Builds the request that deletes this entry.
     fn deletion(&self) -> Vec<u8> {
         let family = if self.target.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         request(DELETE, libc::NLM_F_ACK as u16, family as u8, |it: &mut Attributes<'_>| {
-            it.bytes(FIRST | attributes::NESTED, &self.name);
+            it.bytes(ORIGINAL | attributes::NESTED, &self.name);
         })
     }
 }
 
-/// For fuzzers: an answer of the kernel's. What it is told to forget is what it has named.
+/// Fuzz target: parses a conntrack message, and checks that its deletion request has the same tuple.
 #[cfg(feature = "testing")]
 pub fn conntrack(bytes: &[u8]) {
-    /// Of netlink and of netfilter.
+    /// The size of `struct nlmsghdr` and `struct nfgenmsg`.
     const HEADERS: usize = 16 + 4;
     if let Some(connection) = Connection::read(bytes) {
         let deletion = connection.deletion();
-        let named = attributes::find(&deletion[HEADERS..], FIRST);
+        let named = attributes::find(&deletion[HEADERS..], ORIGINAL);
         assert_eq!(named, Some(&*connection.name));
         assert_eq!(named.and_then(ends).map(|(_, _, target)| target), Some(connection.target));
     }
@@ -149,7 +149,7 @@ mod tests {
     fn only_those_connections_are_forgotten_that_are_meant() {
         in_namespace(|| async {
             let filter = Filter::open().unwrap();
-            // Nothing is tracked where no rule asks for it.
+            // Conntrack is inactive until a rule uses it.
             let rules =
                 "table inet t { chain c { type filter hook output priority 0; ct state new; }; }";
             let status = std::process::Command::new("nft").arg(rules).status().unwrap();

@@ -1,4 +1,4 @@
-//! Which destinations a filter rule names, from its expressions.
+//! Extracts the destinations that a firewall rule matches from its expressions.
 //!
 //! Only single addresses count: a prefix that contains a VIP usually contains its backends too. A port or protocol
 //! condition that is not understood matches everything.
@@ -14,7 +14,7 @@ use super::ruleset::{Bounds, join_intervals, read_elements};
 /// The size of `struct nft_regs`.
 const REGISTER_BYTES: usize = 80;
 
-/// What a rule does with the packets that it names.
+/// A rule's verdict for matching packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Accept,
@@ -61,8 +61,8 @@ pub(crate) struct Destinations {
 }
 
 impl Destinations {
-    /// Nothing for a rule without a verdict or a destination address. `elements` lists a set. `with_original`: a match
-    /// on conntrack's original destination counts too.
+    /// Parses a rule; `None` if it has no verdict or destination address. `elements` lists a set. With
+    /// `with_original`, a match on conntrack's original destination counts too.
     pub(crate) fn read(
         expressions: &[u8],
         with_original: bool,
@@ -106,7 +106,7 @@ impl Destinations {
     }
 }
 
-/// Nothing if the field lies beyond the compared bytes.
+/// A field's range within the bounds; `None` if it lies beyond the compared bytes.
 fn range((first, last): &Bounds, (at, field): (usize, Field)) -> Option<RangeInclusive<&[u8]>> {
     let end = at + field.length();
     Some(first.get(at..end)?..=last.get(at..end)?)
@@ -184,13 +184,13 @@ impl<'a> Parser<'a> {
                 let ports = iptables_ports(text(body, 1)?, find(body, 3)?)?;
                 self.conditions.push((vec![(0, Field::Port)], Operand::Values(ports)));
             }
-            // It may have overwritten any register.
+            // An unknown expression may have overwritten any register.
             _ => self.registers.clear(),
         }
         Some(())
     }
 
-    /// Concatenations are loaded from left to right, so whatever lies behind a load is stale.
+    /// Concatenations are loaded from left to right, so a load invalidates all later registers.
     fn load(&mut self, register: usize, field: Option<Field>) {
         self.registers.retain(|(at, _)| *at < register);
         self.registers.extend(field.map(|field| (register, field)));
@@ -255,7 +255,7 @@ fn iptables_ports(name: &str, info: &[u8]) -> Option<Vec<Bounds>> {
     }
 }
 
-/// For fuzzers: the expressions of a rule, and the elements of any set that it uses.
+/// Fuzz target: parses the bytes both as a rule's expressions and as the elements of its sets.
 #[cfg(feature = "testing")]
 pub fn rule(bytes: &[u8]) {
     let elements: Rc<[Bounds]> = join_intervals(read_elements(bytes).collect()).into();

@@ -1,5 +1,4 @@
-//! What rules are made of. Each expression reads or fills a register; the first that does not agree
-//! ends its rule.
+//! Encodes nftables expressions. Each reads or writes a register, and the first failed match ends the rule.
 
 use super::attributes::Attributes;
 
@@ -9,14 +8,14 @@ const VERDICT: u16 = 2;
 /// `NFTA_EXPR_NAME` and `NFTA_EXPR_DATA`.
 const NAME: u16 = 1;
 const DATA: u16 = 2;
-/// `NFT_REG_VERDICT`: what is put there is done at once.
+/// `NFT_REG_VERDICT`: writing this register issues a verdict.
 const VERDICT_REGISTER: u32 = 0;
 
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
 const IPV4: u32 = 2;
 const IPV6: u32 = 10;
 
-/// Where expressions leave what others use: sixteen words of four bytes. What is longer takes several.
+/// One of the sixteen 32-bit data registers. Longer values span several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Register {
     /// The first word, for up to sixteen bytes (`NFT_REG_1`).
@@ -34,79 +33,72 @@ impl Register {
     }
 }
 
-/// What is known of a packet besides its bytes.
+/// A packet metadata key (`enum nft_meta_keys`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
-    /// Its EtherType, two bytes in network order.
+    /// The EtherType: two bytes in network order.
     Protocol = 1,
-    /// Its firewall mark: four bytes in the host's order.
+    /// The firewall mark: four bytes in host order.
     Mark = 3,
     /// The index of the interface that received it: four bytes in the host's order.
     InputInterface = 4,
-    /// Its `ARPHRD_*` type: two bytes in host order.
+    /// The receiving interface's `ARPHRD_*` type: two bytes in host order.
     InputType = 8,
-    /// The protocol in its IP header, behind extension headers too: one byte.
+    /// The transport protocol, after any extension headers: one byte.
     Transport = 16,
     /// The device group of the receiving interface: four bytes in the host's order.
     InputGroup = 21,
-    /// That of the sending interface.
+    /// The device group of the sending interface.
     OutputGroup = 22,
     /// The wall clock, in nanoseconds since 1970: eight bytes in the host's order (Linux 5.4).
     Time = 30,
 }
 
-/// What connection tracking knows of a packet's connection.
+/// A conntrack key (`enum nft_ct_keys`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tracked {
-    /// How far it is: four bytes in the host's order, [`NEW`] before its first answer.
+    /// The state bits: four bytes in host order. [`NEW`] until the first reply.
     State = 0,
     /// One byte, which is 1 for a reply.
     Direction = 1,
-    /// Its mark: four bytes in the host's order.
+    /// The connection mark: four bytes in host order.
     Mark = 3,
-    /// Where its first packet was sent to, before anything was translated.
+    /// The original IPv4 destination, before NAT.
     Target4 = 20,
-    /// The same for IPv6.
+    /// The original IPv6 destination, before NAT.
     Target6 = 22,
 }
 
-/// The bit of [`Tracked::State`] for a connection that begins (`NF_CT_STATE_BIT(IP_CT_NEW)`).
+/// The bit of [`Tracked::State`] for a new connection (`NF_CT_STATE_BIT(IP_CT_NEW)`).
 pub(crate) const NEW: u32 = 8;
 
-/// How a packet is refused, so that its sender knows.
+/// The reply that a `reject` sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// By a TCP segment with RST.
+pub(crate) enum RejectWith {
+    /// TCP RST.
     Reset,
-    /// "Port unreachable" of ICMP (RFC 792).
+    /// ICMP port unreachable (RFC 792).
     Unreachable4,
-    /// The same of ICMPv6 (RFC 4443 §3.1).
+    /// ICMPv6 port unreachable (RFC 4443 §3.1).
     Unreachable6,
 }
 
-/// How a register is to compare with a value, both read as numbers in network order.
+/// A comparison operator. Both operands are read as big-endian numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// The same.
     Equal = 0,
-    /// Not the same.
     Different = 1,
-    /// Less than it.
     Less = 2,
-    /// Less or equal.
     AtMost = 3,
-    /// Greater or equal.
     AtLeast = 5,
 }
 
-/// What becomes of a packet.
+/// An nftables verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict<'r> {
-    /// This chain's hook lets it pass.
     Accept,
-    /// It ends here.
     Drop,
-    /// Another chain decides; nothing comes back from there.
+    /// Continues in another chain, without returning.
     Goto(&'r str),
     /// Calls another chain, and continues if that does not decide.
     Jump(&'r str),
@@ -114,77 +106,63 @@ pub(crate) enum Verdict<'r> {
     Return,
 }
 
-/// A part of a rule.
+/// A match or statement in a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expression<'r> {
-    /// Puts something known into a register.
+    /// Loads packet metadata.
     Load(Meta, Register),
-    /// Puts `length` bytes of the packet there, from `offset` after the start of its network header.
+    /// Loads `length` bytes at `offset` from the network header.
     Packet {
-        /// Where they are.
         offset: u32,
-        /// How many; at most sixteen.
+        /// At most 16 bytes.
         length: u32,
-        /// Where they go.
         to: Register,
     },
-    /// The same from the start of its transport header.
+    /// Loads `length` bytes at `offset` from the transport header.
     Segment {
-        /// Where they are.
         offset: u32,
-        /// How many.
         length: u32,
-        /// Where they go.
         to: Register,
     },
-    /// Puts something there that connection tracking knows.
+    /// Loads a conntrack field.
     Track(Tracked, Register),
-    /// Leaves only the bits of a register that are set here too.
+    /// Applies a bitwise AND to a register.
     Mask(Register, &'r [u8]),
-    /// Puts a value there.
+    /// Loads a constant.
     Put(Register, &'r [u8]),
-    /// Puts a number below `slots` into the first register, by a hash (`jhash`).
+    /// Stores the `jhash` of `length` bytes at `from`, scaled to `0..slots`, in the first register.
     Hash {
-        /// Where the bytes begin.
         from: Register,
-        /// How many.
         length: u32,
-        /// Other seeds give other numbers.
         seed: u32,
-        /// How many numbers there are.
         slots: u32,
     },
     /// Turns eight bytes in the host's order into network order.
     NetworkOrder(Register),
-    /// Goes on if the register compares so.
+    /// Matches if the comparison is true.
     Compare(Register, Comparison, &'r [u8]),
-    /// Goes on if the register's content is in that set.
+    /// Matches if the register's value is in the named set.
     In(Register, &'r str),
-    /// Does what the map says of the register's content; goes on if it says nothing.
+    /// Applies the verdict from the named map. A missing key continues with the next rule.
     Map(Register, &'r str),
-    /// The same with a set that has no name.
-    MapUnnamed(Register, Unnamed),
-    /// Sends the connection to the address and the port in these registers. Only in chains that
-    /// translate.
+    /// Applies the verdict from an anonymous map.
+    MapUnnamed(Register, AnonymousSet),
+    /// Destination NAT, with its arguments in registers. Valid only in NAT chains.
     Translate {
-        /// Of that IP version.
         v4: bool,
-        /// The address.
         address: Register,
-        /// The port.
         port: Register,
     },
-    /// Has the connection come from this host, and from any port.
+    /// Masquerades with a random source port.
     Masquerade,
     /// Sets the packet's firewall mark.
     SetMark(Register),
-    /// Sets its connection's mark.
+    /// Sets the conntrack mark.
     SetConnectionMark(Register),
-    /// Lowers its TCP MSS option.
+    /// Lowers the TCP MSS option.
     ClampMss(Register),
     /// Source NAT, with its arguments in registers.
     SourceNat {
-        /// The IP version.
         v4: bool,
         /// The new source address.
         address: Register,
@@ -195,19 +173,19 @@ pub(crate) enum Expression<'r> {
     Duplicate(Register),
     /// Loads the source MAC address with which the packet arrived.
     SourceMac(Register),
-    /// Refuses the packet.
-    Refuse(Refusal),
-    /// Counts it, for whoever reads the rules.
+    /// Rejects the packet.
+    Refuse(RejectWith),
+    /// Adds a counter, which `nft list` shows.
     Count,
-    /// Says what becomes of the packet.
+    /// Issues a verdict.
     Do(Verdict<'r>),
 }
 
-/// A set that only one rule uses, by its number in the batch.
+/// An anonymous set, identified by its id within the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unnamed(pub(super) u32);
+pub(crate) struct AnonymousSet(pub(super) u32);
 
-/// What a set without a name is called until it gets a number (`nf_tables_set_alloc_name`).
+/// The name template of anonymous sets (`nf_tables_set_alloc_name`).
 pub(super) const UNNAMED: &str = "__map%d";
 
 impl Expression<'_> {
@@ -229,10 +207,10 @@ impl Expression<'_> {
             }),
             Self::Track(what, to) => put("ct", &|it| {
                 /// `IP_CT_DIR_ORIGINAL`.
-                const FIRST: &[u8] = &[0];
+                const ORIGINAL: &[u8] = &[0];
                 it.u32(1, to.number()).u32(2, what as u32);
                 if matches!(what, Tracked::Target4 | Tracked::Target6) {
-                    it.bytes(3, FIRST);
+                    it.bytes(3, ORIGINAL);
                 }
             }),
             Self::Mask(register, bits) => put("bitwise", &|it| {
@@ -280,7 +258,7 @@ impl Expression<'_> {
                 it.u32(1, to.number()).u32(2, 0).u32(3, 6).u32(4, 6);
             }),
             Self::Masquerade => put("masq", &|it| {
-                /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: two that begin at once do not choose the same.
+                /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`, which avoids port collisions between simultaneous connections.
                 const RANDOM: u32 = 0x10;
                 it.u32(1, RANDOM);
             }),
@@ -297,9 +275,9 @@ impl Expression<'_> {
             }),
             Self::Refuse(how) => put("reject", &|it| {
                 let (kind, code) = match how {
-                    Refusal::Reset => (1, 0),
-                    Refusal::Unreachable4 => (0, 3),
-                    Refusal::Unreachable6 => (0, 4),
+                    RejectWith::Reset => (1, 0),
+                    RejectWith::Unreachable4 => (0, 3),
+                    RejectWith::Unreachable6 => (0, 4),
                 };
                 it.u32(1, kind).bytes(2, &[code]);
             }),

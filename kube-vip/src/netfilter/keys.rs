@@ -1,11 +1,11 @@
-//! Addresses and ports as keys of sets.
+//! Encodes addresses and ports as nftables set keys.
 
 use std::net::IpAddr;
 
 use super::{Expression, Meta, Register, Set};
 use crate::config::Protocol;
 
-/// Puts address, protocol and port that a packet goes to into the registers, like [`key`].
+/// Loads a packet's destination address, protocol and port, in the layout of [`key`].
 pub(crate) fn destination(v4: bool) -> [Expression<'static>; 3] {
     let (offset, length) = if v4 { (16, 4) } else { (24, 16) };
     [
@@ -22,7 +22,7 @@ pub(crate) fn port_set(name: &str, v4: bool) -> Set<'_> {
     Set { name, kind: address << 12 | 12 << 6 | 13, length, map: false, timeout: false }
 }
 
-/// Each part takes whole words.
+/// Concatenates address, protocol and port, each padded to 32 bits.
 pub(crate) fn key(address: IpAddr, port: u16, protocol: Protocol) -> Vec<u8> {
     let [high, low] = port.to_be_bytes();
     [&octets(&address)[..], &[protocol as u8, 0, 0, 0], &[high, low, 0, 0]].concat()

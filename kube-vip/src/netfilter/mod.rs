@@ -1,8 +1,7 @@
-//! Rules for the kernel's packet filter (`nf_tables`), by netlink and with no program's help.
+//! A minimal netlink client for nftables and conntrack, which needs no `nft` binary.
 //!
-//! [`Batch`] writes down what is to change, [`Filter`] has the kernel take it up as a whole or not at
-//! all. Numbers and forms are those of `include/uapi/linux/netfilter/nf_tables.h`; only what is used
-//! is here.
+//! [`Batch`] encodes changes, and [`Filter`] commits them atomically. Constants and formats come from
+//! `include/uapi/linux/netfilter/nf_tables.h`.
 
 mod attributes;
 mod batch;
@@ -21,7 +20,7 @@ pub(crate) use conntrack::{Connection, forget};
 pub use destinations::rule;
 pub(crate) use destinations::{Action, Destinations};
 pub(crate) use expression::{
-    Comparison, Expression, Meta, NEW, Refusal, Register, Tracked, Verdict,
+    Comparison, Expression, Meta, NEW, RejectWith, Register, Tracked, Verdict,
 };
 pub(crate) use keys::{destination, key, octets, port_set};
 pub(crate) use ruleset::Bounds;

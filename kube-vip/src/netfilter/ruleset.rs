@@ -10,12 +10,12 @@ const GET_RULE: u16 = 10 << 8 | 7;
 const GET_ELEMENTS: u16 = 10 << 8 | 13;
 const GET_GENERATION: u16 = 10 << 8 | 16;
 /// The largest part of a dump (`netlink_recvmsg`, `net/netlink/af_netlink.c`).
-const PART: usize = 32 << 10;
+const MAX_DATAGRAM: usize = 32 << 10;
 
 /// The families that filter IP packets: `NFPROTO_…` and the name in `nft`.
 const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (5, "netdev"), (10, "ip6")];
 
-/// A table of any program.
+/// A table in the kernel's ruleset, which may belong to another program.
 pub(crate) struct ListedTable {
     number: u8,
     pub(crate) family: &'static str,
@@ -37,14 +37,14 @@ impl Filter {
     pub(crate) fn generation(&self) -> Result<Option<u32>, FilterError> {
         let mut generation = None;
         let query = request(GET_GENERATION, libc::NLM_F_ACK as u16, 0, |_| ());
-        self.dump(&query, PART, |message| generation = attributes::number(message, 1))?;
+        self.dump(&query, MAX_DATAGRAM, |message| generation = attributes::number(message, 1))?;
         Ok(generation)
     }
 
     pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, FilterError> {
         let mut tables = Vec::new();
         for (number, family) in FAMILIES {
-            self.dump(&listing(GET_TABLE, number, &[]), PART, |message| {
+            self.dump(&listing(GET_TABLE, number, &[]), MAX_DATAGRAM, |message| {
                 // `NFT_TABLE_F_DORMANT`.
                 let is_active = attributes::number(message, 2).is_none_or(|flags| flags & 1 == 0);
                 let name = attributes::text(message, 1).filter(|_| is_active);
@@ -59,7 +59,7 @@ impl Filter {
         table: &ListedTable,
         mut each: impl FnMut(ListedRule<'_>),
     ) -> Result<(), FilterError> {
-        self.dump(&listing(GET_RULE, table.number, &[&table.name]), PART, |message| {
+        self.dump(&listing(GET_RULE, table.number, &[&table.name]), MAX_DATAGRAM, |message| {
             if let Some(chain) = attributes::text(message, 2)
                 && let Some(handle) = attributes::find(message, 3).and_then(<[u8]>::first_chunk)
                 && let Some(expressions) = attributes::find(message, 4)
@@ -75,7 +75,7 @@ impl Filter {
         set: &str,
     ) -> Result<Vec<Bounds>, FilterError> {
         let mut elements = Vec::new();
-        self.dump(&listing(GET_ELEMENTS, table.number, &[&table.name, set]), PART, |message| {
+        self.dump(&listing(GET_ELEMENTS, table.number, &[&table.name, set]), MAX_DATAGRAM, |message| {
             elements.extend(read_elements(message));
         })?;
         Ok(join_intervals(elements))

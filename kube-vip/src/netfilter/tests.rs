@@ -1,4 +1,4 @@
-//! Messages and their bytes, as `struct nlmsghdr`, `struct nfgenmsg` and attributes have them.
+//! Tests the netlink encoding of nftables messages and expressions.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const TABLE: Table<'_> = Table { family: Family::Device, name: "kv" };
 
-/// A message's bytes: its length, type and flags; sequence number, port and family; attributes.
+/// A test case: its description, a function that builds the message, and the expected bytes in hex.
 type Row = (&'static str, fn(&mut Batch), &'static str);
 
 const MESSAGES: &[Row] = &[
@@ -16,22 +16,22 @@ const MESSAGES: &[Row] = &[
         "1c000000 000a 0504 0000000000000000 05000000  0700 0100 6b7600 00",
     ),
     (
-        "a table of ours alone",
+        "an owned table",
         |it| it.add_table(TABLE, true),
         "24000000 000a 0504 0000000000000000 05000000  0700 0100 6b7600 00  0800 0200 00000006",
     ),
     (
-        "no table",
+        "a table deletion",
         |it| it.delete_table(Table { family: Family::Arp, name: "kv" }),
         "1c000000 020a 0500 0000000000000000 03000000  0700 0100 6b7600 00",
     ),
     (
-        "a chain that others lead to",
+        "a regular chain",
         |it| it.add_chain(TABLE, "abc", None),
         "24000000 030a 0504 0000000000000000 05000000  0700 0100 6b7600 00  0800 0300 61626300",
     ),
     (
-        "a chain at the way out of two devices",
+        "an egress chain on two devices",
         |it| it.add_chain(TABLE, "abc", Some(Hook::Egress(&["e0", "e1"]))),
         "58000000 030a 0504 0000000000000000 05000000  0700 0100 6b7600 00  0800 0300 61626300 \
          2800 0480  0800 0100 00000001  0800 0200 00000000 \
@@ -49,7 +49,7 @@ const MESSAGES: &[Row] = &[
          0800 0a00 00000001",
     ),
     (
-        "an element that is there for 180 ms",
+        "an element with a 180 ms timeout",
         |it| {
             let lifetime = Some(Duration::from_micros(180_999));
             let element = Element { key: &[10, 0, 0, 1], verdict: None, lifetime };
@@ -60,7 +60,7 @@ const MESSAGES: &[Row] = &[
                                0c00 0400 00000000000000b4",
     ),
     (
-        "an element that leads to a chain",
+        "an element with a goto verdict",
         |it| {
             let verdict = Some(Verdict::Goto("abc"));
             let element = Element { key: &[10, 0, 0, 1], verdict, lifetime: None };
@@ -90,7 +90,7 @@ const MESSAGES: &[Row] = &[
     ),
 ];
 
-/// An expression's name and its own attributes.
+/// Each expression with its expected name and attributes.
 const EXPRESSIONS: &[(Expression<'_>, &str, &str)] = &[
     (
         Expression::Load(Meta::Protocol, Register::One),
@@ -163,9 +163,9 @@ const EXPRESSIONS: &[(Expression<'_>, &str, &str)] = &[
         "0800 0100 00000001  0800 0200 00000002  0800 0300 00000001  0800 0500 0000000c",
     ),
     (Expression::Masquerade, "masq", "0800 0100 00000010"),
-    (Expression::Refuse(Refusal::Reset), "reject", "0800 0100 00000001  0500 0200 00 000000"),
+    (Expression::Refuse(RejectWith::Reset), "reject", "0800 0100 00000001  0500 0200 00 000000"),
     (
-        Expression::Refuse(Refusal::Unreachable6),
+        Expression::Refuse(RejectWith::Unreachable6),
         "reject",
         "0800 0100 00000000  0500 0200 04 000000",
     ),

@@ -1,4 +1,4 @@
-//! Driver: creates the macvlans of DHCP Services and the VLAN links of `serviceVLAN`.
+//! Creates the macvlans of DHCP Services and the VLAN links of `serviceVLAN`.
 //!
 //! A failure concerns only the Services on that link, so it does not make the agent unready.
 
@@ -25,7 +25,7 @@ pub struct Sublinks {
 }
 
 impl Sublinks {
-    /// Changes nothing yet.
+    /// Creates the driver without changing the host.
     pub fn new(instance: &str) -> Self {
         let (configured, errors, rules) = Default::default();
         Self {
@@ -77,19 +77,16 @@ impl Sublinks {
             Some((index, _)) => Some(index),
             None => netlink::create(&requests, name, link, self.groups).await?,
         };
-        // Otherwise the plan has yet to see the link.
+        // `None` means that the link exists but the plan has not seen it yet.
         if let Some(index) = index {
             netlink::configure(&requests, index, &link.kind).await?;
-            debug!(link = name, "configured");
+            debug!(link = name, "configured link");
             self.configured.insert(name.to_owned(), (index, link.kind.clone()));
         }
         Ok(())
     }
 
     /// Deletes the links that are no longer needed.
-    ///
-    /// # Errors
-    /// The kernel refused.
     pub async fn retire(&self, plan: &NetworkPlan) -> anyhow::Result<()> {
         if plan.stale_links.is_empty() {
             return Ok(());
@@ -98,9 +95,6 @@ impl Sublinks {
     }
 
     /// Deletes all links and rules of the instance. Returns whether there were any links.
-    ///
-    /// # Errors
-    /// The kernel refused.
     pub async fn clear(&self) -> anyhow::Result<bool> {
         let (requests, mut found) = (Requests::open()?, false);
         for group in self.groups.all() {
@@ -110,7 +104,7 @@ impl Sublinks {
         Ok(found)
     }
 
-    /// What has failed, for the status.
+    /// The current errors, for status output.
     pub fn errors(&self) -> impl Iterator<Item = &String> {
         self.errors.values().chain(self.rules.as_ref().and_then(|it| it.as_ref().err()))
     }

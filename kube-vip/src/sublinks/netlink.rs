@@ -25,7 +25,7 @@ use crate::plan::{Sublink, SublinkKind};
 const RP_FILTER: u16 = 8;
 const ARP_IGNORE: u16 = 19;
 
-/// Plus the VLAN ID. An administrator's route for the same subnet wins.
+/// The base metric, to which the VLAN ID is added. It is high, so that an administrator's route for the subnet wins.
 const ROUTE_METRIC: u32 = 1 << 20;
 
 /// Creates a link that is down, and returns its index; `None` if the name is taken.
@@ -78,14 +78,14 @@ pub(super) async fn configure(
     if let SublinkKind::Macvlan(macvlan) = kind {
         rp_filter = macvlan.rp_filter.unwrap_or(rp_filter);
         // Otherwise the node's own addresses would resolve to a MAC address that moves.
-        set_ipv4_parameter(index, ARP_IGNORE, 1).context("cannot set arp_ignore")?;
+        set_ipv4_parameter(index, ARP_IGNORE, 1).context("failed to set arp_ignore")?;
         let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
         let message =
             link().append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![mode])).build();
         // This fails where IPv6 is disabled.
         let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
     }
-    set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("cannot set rp_filter")?;
+    set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("failed to set rp_filter")?;
     requests.change("bring it up", SetLink(link().up().build()), 0).await?;
     match kind {
         SublinkKind::Vlan(id, subnets) => {

@@ -1,9 +1,7 @@
-//! Session affinity: which backend a client came to last, and who is to stay with one that is not in its
-//! slot any more.
+//! Session affinity: tracks each client's last backend, and keeps the client there when its Maglev slot changes.
 //!
-//! Clients are read from the records of connections, and other hosts tell of theirs, so all hosts know
-//! the same of them. A new table is put in place after the clients that would lose their backend by it
-//! have got their entries in `AFFINITIES`.
+//! Sessions are read from the flow tables and replicated, so all hosts agree on them. Clients that a new table would
+//! move get an entry in `AFFINITIES` before the table is installed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,155 +16,147 @@ use tokio::sync::Notify;
 use super::clock;
 use super::records::{Flow, Key, Records};
 use super::sys::SysError;
-use super::tables::Recipe;
+use super::tables::TableSpec;
 use crate::config::TransportAddr;
 
-/// Clients that are remembered, of all ports together. Of more those are forgotten that came longest ago.
-const MOST: usize = 1 << 16;
+/// The limit on sessions across all frontends. The least recently seen are evicted.
+const MAX_SESSIONS: usize = 1 << 16;
 
-/// After this part of its time a session is news once more.
-const AGAIN: u32 = 8;
+/// An active session is replicated again this many times per affinity timeout.
+const REFRESHES_PER_TIMEOUT: u32 = 8;
 
-/// A client came to a backend.
+/// A client's most recent connection to a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// The port it connected to.
+    /// The frontend.
     pub port: TransportAddr,
-    /// Its address.
     pub client: IpAddr,
-    /// The backend.
     pub server: SocketAddr,
-    /// Second of `CLOCK` in which its last connection began.
+    /// The `CLOCK` second in which the connection began.
     pub seen: u32,
 }
 
-/// All of them. Copies are the same.
+/// A shared handle to all affinity sessions.
 #[derive(Clone, Default)]
 pub struct Sessions(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    book: Mutex<Book>,
-    /// Where connections are recorded; nothing where nobody follows them.
+    table_state: Mutex<SessionTable>,
+    /// The flow maps from which sessions are read, once set.
     records: OnceLock<Records>,
-    /// Somebody is to have an entry who has none.
+    /// Notified when `AFFINITIES` needs an update.
     strayed: Notify,
 }
 
 #[derive(Default)]
-struct Book {
+struct SessionTable {
     ports: BTreeMap<TransportAddr, Clients>,
-    /// Ports whose clients' entries may be others by now.
+    /// The frontends whose `AFFINITIES` entries may be out of date.
     due: BTreeSet<TransportAddr>,
-    /// Of clients that came here, what other hosts have yet to be told.
+    /// Local sessions that have yet to be replicated.
     news: Vec<Session>,
 }
 
-/// The clients of a port.
 #[derive(Default)]
 struct Clients {
     /// How long a session lasts, in seconds.
     timeout: u32,
-    /// Nothing where only an earlier agent's entries are known.
-    recipe: Option<Arc<Recipe>>,
-    last: HashMap<IpAddr, Last>,
-    /// Who has an entry.
+    /// `None` while only a previous agent's entries are known.
+    recipe: Option<Arc<TableSpec>>,
+    last: HashMap<IpAddr, LastConnection>,
+    /// The clients that have an entry in `AFFINITIES`.
     entered: HashSet<IpAddr>,
 }
 
 /// A client's last connection.
 #[derive(Clone, Copy)]
-struct Last {
+struct LastConnection {
     server: SocketAddr,
     seen: u32,
-    /// What `seen` was when this was news.
-    told: u32,
-    /// The connection was delivered here.
+    /// The value of `seen` when the session was last replicated.
+    replicated_at: u32,
+    /// The backend is on this host.
     here: bool,
 }
 
-/// The entries that clients of a port are to have.
+/// The desired `AFFINITIES` entries of a frontend.
 pub(crate) struct Entries {
     pub(crate) port: TransportAddr,
-    /// Nothing where the port has no session affinity any more.
+    /// `None` if the frontend no longer has session affinity.
     pub(crate) size: Option<TableSize>,
     pub(crate) by_client: BTreeMap<IpAddr, Affinity>,
 }
 
 impl Sessions {
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table_state(&self) -> MutexGuard<'_, SessionTable> {
+        self.0.table_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has clients of a port stay with their backends for so long, by this table.
-    pub(crate) fn follow(&self, port: TransportAddr, timeout: Duration, recipe: &Arc<Recipe>) {
-        let mut book = self.book();
-        let clients = book.ports.entry(port).or_default();
+    /// Enables affinity for a frontend, or updates its timeout and table.
+    pub(crate) fn follow(&self, port: TransportAddr, timeout: Duration, recipe: &Arc<TableSpec>) {
+        let mut table_state = self.table_state();
+        let clients = table_state.ports.entry(port).or_default();
         clients.timeout = timeout.as_secs() as u32;
         let same = clients.recipe.replace(Arc::clone(recipe)).is_some_and(|known| known == *recipe);
         if !same {
-            book.due.insert(port);
+            table_state.due.insert(port);
         }
     }
 
-    /// Forgets a port.
     pub(crate) fn forget(&self, port: &TransportAddr) {
-        let mut book = self.book();
-        if book.ports.remove(port).is_some() {
-            book.due.insert(*port);
+        let mut table_state = self.table_state();
+        if table_state.ports.remove(port).is_some() {
+            table_state.due.insert(*port);
         }
     }
 
-    /// Takes up an entry of an earlier agent.
+    /// Restores a session from a previous agent's map entry.
     pub(crate) fn adopt(&self, Session { port, client, server, seen }: Session) {
-        let last = Last { server, seen, told: seen, here: false };
-        self.book().ports.entry(port).or_default().last.insert(client, last);
+        let last = LastConnection { server, seen, replicated_at: seen, here: false };
+        self.table_state().ports.entry(port).or_default().last.insert(client, last);
     }
 
-    /// Whether there are any.
+    /// Whether any frontend's entries need an update.
     pub(crate) fn are_due(&self) -> bool {
-        !self.book().due.is_empty()
+        !self.table_state().due.is_empty()
     }
 
-    /// The entries that may be others than before. They are given once.
+    /// Returns the desired entries of the frontends that need an update, and marks them as up to date.
     pub(crate) fn due(&self) -> Vec<Entries> {
-        let mut book = self.book();
-        let due = std::mem::take(&mut book.due);
-        let entries = due.into_iter().map(|port| match book.ports.get_mut(&port) {
+        let mut table_state = self.table_state();
+        let due = std::mem::take(&mut table_state.due);
+        let entries = due.into_iter().map(|port| match table_state.ports.get_mut(&port) {
             Some(clients) => clients.entries(port),
             None => Entries { port, size: None, by_client: BTreeMap::new() },
         });
         entries.collect()
     }
 
-    /// Has these given once more: they could not be written.
+    /// Marks frontends as needing an update again, after a failed write.
     pub(crate) fn remain_due(&self, ports: impl Iterator<Item = TransportAddr>) {
-        self.book().due.extend(ports);
+        self.table_state().due.extend(ports);
     }
 
     /// The ports that have session affinity.
     pub fn ports(&self) -> BTreeSet<TransportAddr> {
-        self.book().ports.keys().copied().collect()
+        self.table_state().ports.keys().copied().collect()
     }
 
     /// Whether no port has session affinity.
     pub fn are_unused(&self) -> bool {
-        self.book().ports.is_empty()
+        self.table_state().ports.is_empty()
     }
 
-    /// Has who comes here followed in these records.
+    /// Sets the flow maps from which sessions are read.
     pub(crate) fn read_from(&self, records: Records) {
         let _ = self.0.records.set(records);
     }
 
-    /// Looks who has come.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Scans the flow maps for new sessions, and expires old ones.
     pub fn look(&self) -> Result<(), SysError> {
         let (Some(records), ports) = (self.0.records.get(), self.ports()) else { return Ok(()) };
-        // Of those translated here all hosts know already.
+        // NAT flows are already replicated, so their sessions are not sent again.
         for delivered in [true, false] {
             let mut found = Vec::new();
             records.visits(delivered, |flow, server, seen| {
@@ -178,7 +168,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Takes in one whose connection is delivered here. Whether it is.
+    /// Records the session of a flow. Returns false unless the flow has a local backend and affinity is in use.
     pub fn follow_up(&self, key: &Key) -> bool {
         let records = self.0.records.get().filter(|_| !self.are_unused());
         let found = records.and_then(|records| records.delivery(key).ok().flatten());
@@ -189,43 +179,43 @@ impl Sessions {
         })
     }
 
-    /// Takes in who came to which backend, `here` or elsewhere.
+    /// Records sessions. `here` is true if their backends are on this host.
     pub fn note(&self, found: impl IntoIterator<Item = Session>, here: bool) {
-        if self.book().note(found, here) {
+        if self.table_state().note(found, here) {
             self.0.strayed.notify_one();
         }
     }
 
-    /// What other hosts have yet to be told. They are given once.
+    /// Takes the sessions that have yet to be replicated.
     pub fn news(&self) -> Vec<Session> {
-        std::mem::take(&mut self.book().news)
+        std::mem::take(&mut self.table_state().news)
     }
 
-    /// All whose last connection was delivered here.
+    /// The sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
-        let book = self.book();
-        let all = book.ports.iter().flat_map(|(port, clients)| {
+        let table_state = self.table_state();
+        let all = table_state.ports.iter().flat_map(|(port, clients)| {
             let here = clients.last.iter().filter(|(_, last)| last.here);
             here.map(|(client, last)| last.of(*port, *client))
         });
         all.collect()
     }
 
-    /// Forgets whose time is over.
+    /// Removes timed-out sessions.
     fn expire(&self) {
-        if self.book().expire(clock::seconds()) {
+        if self.table_state().expire(clock::seconds()) {
             self.0.strayed.notify_one();
         }
     }
 
-    /// Waits until entries are to be written.
+    /// Waits until `AFFINITIES` needs an update.
     pub async fn strayed(&self) {
         self.0.strayed.notified().await;
     }
 }
 
-impl Book {
-    /// Whether somebody is to have an entry who has none.
+impl SessionTable {
+    /// Records sessions, and returns whether `AFFINITIES` needs an update.
     fn note(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
         let mut strayed = false;
@@ -233,21 +223,21 @@ impl Book {
             let Some(clients) = self.ports.get_mut(&session.port) else { continue };
             let Session { port, client, server, seen } = session;
             let before = clients.last.get(&client).copied();
-            // All hosts come to the same where two of them tell of the same second.
+            // Break ties by backend address, so that all hosts agree.
             if before.is_some_and(|it| (seen, server, here) <= (it.seen, it.server, it.here)) {
                 continue;
             }
             let same = before.filter(|before| before.server == server);
-            let is_news = same.is_none_or(|it| seen >= it.told + (clients.timeout / AGAIN).max(1));
-            let told = if is_news { seen } else { same.map_or(seen, |it| it.told) };
-            clients.last.insert(client, Last { server, seen, told, here });
+            let is_news = same.is_none_or(|it| seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1));
+            let replicated_at = if is_news { seen } else { same.map_or(seen, |it| it.replicated_at) };
+            clients.last.insert(client, LastConnection { server, seen, replicated_at, here });
             if same.is_none() {
                 moved.entry(port).or_default().push(session);
             }
             if is_news && here {
                 self.news.push(session);
             }
-            // The next agent reads from the entry when its client came.
+            // Refresh the entry's timestamp, from which a restarted agent restores the session.
             if is_news && clients.entered.contains(&client) {
                 self.due.insert(port);
                 strayed = true;
@@ -259,29 +249,29 @@ impl Book {
                 strayed = true;
             }
         }
-        self.make_room();
+        self.evict_oldest();
         strayed
     }
 
-    fn make_room(&mut self) {
+    fn evict_oldest(&mut self) {
         let count: usize = self.ports.values().map(|clients| clients.last.len()).sum();
-        // Where there are no other hosts nobody asks for it.
-        self.news.truncate(MOST);
-        if count <= MOST {
+        // Without peers, this queue is never drained.
+        self.news.truncate(MAX_SESSIONS);
+        if count <= MAX_SESSIONS {
             return;
         }
-        // Of those that came in the same second all hosts forget the same ones.
+        // Break ties by frontend and client, so that all hosts evict the same sessions.
         let all = self.ports.iter().flat_map(|(port, clients)| {
             clients.last.iter().map(|(client, last)| (last.seen, *port, *client))
         });
         let mut all: Vec<_> = all.collect();
-        let (_, youngest, _) = all.select_nth_unstable(count - MOST * 3 / 4);
+        let (_, youngest, _) = all.select_nth_unstable(count - MAX_SESSIONS * 3 / 4);
         for (port, clients) in &mut self.ports {
             clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest);
         }
     }
 
-    /// Whether somebody with an entry may have gone.
+    /// Removes timed-out sessions, and returns whether any had a map entry.
     fn expire(&mut self, now: u32) -> bool {
         let mut gone = false;
         for (port, clients) in self.ports.iter_mut().filter(|(_, it)| it.recipe.is_some()) {
@@ -296,14 +286,14 @@ impl Book {
     }
 }
 
-/// Nothing where no frontend has such connections.
+/// `None` if the flow's protocol is not one that is balanced.
 fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
-    // Where it is not known when a connection began, it goes on.
+    // Treat a flow without a start time as current.
     let seen = if seen == 0 { clock::seconds() } else { seen };
     Some(Session { port: flow.port()?, client: flow.client.ip(), server, seen })
 }
 
-impl Last {
+impl LastConnection {
     fn of(self, port: TransportAddr, client: IpAddr) -> Session {
         Session { port, client, server: self.server, seen: self.seen }
     }
@@ -314,9 +304,9 @@ impl Clients {
         let by_client = match &self.recipe {
             Some(recipe) if !self.last.is_empty() => {
                 let last = self.last.iter().map(|(client, last)| last.of(port, *client));
-                let told = |client: &IpAddr| self.last.get(client).map_or(0, |last| last.told);
+                let replicated_at = |client: &IpAddr| self.last.get(client).map_or(0, |last| last.replicated_at);
                 strays(recipe, last)
-                    .map(|(it, slot)| (it.client, Affinity { slot, seen: told(&it.client) }))
+                    .map(|(it, slot)| (it.client, Affinity { slot, seen: replicated_at(&it.client) }))
                     .collect()
             }
             _ => BTreeMap::new(),
@@ -325,16 +315,16 @@ impl Clients {
         Entries { port, size: self.recipe.as_ref().map(|recipe| recipe.size), by_client }
     }
 
-    /// Whether the table leads any of these to another backend than they had.
+    /// Whether the table maps any of these clients to a different backend.
     fn would_lose(&self, some: &[Session]) -> bool {
         let recipe = self.recipe.as_ref();
         recipe.is_some_and(|recipe| strays(recipe, some.iter().copied()).next().is_some())
     }
 }
 
-/// Those whose backend still serves, but not in their own slot; and a slot with it.
+/// The sessions whose backend is healthy but no longer in the client's slot, each with a slot value for that backend.
 fn strays(
-    recipe: &Recipe,
+    recipe: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
     let serving = recipe.entries().filter(|it| it.weight > 0 && !it.is_down);
@@ -368,7 +358,7 @@ mod tests {
         [10, 9, 0, number].into()
     }
 
-    fn recipe(servers: &[u8]) -> Arc<Recipe> {
+    fn recipe(servers: &[u8]) -> Arc<TableSpec> {
         let entry = |number: &u8| Entry {
             address: server(*number).ip(),
             port: 8080,
@@ -378,17 +368,17 @@ mod tests {
             node: 1 + u16::from(number % 3),
         };
         let entries: Vec<_> = servers.iter().map(entry).collect();
-        Arc::new(Recipe::new(TableSize::default(), 7, &entries, None))
+        Arc::new(TableSpec::new(TableSize::default(), 7, &entries, None))
     }
 
-    /// Whom the maps lead a client to.
-    fn led(recipe: &Recipe, entries: &Entries, client: IpAddr) -> u32 {
+    /// The backend that the maps select for a client.
+    fn selected_backend(recipe: &TableSpec, entries: &Entries, client: IpAddr) -> u32 {
         let own = hash::of_client(recipe.seed, client).slot(recipe.size.slots());
         let own = recipe.table().slots[own as usize];
         entries.by_client.get(&client).map_or(own, |entry| entry.slot.instead_of(own)).backend()
     }
 
-    /// A hundred clients, each of whom came to the backend in its slot.
+    /// Creates 100 sessions, each with the backend in its client's slot.
     fn visited(servers: &[u8]) -> (Sessions, Vec<Session>) {
         let sessions = Sessions::default();
         let recipe = recipe(servers);
@@ -396,13 +386,13 @@ mod tests {
         let nobody = sessions.due().remove(0);
         let came = (0..100).map(|number| {
             let client = client(number);
-            let server = server(led(&recipe, &nobody, client) as u8);
+            let server = server(selected_backend(&recipe, &nobody, client) as u8);
             Session { port: PORT, client, server, seen: 100 }
         });
         let came: Vec<_> = came.collect();
         sessions.note(came.clone(), true);
         assert_eq!(sessions.news().len(), 100);
-        assert!(sessions.due().is_empty(), "all are where their slots lead");
+        assert!(sessions.due().is_empty(), "no client is displaced");
         (sessions, came)
     }
 
@@ -416,7 +406,7 @@ mod tests {
             let is_there =
                 |it: &&Session| servers.iter().any(|number| server(*number) == it.server);
             for session in came.iter().filter(is_there) {
-                let there = server(led(&recipe, &entries, session.client) as u8);
+                let there = server(selected_backend(&recipe, &entries, session.client) as u8);
                 assert_eq!(there, session.server, "{servers:?}");
             }
             assert!(entries.by_client.len() < 100, "most slots stay");
@@ -427,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_came_last_decides_and_only_news_are_told() {
+    fn latest_connection_wins_and_only_changes_are_replicated() {
         let (sessions, came) = visited(&[1, 2, 3]);
         let first = came[0];
         let others = [1, 2, 3].map(server).into_iter().find(|it| *it != first.server).unwrap();
@@ -437,7 +427,7 @@ mod tests {
         assert!(sessions.due().is_empty() && sessions.news().is_empty());
         let later = Session { seen: 101, ..earlier };
         sessions.note([later], false);
-        assert_eq!(sessions.news(), [], "that host has told everybody");
+        assert_eq!(sessions.news(), [], "remote sessions are not replicated again");
         let entries = sessions.due().remove(0);
         assert_eq!(entries.by_client.keys().copied().collect::<Vec<_>>(), [first.client]);
         assert_eq!(sessions.delivered().len(), 99);
@@ -454,8 +444,8 @@ mod tests {
         assert_eq!(entry.seen, 100);
         let came = sessions.delivered().into_iter().find(|it| it.client == client).unwrap();
         sessions.note([Session { seen: 101, ..came }], true);
-        assert!(sessions.due().is_empty(), "a second is no news");
-        let eighth = 100 + 86400 / AGAIN;
+        assert!(sessions.due().is_empty(), "one second is below the refresh interval");
+        let eighth = 100 + 86400 / REFRESHES_PER_TIMEOUT;
         sessions.note([Session { seen: eighth, ..came }], true);
         assert_eq!(sessions.due().remove(0).by_client[&client].seen, eighth);
     }
@@ -465,8 +455,8 @@ mod tests {
         let (sessions, _) = visited(&[1, 2, 3]);
         sessions.follow(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
         assert!(!sessions.due().remove(0).by_client.is_empty());
-        assert!(!sessions.book().expire(150));
-        assert!(sessions.book().expire(151), "some had entries");
+        assert!(!sessions.table_state().expire(150));
+        assert!(sessions.table_state().expire(151), "some had entries");
         assert!(sessions.due().remove(0).by_client.is_empty());
         sessions.forget(&PORT);
         assert!(sessions.due().remove(0).size.is_none() && sessions.are_unused());
@@ -474,9 +464,9 @@ mod tests {
 
     #[test]
     fn the_oldest_go_where_there_are_too_many() {
-        for a_second in [1, MOST as u32 * 2] {
+        for a_second in [1, MAX_SESSIONS as u32 * 2] {
             let (sessions, _) = visited(&[1, 2, 3]);
-            let many = (0..MOST as u32).map(|number| Session {
+            let many = (0..MAX_SESSIONS as u32).map(|number| Session {
                 port: PORT,
                 client: std::net::Ipv4Addr::from_bits(0x0b00_0000 | number).into(),
                 server: server(1),
@@ -484,7 +474,7 @@ mod tests {
             });
             sessions.note(many, true);
             let left = sessions.delivered();
-            assert!((MOST / 2..=MOST).contains(&left.len()), "{a_second}: {}", left.len());
+            assert!((MAX_SESSIONS / 2..=MAX_SESSIONS).contains(&left.len()), "{a_second}: {}", left.len());
             assert!(left.iter().all(|it| it.seen >= 1000));
         }
     }

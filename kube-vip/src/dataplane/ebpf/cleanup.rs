@@ -1,4 +1,4 @@
-//! What agents left in the kernel that ended without taking leave.
+//! Removes the eBPF programs, maps and filters that previous agents left in the kernel.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,26 +10,23 @@ use super::object::Direction;
 use super::pins::{Pins, interface_name};
 use crate::instance::tag;
 
-/// What was done about it.
+/// The result of a cleanup.
 #[derive(Debug, Default)]
 pub struct Left {
-    /// What was there, one line each.
+    /// A description of each removed object.
     pub removed: Vec<String>,
-    /// What is there still, and why.
+    /// An error message for each object that remains.
     pub failed: Vec<String>,
-    /// Interfaces with a clsact qdisc of ours.
+    /// The interfaces to which the instance added a clsact qdisc.
     pub qdiscs: BTreeSet<u32>,
 }
 
-/// The instances that something is pinned of.
-///
-/// # Errors
-/// The directory cannot be read.
+/// The names of the instances that have pins in bpffs.
 pub fn left_instances() -> io::Result<BTreeSet<String>> {
     Pins::instances()
 }
 
-/// Detaches and removes what an instance left, of whatever version.
+/// Detaches and removes an instance's eBPF objects, of any layout version.
 pub fn remove_left<'a>(instance: &str, interfaces: impl Iterator<Item = &'a String>) -> Left {
     let mut left = Left::default();
     let pins = Pins::of(instance);
@@ -61,7 +58,7 @@ pub(crate) fn remove_filters(
         for interface in pins.filters().difference(kept).copied().filter_map(interface_name) {
             if let Err(error) = Filters::read(&interface, direction, tag).and_then(|it| it.remove())
             {
-                warn!(interface, "failed to remove a clsact filter: {}", chain(&error));
+                warn!(interface, error = %chain(&error), "failed to remove a clsact filter");
             }
         }
     }

@@ -1,16 +1,16 @@
-//! Reads what the programs counted.
+//! Reads the eBPF programs' per-CPU counters.
 
 use aya::maps::{MapData, PerCpuArray, PerCpuValues};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 
 use super::maps::Maps;
 
-/// Counters by reason that are not zero.
+/// The non-zero packet counters, by reason.
 pub fn reasons(maps: &Maps) -> Vec<(Reason, u64)> {
     read(&maps.stats)
 }
 
-/// The same, of `STATS` alone.
+/// Sums the counters in `STATS` over all CPUs, omitting zeros.
 pub(crate) fn read(stats: &PerCpuArray<MapData, Count>) -> Vec<(Reason, u64)> {
     let read = |reason: &Reason| {
         let values = stats.get(&(*reason as u32), 0).ok()?;
@@ -20,7 +20,7 @@ pub(crate) fn read(stats: &PerCpuArray<MapData, Count>) -> Vec<(Reason, u64)> {
     Reason::ALL.iter().filter_map(read).collect()
 }
 
-/// What arrived for a frontend.
+/// The packets and bytes received for a frontend.
 pub fn frontend(maps: &Maps, id: u32) -> Traffic {
     let values = maps.frontend_stats.get(&id, 0);
     values.map_or_else(
@@ -29,7 +29,7 @@ pub fn frontend(maps: &Maps, id: u32) -> Traffic {
     )
 }
 
-/// What went to a backend and what came back.
+/// The packets and bytes to and from a backend.
 pub fn backend(maps: &Maps, id: u32) -> BackendTraffic {
     let Ok(values) = maps.backend_stats.get(&id, 0) else {
         return BackendTraffic::default();
@@ -40,9 +40,9 @@ pub fn backend(maps: &Maps, id: u32) -> BackendTraffic {
     })
 }
 
-/// Begins at zero for something that takes a number over from something else.
+/// Resets the counters of a reused id.
 pub fn clear<T: aya::Pod + Default>(map: &mut PerCpuArray<MapData, T>, id: u32) {
-    // Values are one for each possible CPU; a failure leaves old counts, which is a blemish only.
+    // The lookup yields the number of possible CPUs. A failure only leaves stale counts.
     if let Ok(values) = map.get(&id, 0) {
         let zeros = values.iter().map(|_| T::default()).collect::<Vec<_>>();
         if let Ok(zeros) = PerCpuValues::try_from(zeros) {

@@ -16,7 +16,7 @@ use crate::plan::DataPlane;
 /// The size of `UPLINKS`.
 const MAX_UPLINKS: usize = 64;
 
-/// The content of these maps.
+/// The desired contents of the interface maps.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct Devices {
     uplinks: HashMap<u32, Uplink>,

@@ -1,7 +1,7 @@
-//! `FRONTEND_IDS` and `FRONTEND_LIST`: what is in `FRONTENDS`, where packets find it faster.
+//! Maintains `FRONTEND_IDS` and `FRONTEND_LIST`, a direct-mapped cache of `FRONTENDS`.
 //!
-//! Neither is needed for a packet to go the right way, so the order of writing is all there is to
-//! care for: a place leads nowhere while what it leads to is written.
+//! A miss falls back to `FRONTENDS`, so only the write order matters: a bucket is cleared while its entry is
+//! rewritten.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -13,32 +13,32 @@ use super::maps::Maps;
 use super::sys::{SysError, update_batch};
 use crate::host::memory::pack;
 
-/// Who has which place; nobody in new maps.
+/// Tracks the frontend in each cache bucket.
 #[derive(Default)]
-pub(crate) struct Places {
+pub(crate) struct FrontendCache {
     taken: BTreeMap<u32, FrontendKey>,
-    /// The maps may hold something else than `taken` says.
+    /// The maps may differ from `taken`.
     unknown: bool,
 }
 
-impl Places {
-    /// Of maps that an earlier agent has left.
+impl FrontendCache {
+    /// The initial state for maps inherited from a previous agent.
     pub(crate) fn unknown() -> Self {
         Self { unknown: true, ..Self::default() }
     }
 
-    /// Whether the maps may hold something else than this knows of: what an earlier agent left, or
-    /// half of a failed change. Then the next change must name all frontends.
+    /// Whether the maps' contents are unknown, after a restart or a failed update. If so, the next update must
+    /// include all frontends.
     pub(crate) fn are_unknown(&self) -> bool {
         self.unknown
     }
 
-    /// Gives back the memory that is to spare after thousands of changes.
+    /// Releases spare memory after a bulk update.
     pub(crate) fn pack(&mut self) {
         pack(&mut self.taken);
     }
 
-    /// Follows a change of `FRONTENDS`.
+    /// Applies a change of `FRONTENDS` to the cache.
     pub(crate) fn update(
         &mut self,
         maps: &Maps,
@@ -65,7 +65,7 @@ impl Places {
         let (mut numbers, mut listed) = (Vec::new(), Vec::new());
         let (mut places, mut leads_to) = (Vec::new(), Vec::new());
         for (key, frontend) in changed {
-            // Who comes second to a place is found in `FRONTENDS` alone.
+            // On a collision, the later frontend stays uncached.
             if let Entry::Vacant(place) = self.taken.entry(of(key)) {
                 numbers.push(frontend.id);
                 listed.push(Listed { key: *key, frontend: *frontend });

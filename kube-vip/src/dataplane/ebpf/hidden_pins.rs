@@ -1,7 +1,7 @@
-//! Programs of an earlier agent whose pins another mount at `/sys/fs/bpf` hides.
+//! Detects a previous agent's programs whose pins are hidden by another mount at `/sys/fs/bpf`.
 //!
-//! They keep their places, and only `CAP_SYS_ADMIN` could open or even name them. The run directory therefore
-//! records which file system an instance has pinned to.
+//! They stay attached, and opening or identifying them needs `CAP_SYS_ADMIN`. So the run directory records the file
+//! system in which each instance has pins.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -13,8 +13,8 @@ use super::pins::{Pins, TCX_EGRESS};
 use super::sys;
 use crate::host::{netlink, run_dir};
 
-const REASON: &str = "a second mount at /sys/fs/bpf hides the programs of an earlier agent, which keep \
-                      their place; unmount it and restart the agent";
+const REASON: &str = "a second mount at /sys/fs/bpf hides the programs of an earlier agent, which are still \
+ attached; unmount it and restart the agent";
 
 fn record(instance: &str) -> PathBuf {
     run_dir().join(format!("{instance}.bpffs"))
@@ -32,11 +32,11 @@ pub(crate) fn note(instance: &str) {
         file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64))
     };
     if let Err(error) = run_dir::open(&record(instance)).and_then(write) {
-        debug!("{}: {error}", record(instance).display());
+        debug!(path = %record(instance).display(), %error, "failed to record the bpffs device");
     }
 }
 
-/// Removes the record once the visible pins are gone. That of hidden ones stays.
+/// Removes the record after unpinning, unless it refers to a hidden mount.
 pub(crate) fn forget(instance: &str) {
     if recorded(instance) == Pins::device() {
         let _ = fs::remove_file(record(instance));

@@ -1,23 +1,23 @@
-//! What slots remember when a table changes. The rule itself is [`history::follow`].
+//! Carries each slot's previous hosts over to a new Maglev table, using [`history::follow`].
 
 use kube_vip_common::history::{self, Hosts, OldSlot, Past};
 use kube_vip_common::table::{SLOTS_PER_LINE, Slot};
 
-/// A line of a table, as the kernel gives it.
+/// One element of a table map, as raw words.
 pub(crate) type Words = [u32; SLOTS_PER_LINE as usize];
 
-/// Where the slots of a table led, and before.
+/// The slots of the table being replaced, with their histories.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Before(Vec<OldSlot>);
+pub(crate) struct PreviousTable(Vec<OldSlot>);
 
-impl Before {
-    /// A table without a history: one that never was in the kernel.
+impl PreviousTable {
+    /// Wraps the slots of a table that has no history.
     pub(crate) fn of(slots: &[Slot]) -> Self {
         Self(slots.iter().map(|slot| OldSlot::new(*slot)).collect())
     }
 
-    /// The table in the kernel, if it has that many slots. Its layout is in
-    /// [`kube_vip_common::table`].
+    /// Parses a table read from the kernel; `None` if its size is not `slots`. See [`kube_vip_common::table`] for the
+    /// layout.
     pub(crate) fn read(lines: &[Words], slots: u32) -> Option<Self> {
         let [found, _, histories, ..] = *lines.first()?;
         let length = slots as usize;
@@ -39,14 +39,14 @@ impl Before {
         Some(Self(before))
     }
 
-    /// Whether any slot remembers a host that is not kept.
+    /// Whether any slot's history names a host outside `kept`.
     pub(crate) fn names_other_than(&self, kept: &Hosts) -> bool {
         let mut named = self.0.iter().flat_map(|slot| slot.past.nodes);
         named.any(|node| node != 0 && !kept[usize::from(node)])
     }
 
-    /// Gives the slots that follow their history. Returns it, or nothing where no slot has one. Packets
-    /// to `hops` were translated, so their connections are here.
+    /// Sets the history flags of the new `slots`, and returns their histories (empty if there are none). Flows to
+    /// `hops` used NAT, so their state is on this host.
     pub(crate) fn follow(&self, slots: &mut [Slot], kept: &Hosts, hops: &Hosts) -> Vec<Past> {
         let mut pasts = vec![Past::NONE; self.0.len()];
         let any = history::follow(slots, &self.0, &mut pasts, kept, hops);
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn slots_that_change_remember_and_say_so() {
-        let before = Before::of(&slots(&[2, 2, HERE, 3, 0]));
+        let before = PreviousTable::of(&slots(&[2, 2, HERE, 3, 0]));
         let mut now = slots(&[2, 3, 3, HERE, 2]);
         let pasts = before.follow(&mut now, &ALL, &NONE);
         assert_eq!(pasts, [past(&[]), past(&[2]), past(&[1]), past(&[3]), past(&[])]);
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_where_nothing_changed() {
-        let before = Before::of(&slots(&[2, 3, 0]));
+        let before = PreviousTable::of(&slots(&[2, 3, 0]));
         let mut now = slots(&[2, 3, 0]);
         assert_eq!(before.follow(&mut now, &ALL, &NONE), []);
         assert!(now.iter().all(|slot| !slot.has_history()));
@@ -108,7 +108,7 @@ mod tests {
     fn hosts_that_are_gone_are_forgotten() {
         let but = |gone: usize| from_fn(|node| node != gone);
         let old = |node, nodes| OldSlot { node, past: past(nodes), was_here: false };
-        let before = Before(vec![old(2, &[4, 3]), old(3, &[])]);
+        let before = PreviousTable(vec![old(2, &[4, 3]), old(3, &[])]);
         assert!(before.names_other_than(&but(4)));
         assert!(!before.names_other_than(&but(5)));
         let mut now = slots(&[2, 3]);
@@ -119,19 +119,19 @@ mod tests {
     #[test]
     fn that_a_slot_was_here_outlives_its_history() {
         let mut kept = slots(&[HERE]);
-        let mut before = Before::of(&kept);
+        let mut before = PreviousTable::of(&kept);
         for other in 2..9 {
             kept = slots(&[other]);
             let pasts = before.follow(&mut kept, &ALL, &NONE);
             assert!(kept[0].was_here() && kept[0].has_history(), "{other}");
             let table = Table { slots: kept.clone(), locals: vec![] };
             let lines: Vec<_> = table.lines(&pasts, 7).iter().map(words).collect();
-            before = Before::read(&lines, 1).expect("a table");
+            before = PreviousTable::read(&lines, 1).expect("a table");
         }
         assert!(before.0.iter().all(|slot| !slot.past.names(HERE as u8)));
         let mut back = slots(&[HERE]);
         before.follow(&mut back, &ALL, &NONE);
-        assert!(!back[0].was_here(), "it is here");
+        assert!(!back[0].was_here(), "the slot is local again");
     }
 
     fn tables() -> impl Strategy<Value = Vec<Vec<u16>>> {
@@ -144,13 +144,13 @@ mod tests {
     proptest! {
         #[test]
         fn what_the_kernel_has_is_what_was_written(tables in tables(), locals in 0usize..40) {
-            let mut before = Before::of(&slots(&tables[0]));
+            let mut before = PreviousTable::of(&slots(&tables[0]));
             for nodes in &tables {
                 let mut now = slots(nodes);
                 let pasts = before.follow(&mut now, &ALL, &NONE);
                 let table = Table { slots: now.clone(), locals: vec![Slot::new(1, HERE); locals] };
                 let lines: Vec<_> = table.lines(&pasts, 7).iter().map(words).collect();
-                let read = Before::read(&lines, now.len() as u32).expect("a table");
+                let read = PreviousTable::read(&lines, now.len() as u32).expect("a table");
                 let pasts = if pasts.is_empty() { vec![Past::NONE; now.len()] } else { pasts };
                 for ((slot, past), (old, new)) in now.iter().zip(pasts).zip(before.0.iter().zip(&read.0)) {
                     let node = slot.node() as u8;
@@ -162,7 +162,7 @@ mod tests {
                 }
                 before = read;
             }
-            prop_assert_eq!(Before::read(&[], 251), None);
+            prop_assert_eq!(PreviousTable::read(&[], 251), None);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Numbers for things the kernel knows by number only.
+//! Allocates the ids of frontends, backends, nodes and leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::host::memory::pack;
 
-/// Gives each key a number below a limit and keeps it as long as the key is there.
+/// Assigns each key an id below a limit, which is stable until released.
 #[derive(Clone, Debug)]
 pub(crate) struct Ids<K> {
     first: u32,
@@ -12,24 +12,23 @@ pub(crate) struct Ids<K> {
     next: u32,
     taken: BTreeMap<K, u32>,
     free: BTreeSet<u32>,
-    /// Numbers that another key had before.
-    second_hand: BTreeSet<u32>,
-    /// Nobody knows who had which before this process.
+    /// Reused ids whose counters have not been reset yet.
+    reused: BTreeSet<u32>,
+    /// A previous process may have used any id.
     is_old: bool,
 }
 
-/// No number is left.
+/// All ids are in use.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("all {limit} places for {what} are taken; raise `limits.{what}` and restart")]
+#[error("the limit of {limit} {what} is reached; raise `limits.{what}` and restart")]
 pub struct Full {
-    /// How many there are.
     pub limit: u32,
-    /// What they are for, as the configuration names it.
+    /// The resource's key under `limits` in the configuration.
     pub what: &'static str,
 }
 
 impl<K: Ord + Clone> Ids<K> {
-    /// Numbers from `first` up to, not including, `limit`.
+    /// Allocates from `first..limit`.
     pub(crate) fn new(first: u32, limit: u32) -> Self {
         Self {
             first,
@@ -37,34 +36,25 @@ impl<K: Ord + Clone> Ids<K> {
             next: first,
             taken: BTreeMap::new(),
             free: BTreeSet::new(),
-            second_hand: BTreeSet::new(),
+            reused: BTreeSet::new(),
             is_old: false,
         }
     }
 
-    /// The number of a key that has one.
     pub(crate) fn get(&self, key: &K) -> Option<u32> {
         self.taken.get(key).copied()
     }
 
-    /// The number of a key, a new one where it has none.
-    ///
-    /// # Errors
-    ///
-    /// All numbers are taken.
+    /// Returns the id of `key`, allocating one if needed.
     pub(crate) fn get_or_take(&mut self, key: &K, what: &'static str) -> Result<u32, Full> {
         self.get(key).map_or_else(|| self.take(key.clone(), what), Ok)
     }
 
-    /// A number for a key that has none.
-    ///
-    /// # Errors
-    ///
-    /// All numbers are taken.
+    /// Allocates an id for a key that has none.
     pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, Full> {
         let id = match self.free.pop_first() {
             Some(id) => {
-                self.second_hand.insert(id);
+                self.reused.insert(id);
                 id
             }
             None if self.next < self.limit => {
@@ -77,19 +67,19 @@ impl<K: Ord + Clone> Ids<K> {
         Ok(id)
     }
 
-    /// Whether counters may still have what another key with that number came to. Answered once.
-    pub(crate) fn was_anothers(&mut self, id: u32) -> bool {
-        self.second_hand.remove(&id) || self.is_old
+    /// Whether the id's counters may hold a previous key's values. Clears the id's reuse flag.
+    pub(crate) fn take_reused(&mut self, id: u32) -> bool {
+        self.reused.remove(&id) || self.is_old
     }
 
-    /// An earlier process has given numbers too.
-    pub(crate) fn grow_old(&mut self) {
+    /// Treats all ids as reused, because the maps come from a previous process.
+    pub(crate) fn mark_inherited(&mut self) {
         self.is_old = true;
     }
 
-    /// Takes up a key that has that number already, after a restart.
+    /// Restores a key's id after a restart, unless either is already in use.
     pub(crate) fn adopt(&mut self, key: K, id: u32) {
-        // All below `next` are either free or taken.
+        // Every id below `next` is either in `free` or taken.
         let is_taken = id < self.next && !self.free.contains(&id);
         if id < self.first || id >= self.limit || is_taken || self.taken.contains_key(&key) {
             return;
@@ -100,19 +90,17 @@ impl<K: Ord + Clone> Ids<K> {
         self.taken.insert(key, id);
     }
 
-    /// Gives the number of a key back.
     pub(crate) fn release(&mut self, key: &K) -> Option<u32> {
         let id = self.taken.remove(key)?;
         self.free.insert(id);
         Some(id)
     }
 
-    /// Gives spare memory back.
+    /// Releases spare memory.
     pub(crate) fn pack(&mut self) {
         pack(&mut self.taken);
     }
 
-    /// Keys and their numbers.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, u32)> {
         self.taken.iter().map(|(key, id)| (key, *id))
     }

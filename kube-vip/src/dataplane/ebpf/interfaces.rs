@@ -1,5 +1,4 @@
-//! The programs on all interfaces: each where it is wanted, none where it is not, and modes that go
-//! together.
+//! Reconciles the programs attached to all interfaces, and keeps their hooks compatible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -7,7 +6,7 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use super::attach::{Attachment, Ingress, Role, Target};
+use super::attach::{Attachment, Egress, Ingress, Role, Target};
 use super::cleanup::remove_filters;
 use super::devices::Devices;
 use super::object::Object;
@@ -17,33 +16,33 @@ use super::xdp_chain;
 use crate::config::XdpMode;
 use crate::plan::{DataPlane, Uplink, shares_tc_with};
 
-/// An interface that could not be attached to is tried again this often.
-const RETRY: Duration = Duration::from_secs(10);
+/// The delay before a failed attach is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Felix creates this when it manages XDP. The plan sees only Calico's devices, and with Canal a node without Pods
 /// has none.
 const CALICO_PINS: &str = "/sys/fs/bpf/calico/xdp";
 
-/// What the programs are attached to.
+/// The attachments of all interfaces.
 #[derive(Default)]
 pub(crate) struct Interfaces {
     attachments: BTreeMap<String, Attachment>,
     /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
     /// not follow a reason that comes and goes.
     fallback: Option<(String, String)>,
-    /// What the maps say about the interfaces.
+    /// The last contents written to the interface maps.
     devices: Option<Devices>,
-    /// What an earlier agent left on other interfaces is gone.
+    /// A previous agent's programs have been removed from unused interfaces.
     swept: bool,
-    /// Nothing is looked for that others have detached: asking for a filter waits for the RTNL lock.
+    /// Skips checking for detached programs until the next audit, because listing filters takes the RTNL lock.
     is_trusted: bool,
 }
 
-/// What is needed to attach.
-pub(crate) struct Means<'a> {
+/// The programs to attach, and where to pin their links.
+pub(crate) struct AttachContext<'a> {
     pub(crate) object: &'a mut Object,
     pub(crate) pins: Option<&'a Pins>,
-    /// Tells this instance's filters from another's.
+    /// Distinguishes this instance's filters from another's.
     pub(crate) tag: u32,
 }
 
@@ -58,17 +57,17 @@ impl Interfaces {
         self.attachments.values().any(|at| matches!(at.ingress, Ingress::Native | Ingress::Generic))
     }
 
-    /// Attaches and detaches.
+    /// Attaches and detaches programs to match `desired`.
     pub(crate) fn apply(
         &mut self,
-        mut means: Means<'_>,
+        mut context: AttachContext<'_>,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let wanted = wanted(desired);
-        self.release(&means, &wanted);
+        self.release(&context, &wanted);
         let devices = Devices::of(desired);
         if self.devices.as_ref() != Some(&devices) {
-            devices.write(&mut means.object.maps)?;
+            devices.write(&mut context.object.maps)?;
             self.devices = Some(devices);
         }
         let auto =
@@ -79,13 +78,13 @@ impl Interfaces {
             self.fallback =
                 Some((name.clone(), "Calico manages the XDP hook on this host".to_owned()));
         }
-        // Others send packets here, on all links, once the first uplink answers them: it comes last.
+        // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
         let first = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
         let (last, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == first);
         for (name, (uplink, role)) in others.into_iter().chain(last) {
-            self.attach(&mut means, name, uplink, *role);
+            self.attach(&mut context, name, uplink, *role);
         }
         if self.fallback.is_none() {
             let mut at_tc = self.attachments.iter().filter(|(_, at)| at.ingress == Ingress::Tc);
@@ -93,29 +92,28 @@ impl Interfaces {
                 at_tc.find_map(|(name, at)| Some((name.clone(), at.hook_reason.clone()?)));
             if self.fallback.is_some() {
                 for (name, (uplink, role)) in &wanted {
-                    self.attach(&mut means, name, uplink, *role);
+                    self.attach(&mut context, name, uplink, *role);
                 }
             }
         }
-        if let Some(pins) = means.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
+        if let Some(pins) = context.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
             xdp_chain::unpin_program(pins.maps());
         }
         self.is_trusted = true;
         Ok(())
     }
 
-    /// Has the next [`apply`](Self::apply) attach again what others have detached.
+    /// Makes the next [`apply`](Self::apply) reattach programs that another process has detached.
     pub(crate) fn audit(&mut self) {
         self.is_trusted = false;
     }
 
-    /// The next [`apply`](Self::apply) leads everything to new programs; until then the old ones stay
-    /// attached.
+    /// Makes the next [`apply`](Self::apply) switch to reloaded programs. The old ones stay attached until then.
     pub(crate) fn renew(&mut self) {
         std::mem::take(&mut self.attachments).into_values().for_each(Attachment::leave_to_next);
     }
 
-    /// Detaches from all of them.
+    /// Detaches from all interfaces. Returns those to which this instance added a clsact qdisc.
     pub(crate) fn clear(&mut self) -> BTreeSet<u32> {
         let mut qdiscs = BTreeSet::new();
         for (name, attachment) in std::mem::take(&mut self.attachments) {
@@ -125,8 +123,8 @@ impl Interfaces {
         qdiscs
     }
 
-    /// Detaches from those that are not as wanted, and from those an earlier agent was attached to.
-    fn release(&mut self, means: &Means<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
+    /// Detaches from removed or changed interfaces, including those that only a previous agent used.
+    fn release(&mut self, context: &AttachContext<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
         let stays = |name: &String, at: &Attachment| {
             wanted
                 .get(name)
@@ -139,7 +137,7 @@ impl Interfaces {
         for (name, attachment) in gone {
             detach(&name, attachment);
         }
-        if let Some(pins) = means.pins.filter(|_| !self.swept) {
+        if let Some(pins) = context.pins.filter(|_| !self.swept) {
             let of = |only: Option<Role>| -> BTreeSet<u32> {
                 let some =
                     wanted.values().filter(|(_, role)| only.is_none_or(|only| only == *role));
@@ -147,34 +145,35 @@ impl Interfaces {
             };
             let arriving = of(Some(Role::Uplink));
             pins.keep_links(&arriving, &of(None));
-            remove_filters(pins, means.tag, &arriving, &of(None));
+            remove_filters(pins, context.tag, &arriving, &of(None));
             self.swept = true;
         }
     }
 
-    fn attach(&mut self, means: &mut Means<'_>, name: &str, uplink: &Uplink, role: Role) {
+    fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
         let uplink = self.with_fallback(name, uplink);
         let old = self.attachments.remove(name);
         let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
         let before = old.as_ref().map(state);
-        let target = Target { pins: means.pins, tag: means.tag, name, ifindex: uplink.index };
+        let target = Target { pins: context.pins, tag: context.tag, name, ifindex: uplink.index };
         let attachment = match old {
             Some(mut old) => {
                 let lost = !self.is_trusted && old.forget_lost(&target);
                 if lost {
                     warn!(
-                        "{name}: another process has detached our programs; they are attached again"
+                        interface = name,
+                        "another process has detached our programs; reattaching them"
                     );
                 }
-                if lost || old.uplink != uplink || !old.is_whole() && old.tried.elapsed() >= RETRY {
+                if lost || old.uplink != uplink || !old.is_whole() && old.tried.elapsed() >= RETRY_INTERVAL {
                     old.uplink = uplink;
-                    old.attach(means.object, &target);
+                    old.attach(context.object, &target);
                 } else if !self.is_trusted {
-                    old.restore_order(means.object, &target);
+                    old.restore_order(context.object, &target);
                 }
                 old
             }
-            None => Attachment::new(means.object, &target, uplink, role),
+            None => Attachment::new(context.object, &target, uplink, role),
         };
         let hooks = match attachment.ingress {
             _ if role == Role::Replies => "replies only",
@@ -183,14 +182,22 @@ impl Interfaces {
             Ingress::Tc => "TC ingress",
             Ingress::None => "no balancer",
         };
-        let egress = attachment.egress;
+        let egress = match attachment.egress {
+            Egress::Tcx => "tcx",
+            Egress::Clsact => "clsact",
+            Egress::None => "none",
+        };
         let is_healthy =
             attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
         match &attachment.reason {
             _ if before == Some(state(&attachment)) => {}
-            None => info!("{name}: {hooks}, egress {egress:?}"),
-            Some(reason) if is_healthy => info!("{name}: {hooks}, egress {egress:?}: {reason}"),
-            Some(reason) => warn!("{name}: {hooks}, egress {egress:?}: {reason}"),
+            None => info!(interface = name, ingress = hooks, egress, "attached eBPF programs"),
+            Some(reason) if is_healthy => {
+                info!(interface = name, ingress = hooks, egress, %reason, "attached eBPF programs");
+            }
+            Some(reason) => {
+                warn!(interface = name, ingress = hooks, egress, %reason, "eBPF attachment is degraded");
+            }
         }
         self.attachments.insert(name.to_owned(), attachment);
     }
@@ -216,6 +223,6 @@ fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
 
 fn detach(name: &str, attachment: Attachment) {
     if let Err(error) = attachment.detach() {
-        warn!("{name}: programs stay attached: {error}");
+        warn!(interface = name, %error, "failed to detach eBPF programs");
     }
 }

@@ -7,14 +7,14 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use super::attach::chain;
-use super::maps::leave_short_maps;
+use super::maps::unpin_undersized_maps;
 use super::object::{Hook, LoadError, Object};
 use super::pins::Pins;
 use crate::config::Limits;
 use crate::dataplane::driver::Driver;
 
-/// What the kernel has refused is tried again after this time.
-const RETRY: Duration = Duration::from_secs(10);
+/// The delay before a failed load is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The progress of loading the programs with IPv6.
 #[derive(Default)]
@@ -63,14 +63,14 @@ impl Ipv6Upgrade {
         self.retry_in()
     }
 
-    /// Waits until nothing is being loaded: it would leave pins behind.
+    /// Waits for a running load, which would otherwise create pins after the cleanup.
     pub async fn settle(&mut self) {
         if let Some(Loading { task, .. }) = self.loading.take() {
             let _ = task.await;
         }
     }
 
-    /// Waits for the programs; nothing where the kernel has refused them.
+    /// Waits for the programs; `None` if loading failed. Never completes if no load is running.
     pub async fn loaded(&mut self) -> Option<Loaded> {
         let Some(Loading { task, limits }) = &mut self.loading else { return pending().await };
         let (result, limits) = (task.await, limits.clone());
@@ -85,30 +85,30 @@ impl Ipv6Upgrade {
         };
         self.refused =
             Some(format!("failed to load the programs with IPv6; only IPv4 is served: {refused}"));
-        self.retry_at = Some(Instant::now() + RETRY);
+        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         None
     }
 }
 
-/// Programs that the kernel is looking at.
+/// A program load that runs in the background.
 pub struct Loading {
     task: JoinHandle<Result<Object, LoadError>>,
     limits: Limits,
 }
 
-/// Programs that can take the place of others.
+/// Reloaded programs, ready to replace the attached ones.
 pub struct Loaded {
     pub(crate) object: Box<Object>,
-    /// What they are for.
+    /// The limits with which the programs were loaded.
     pub(crate) limits: Limits,
 }
 
 impl Loading {
-    /// Over the maps that are pinned, but for those that are too small.
+    /// Starts loading with the pinned maps, replacing those that are too small.
     pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins) -> Self {
         let (maps, of) = (pins.maps().clone(), limits.clone());
         let load = move || {
-            leave_short_maps(&maps, &of);
+            unpin_undersized_maps(&maps, &of);
             Object::load_for(hook, &of, Some(&maps))
         };
         Self { task: spawn_blocking(load), limits }

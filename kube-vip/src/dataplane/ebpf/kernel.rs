@@ -1,4 +1,4 @@
-//! An instance's programs, maps and pins: loaded anew, or taken over from an earlier agent.
+//! Loads an instance's eBPF programs and maps, or takes them over from a previous agent.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
@@ -15,7 +15,7 @@ use super::pins::{Leftover, Pins};
 use super::preload::Begun;
 use super::sync::Mirror;
 use super::table_pins::TablePins;
-use super::takeover::{leave_layout, pinned_layout, read_layout, take_over};
+use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
 use super::xdp_chain;
 use crate::config::Limits;
 use crate::host::capabilities;
@@ -23,14 +23,14 @@ use crate::instance::tag;
 
 pub(crate) struct Kernel {
     pub(crate) object: Object,
-    /// What the programs were loaded for.
+    /// The limits with which the programs were loaded.
     pub(crate) limits: Limits,
-    pub(crate) mirror: Mirror,
+    pub(crate) map_sync: Mirror,
     pub(crate) pins: Option<Pins>,
     pub(crate) closed: Option<ClosedPort>,
-    /// There was nothing here of an earlier agent.
+    /// No state was inherited from a previous agent.
     pub(crate) begins_anew: bool,
-    /// Tells this instance's filters from another's.
+    /// Distinguishes this instance's filters from another's.
     pub(crate) tag: u32,
 }
 
@@ -42,13 +42,14 @@ impl Kernel {
         preloaded: Option<Begun>,
     ) -> Result<Self, LoadError> {
         let mut pins = Pins::of(instance);
-        match pins.as_ref().map(Pins::close_to_others) {
+        match pins.as_ref().map(Pins::restrict_to_root) {
             None => {
-                warn!("bpffs is not mounted at /sys/fs/bpf: the data plane ends with the agent");
+                warn!("bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits");
             }
             Some(Err(error)) => {
                 warn!(
-                    "{error}: others could take out what is pinned; the data plane ends with the agent"
+                    %error,
+                    "failed to restrict access to the pin directory; the data plane stops when the agent exits"
                 );
                 pins = None;
             }
@@ -69,17 +70,18 @@ impl Kernel {
                     Err(error) => {
                         let error = chain(&error);
                         warn!(
-                            "what an earlier agent left is replaced, and its connections end: {error}"
+                            %error,
+                            "failed to take over the previous data plane; replacing it and dropping its connections"
                         );
                         if let Err(error) = found.remove() {
-                            warn!("{error}");
+                            warn!(%error, "failed to remove the bpffs pins");
                         }
                     }
                 },
-                Err(error) => warn!("{found}: {error}"),
+                Err(error) => warn!(path = %found, %error, "failed to read the pin directory"),
             }
             if let Err(error) = found.create() {
-                warn!("nothing can be pinned: {error}; the data plane ends with the agent");
+                warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
                 pins = None;
             }
         }
@@ -90,29 +92,29 @@ impl Kernel {
                 let mut object = preloaded.map_or_else(load, Ok)?;
                 if let Some(pins) = &pins {
                     let left = std::slice::from_ref(pins.maps());
-                    show_others(&mut object, left, pins);
+                    publish_xdp_program(&mut object, left, pins);
                 }
                 object
             }
         };
         if let Some(pins) = pins.as_ref().filter(|_| !adopt)
-            && let Err(error) = leave_layout(pins, &pinned_layout(pins))
+            && let Err(error) = pin_layout(pins, &pinned_layout(pins))
         {
-            warn!("another version cannot take over from this one: {}", chain(&error));
+            warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
         }
-        let mut mirror = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
+        let mut map_sync = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
             pins.note_object(&fingerprint());
-            mirror.pin_tables(TablePins::beside(pins));
+            map_sync.pin_tables(TablePins::beside(pins));
         }
         if adopt {
-            info!("taking over what an earlier agent left");
-            mirror.recover(&object.maps);
+            info!("taking over the previous agent's data plane");
+            map_sync.recover(&object.maps);
         }
         let closed =
-            ClosedPort::take().inspect_err(|error| warn!("no port to refuse with: {error}")).ok();
+            ClosedPort::take().inspect_err(|error| warn!(%error, "failed to reserve the closed port used for TCP resets")).ok();
         let (begins_anew, tag) = (!adopt, tag(instance));
-        let mut kernel = Self { object, limits, mirror, pins, closed, begins_anew, tag };
+        let mut kernel = Self { object, limits, map_sync, pins, closed, begins_anew, tag };
         // Addresses are added before the first plan rewrites the settings.
         kernel.set_vacated(false);
         Ok(kernel)
@@ -125,27 +127,28 @@ impl Kernel {
             map.set(0, settings, 0)
         });
         if let Err(error) = written {
-            warn!("failed to update SETTINGS: {}", chain(&error));
+            warn!(error = %chain(&error), "failed to update SETTINGS");
         }
     }
 }
 
-/// Takes away this agent's directory, and the programs of an earlier one.
+/// Removes the instance's pin directory, and any programs of a previous agent.
 pub(crate) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
     remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
-    if Pins::everybody().len() > 1 && capabilities::missing_for_programs().is_some() {
-        // Packets of another instance may come by way of them, and who may not open them cannot give it their place.
+    if Pins::instance_dirs().len() > 1 && capabilities::missing_for_programs().is_some() {
+        // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
         info!(
-            "programs of an earlier agent at {pins} step aside as soon as this host speaks for a VIP"
+            path = %pins,
+            "keeping a previous agent's eBPF programs; they yield once this host announces a VIP"
         );
     } else if let Err(error) = pins.remove() {
-        warn!("pins stay behind: {error}");
+        warn!(%error, "failed to remove the bpffs pins");
     }
 }
 
-/// Lets other instances find the XDP program, in the places of those that `left` has.
-pub(crate) fn show_others(object: &mut Object, left: &[PathBuf], pins: &Pins) {
+/// Pins the XDP program for other instances, and substitutes it in their chains for the programs pinned in `left`.
+pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) {
     let replaces_one = left.iter().any(|place| place.join(xdp_chain::PROGRAM).exists());
     if !object.hands_on || !object.has_xdp() && !replaces_one {
         return;
@@ -155,18 +158,18 @@ pub(crate) fn show_others(object: &mut Object, left: &[PathBuf], pins: &Pins) {
         xdp_chain::succeed(left, pins.maps(), program.as_fd()).map_err(|error| chain(&error))
     });
     if let Err(error) = shown {
-        warn!("no other instance can share this one's interfaces: {error}");
+        warn!(%error, "failed to pin the XDP program; other instances cannot share its interfaces");
     }
 }
 
-/// Whether the pinned maps are what new ones would be.
+/// Whether the pinned maps have the required layout and sizes.
 fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
     let wanted = Unloaded::make(limits)?;
     let layout = wanted.layout();
     let same = match read_layout(left) {
         Some(known) => known == layout,
-        // The first agents did not say so; their layout has this number.
-        None => leave_layout(pins, &layout).is_ok(),
+        // Early releases pinned no layout description; their directory's version number implies this one.
+        None => pin_layout(pins, &layout).is_ok(),
     };
     Ok(same && pins.fit(|name| wanted.info(name)))
 }

@@ -1,5 +1,5 @@
-//! Whether an agent minds an instance's programs. A container has files and processes of its own, the maps are the
-//! host's: the agent moves the clock in them.
+//! Detects a running agent by its updates to `CLOCK`. Unlike lock files and processes, pinned maps are visible across
+//! containers.
 
 use std::fs;
 use std::os::fd::AsFd as _;
@@ -14,27 +14,26 @@ use super::clock::seconds;
 use super::pins::{Pins, entries};
 use super::sys::map_info;
 
-/// Where nobody is seen to have the clock, one that lives moves it within this time.
-const LOOK: Duration = Duration::from_millis(2500);
+/// A running agent updates the clock within this time.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Between two looks.
-const PACE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// An agent that lives.
+/// A running agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Living {
-    /// Its process, where that can be seen from here.
+    /// `None` if the process is not visible from this PID namespace.
     pub pid: Option<u32>,
 }
 
-/// The agent that minds the programs of an instance. Takes two seconds where there was one a moment ago.
+/// Finds the instance's running agent. Blocks for 2.5 s if one has just exited.
 pub fn living(instance: &str) -> Option<Living> {
     Pins::of(instance)?;
     let places = entries(&Pins::all().join(instance));
-    places.iter().find_map(|place| minded(&place.join("CLOCK")))
+    places.iter().find_map(|place| find_clock_writer(&place.join("CLOCK")))
 }
 
-fn minded(clock: &Path) -> Option<Living> {
+fn find_clock_writer(clock: &Path) -> Option<Living> {
     let data = MapData::from_pin(clock).ok()?;
     let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
     let clock: Array<_, Clock> = Map::Array(data).try_into().ok()?;
@@ -46,17 +45,17 @@ fn minded(clock: &Path) -> Option<Living> {
     if let Some(pid) = holder(id) {
         return Some(Living { pid: Some(pid) });
     }
-    let until = Instant::now() + LOOK;
+    let until = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < until {
         if read()? != first {
             return Some(Living { pid: None });
         }
-        sleep(PACE);
+        sleep(POLL_INTERVAL);
     }
     None
 }
 
-/// The process that has the map with this number open, but for this one.
+/// The PID of another process that has the map with this id open.
 fn holder(map: u32) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.filter_map(Result::ok);
     let others = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());

@@ -1,4 +1,4 @@
-//! The maps of the kernel programs.
+//! Typed handles to the eBPF maps, and their sizes.
 
 use std::fs::remove_file;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -23,84 +23,64 @@ use tracing::debug;
 
 use super::affinity::Sessions;
 use super::object::LoadError;
-use super::records::{OfIpv6, Records, Travels};
+use super::records::{Ipv6Maps, Records, Travels};
 use super::sys::map_info;
 use crate::config::Limits;
 
-/// The maps, by the names they have in the kernel.
+/// The eBPF maps. Each field is the lower-case name of its map.
 pub struct Maps {
-    /// `FILTER`.
     pub filter: Array<MapData, Filter>,
-    /// `VIPS`.
     pub vips: HashMap<MapData, Address, Vip>,
-    /// `VIPS` again, for batches.
+    /// A second descriptor of `VIPS`, for batch operations.
     pub vips_fd: OwnedFd,
     /// `LEASES`, which only the fence writes.
     leases_fd: OwnedFd,
-    /// `FRONTENDS`.
     pub frontends: HashMap<MapData, FrontendKey, Frontend>,
-    /// `FRONTENDS` again, for batches.
+    /// A second descriptor of `FRONTENDS`, for batch operations.
     pub frontends_fd: OwnedFd,
-    /// `FRONTEND_IDS`, for batches.
+    /// `FRONTEND_IDS`, for batch operations.
     pub frontend_ids_fd: OwnedFd,
-    /// `FRONTEND_LIST`, for batches.
+    /// `FRONTEND_LIST`, for batch operations.
     pub frontend_list_fd: OwnedFd,
-    /// `SOURCE_RANGES`.
     pub source_ranges: LpmTrie<MapData, Source, u32>,
-    /// `AFFINITIES`, for batches.
+    /// `AFFINITIES`, for batch operations.
     pub affinities: OwnedFd,
-    /// `TABLE`, the pattern for tables.
+    /// `TABLE`, the template for Maglev tables.
     pub table: MapData,
-    /// `TABLES`.
     pub tables: MapData,
-    /// `TABLES_SIZED`.
     pub tables_sized: MapData,
-    /// `BACKENDS`.
     pub backends: Array<MapData, Backend>,
-    /// `BACKENDS` again, for batches.
+    /// A second descriptor of `BACKENDS`, for batch operations.
     pub backends_fd: OwnedFd,
-    /// `NODES`.
     pub nodes: Array<MapData, Node>,
-    /// `PEERS`.
     pub peers: HashMap<MapData, PeerKey, Peer>,
-    /// `PEER_IPS`.
     pub peer_ips: HashMap<MapData, Address, Peer>,
-    /// `UPLINKS`.
     pub uplinks: HashMap<MapData, u32, Uplink>,
-    /// `DEVICES`.
     pub devices: HashMap<MapData, u32, Device>,
-    /// `VIP_MACS`.
     pub vip_macs: HashMap<MapData, Address, Uplink>,
-    /// `EGRESS_TUNNELS`.
     pub egress_tunnels: HashMap<MapData, Address, Tunnels>,
-    /// `MIRROR`.
     pub mirror: Array<MapData, Mirror>,
-    /// `SETTINGS`.
     pub settings: Array<MapData, Settings>,
-    /// `CLOCK`; taken by the hand that moves it.
+    /// `None` once the clock writer has taken it.
     pub clock: Option<Array<MapData, Clock>>,
     /// `FLOWS4` and `HALF4`.
     pub flows4: [MapData; 2],
     /// `FLOWS6` and `HALF6`.
     pub flows6: [MapData; 2],
-    /// Some of what `travels` has.
-    pub(crate) ipv6: Arc<OfIpv6>,
-    /// Records of connections; taken by whoever finds out where their clients are, and by whoever finds out which
-    /// backends these came to.
+    /// The IPv6 flow maps, shared with `records` and `travels`.
+    pub(crate) ipv6: Arc<Ipv6Maps>,
+    /// Two handles to the flow maps: one for next-hop tracking and one for session affinity.
     pub records: [Option<Records>; 2],
-    /// What other hosts are told of, and tell; taken by whoever does so.
+    /// The handles for flow replication, until they are taken.
     pub travels: Option<Travels>,
-    /// `STATS`.
     pub stats: PerCpuArray<MapData, Count>,
-    /// `FRONTEND_STATS`.
     pub frontend_stats: PerCpuArray<MapData, Traffic>,
-    /// `BACKEND_STATS`.
     pub backend_stats: PerCpuArray<MapData, BackendTraffic>,
-    /// `EVENTS`; taken by whoever reads it.
+    /// `None` once the event reader has taken it.
     pub events: Option<RingBuf<MapData>>,
 }
 
-/// Every map but the log, which belongs to one load of the programs only.
+/// The pinned maps: all except the log, which belongs to a single load of the programs.
 pub(crate) const MAP_NAMES: &[&str] = &[
     "FILTER",
     "VIPS",
@@ -150,10 +130,10 @@ pub(crate) const MAP_NAMES: &[&str] = &[
 ];
 
 impl Maps {
-    /// Takes them out of the programs' hands.
+    /// Moves the maps out of a loaded object.
     pub(crate) fn take(programs: &mut Ebpf) -> Result<Self, LoadError> {
         let fd = |name| owned_fd(programs, name);
-        let ipv6 = OfIpv6 { nat: fd("NAT6")?, flows: fd("FLOWS6")?, strays: fd("STRAYS6")? };
+        let ipv6 = Ipv6Maps { nat: fd("NAT6")?, flows: fd("FLOWS6")?, strays: fd("STRAYS6")? };
         let ipv6 = Arc::new(ipv6);
         let records = || -> Result<Records, LoadError> {
             Ok(Records {
@@ -210,7 +190,7 @@ impl Maps {
         })
     }
 
-    /// The fence in `LEASES`, which stays usable while the rest of the maps is being written.
+    /// Creates a fence over `LEASES`, which can be used while the other maps are being written.
     ///
     /// # Errors
     ///
@@ -223,10 +203,10 @@ impl Maps {
     }
 }
 
-/// The maps whose sizes follow from limits, and their sizes.
+/// The names and sizes of the maps that depend on `limits`.
 pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)> {
     let sizes = [
-        // Addresses of frontends, and of backends here.
+        // Holds the addresses of both frontends and local backends.
         ("VIPS", limits.frontends.saturating_add(limits.backends)),
         ("FRONTENDS", limits.frontends),
         ("FRONTEND_LIST", limits.frontends),
@@ -238,7 +218,7 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("FLOWS4", limits.flows),
         ("REVERSE4", limits.flows),
         ("STRAYS4", limits.flows),
-        // Both directions of each connection are in these.
+        // These maps hold one entry per direction.
         ("HALF4", limits.half_open.saturating_mul(2)),
         ("NAT4", limits.nat.saturating_mul(2)),
         ("CLIENTS", limits.flows),
@@ -246,21 +226,21 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
     sizes.into_iter().chain(of_ipv6(limits))
 }
 
-/// The maps that connections over IPv6 need, and their sizes. Where there is no such VIP they take no memory.
+/// The names and sizes of the IPv6 flow maps. Without an IPv6 VIP each has one entry, to save memory.
 fn of_ipv6(limits: &Limits) -> [(&'static str, u32); 5] {
     let size = |size: u32| if limits.ipv6 { size } else { 1 };
     [
         ("FLOWS6", size(limits.flows)),
         ("REVERSE6", size(limits.flows)),
         ("STRAYS6", size(limits.flows)),
-        // Both directions of each are in these.
+        // These maps hold one entry per direction.
         ("HALF6", size(limits.half_open.saturating_mul(2))),
         ("NAT6", size(limits.nat.saturating_mul(2))),
     ]
 }
 
 /// Unpins the IPv6 maps that are too small, so that the next load creates larger ones.
-pub(crate) fn leave_short_maps(pins: &Path, limits: &Limits) {
+pub(crate) fn unpin_undersized_maps(pins: &Path, limits: &Limits) {
     for (name, size) in of_ipv6(limits) {
         let pin = pins.join(name);
         let known = MapData::from_pin(&pin).ok();
@@ -268,12 +248,11 @@ pub(crate) fn leave_short_maps(pins: &Path, limits: &Limits) {
         if info.is_some_and(|info| info.max_entries < size)
             && let Err(error) = remove_file(&pin)
         {
-            debug!("{}: {error}; {name} stays too small", pin.display());
+            debug!(path = %pin.display(), %error, "failed to unpin a map that is too small");
         }
     }
 }
 
-/// The map of that name.
 pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a>> {
     let (Map::Array(data)
     | Map::PerCpuArray(data)
@@ -289,7 +268,7 @@ pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a
     Some(data.fd().as_fd())
 }
 
-/// The same, for whoever keeps it.
+/// Duplicates the descriptor of the named map.
 pub(crate) fn owned_fd(programs: &Ebpf, name: &'static str) -> Result<OwnedFd, LoadError> {
     let map = map_fd(programs, name).ok_or(LoadError::Missing(name))?;
     map.try_clone_to_owned()
@@ -300,7 +279,7 @@ fn take(programs: &mut Ebpf, name: &'static str) -> Result<Map, LoadError> {
     programs.take_map(name).ok_or(LoadError::Missing(name))
 }
 
-/// The map of that name, taken out.
+/// Moves the named map out of the object.
 pub(crate) fn typed<M: TryFrom<Map, Error = MapError>>(
     programs: &mut Ebpf,
     name: &'static str,
@@ -308,8 +287,8 @@ pub(crate) fn typed<M: TryFrom<Map, Error = MapError>>(
     take(programs, name)?.try_into().map_err(|source| LoadError::Map { name, source })
 }
 
-/// For a map that may be dropped before the programs. Their instructions contain the number of the original
-/// descriptor, so it must stay open for a program that is loaded later.
+/// Duplicates a map that may be dropped before the programs. Their instructions embed the original descriptor, which
+/// must stay open for programs that are loaded later.
 fn duplicate<M: TryFrom<Map, Error = MapError>>(
     programs: &Ebpf,
     name: &'static str,

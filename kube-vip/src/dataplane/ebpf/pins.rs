@@ -1,4 +1,4 @@
-//! Where maps and links outlive the agent: `/sys/fs/bpf/kube-vip/<instance>/v<layout>/`.
+//! Manages the pins in `/sys/fs/bpf/kube-vip/<instance>/v<layout>/`, which let maps and links outlive the agent.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,22 +19,21 @@ use super::sys::{self, MapInfo, map_info};
 use super::table_pins::TablePins;
 use super::{hidden_pins, xdp_chain};
 
-/// Where bpffs is mounted.
 const BPFFS: &str = "/sys/fs/bpf";
 
 /// Marks an interface whose clsact qdisc is ours.
 const CLSACT: &str = "clsact";
 
-/// Marks an interface with programs at clsact, which no link tells of.
+/// Marks an interface with clsact filters, which have no link to pin.
 const FILTER: &str = "egress-clsact";
 
-/// What the links of XDP programs are pinned as, the better first.
-pub(crate) const ARRIVING: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
+/// The pin names of XDP links, in order of preference.
+pub(crate) const XDP_HOOKS: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
 pub(crate) const XDP_NATIVE: &str = "xdp-native";
 pub(crate) const XDP_GENERIC: &str = "xdp-generic";
 
-/// What the links at TCX are pinned as. A version without TC ingress deletes unknown directories when it takes over,
-/// so a downgrade does not leave that program attached.
+/// The pin names of TCX links. A version without TC ingress deletes unknown directories when it takes over, so a
+/// downgrade does not leave that program attached.
 pub(crate) const TCX_INGRESS: &str = "ingress/tcx";
 pub(crate) const TCX_EGRESS: &str = "egress-tcx";
 const INGRESS: &str = "ingress";
@@ -42,13 +41,13 @@ const INGRESS: &str = "ingress";
 /// Holds a directory named after the fingerprint of the running programs.
 const OBJECT: &str = "object";
 
-/// Where a data plane is made that takes over from another one.
+/// The staging directory of the new data plane during a takeover.
 const NEXT: &str = "next";
 
-/// Where one of those is that was not finished, but had taken over already.
+/// The directory of a takeover that was interrupted after it began to handle traffic.
 const LAST: &str = "last";
 
-/// In either of them: packets come to its programs.
+/// A marker in `next` or `last`: its programs are handling traffic.
 const LIVE: &str = "live";
 
 /// The pins of one instance.
@@ -65,7 +64,7 @@ impl fmt::Display for Pins {
 }
 
 impl Pins {
-    /// The pins of that instance, of this layout; nothing where bpffs is not mounted.
+    /// The instance's pins for the current layout version; `None` if bpffs is not mounted.
     pub(crate) fn of(instance: &str) -> Option<Self> {
         if !Self::are_possible() {
             return None;
@@ -80,30 +79,26 @@ impl Pins {
         statfs(BPFFS).is_ok_and(|fs| fs.filesystem_type() == BPF_FS_MAGIC)
     }
 
-    /// The device number of bpffs, which tells one mount from another.
+    /// The device number of bpffs, which identifies the mount.
     pub(crate) fn device() -> Option<u64> {
         std::fs::metadata(BPFFS).ok().filter(|_| Self::are_possible()).map(|it| it.dev())
     }
 
     /// Whether any instance has pinned an XDP link of that interface.
     pub(crate) fn has_xdp_link(ifindex: u32) -> bool {
-        let mut places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
-        places.any(|place| ARRIVING.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
+        let mut places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
+        places.any(|place| XDP_HOOKS.iter().any(|hook| numbers(&place, hook).contains(&ifindex)))
     }
 
     /// The ids of the programs that the pinned links of all instances attach at a hook of an interface.
     pub(crate) fn attached_programs(hook: &str, ifindex: u32) -> Vec<u32> {
-        let places = Self::everybody().into_iter().flat_map(|instance| entries(&instance));
+        let places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
         places
             .filter_map(|place| link_field(&place.join(format!("{hook}-{ifindex}")), "prog_id:"))
             .collect()
     }
 
-    /// The instances that anything is pinned of; none where bpffs is not mounted.
-    ///
-    /// # Errors
-    ///
-    /// The directory cannot be read.
+    /// The names of the instances that have pins; empty if bpffs is not mounted.
     pub(crate) fn instances() -> io::Result<BTreeSet<String>> {
         match std::fs::read_dir(Self::all()) {
             Ok(entries) => {
@@ -115,17 +110,17 @@ impl Pins {
         }
     }
 
-    /// The directory of all instances.
+    /// The parent directory of all instances.
     pub(crate) fn all() -> PathBuf {
         Path::new(BPFFS).join("kube-vip")
     }
 
     /// The directories of the instances.
-    pub(crate) fn everybody() -> Vec<PathBuf> {
+    pub(crate) fn instance_dirs() -> Vec<PathBuf> {
         entries(&Self::all())
     }
 
-    /// Whether an earlier agent left anything, of whatever layout.
+    /// Whether the instance has a pin directory, of any layout version.
     pub(crate) fn anything(&self) -> bool {
         self.instance.exists()
     }
@@ -135,24 +130,23 @@ impl Pins {
         &self.version
     }
 
-    /// Where the link of an interface is pinned. Interface names may hold dots, which bpffs keeps
-    /// for itself, so it goes by number.
+    /// The pin path of an interface's link. It uses the ifindex, because bpffs forbids the dots that names may
+    /// contain.
     pub(crate) fn link(&self, hook: &str, ifindex: u32) -> PathBuf {
         self.version.join(format!("{hook}-{ifindex}"))
     }
 
-    /// Whether the link that is pinned for an interface attaches nothing any more: somebody has
-    /// detached it. Where none is pinned that is not known.
+    /// Whether another process has detached the interface's pinned link. False if none is pinned.
     pub(crate) fn is_detached(&self, hook: &str, ifindex: u32) -> bool {
         is_detached(&self.link(hook, ifindex))
     }
 
-    /// Where the link of a program for sockets is pinned, by the number of its cgroup.
+    /// The pin path of a socket program's link to the cgroup with this id.
     pub(crate) fn socket_link(&self, program: &str, cgroup: u64) -> PathBuf {
         self.version.join(format!("{program}-{cgroup}"))
     }
 
-    /// Where links of that program at other cgroups are pinned.
+    /// The pin paths of a program's links to cgroups other than `cgroup`.
     pub(crate) fn other_socket_links(&self, program: &str, cgroup: Option<u64>) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(&self.version).into_iter().flatten().filter_map(Result::ok);
         let number = |name: &str| -> Option<u64> {
@@ -165,8 +159,8 @@ impl Pins {
             .collect()
     }
 
-    /// Remembers that the interface's clsact qdisc is ours, for whoever comes after a `kill -9`.
-    /// bpffs holds no files but pins, so it is a directory.
+    /// Records that this instance created the interface's clsact qdisc, for cleanup after `kill -9`. The marker is a
+    /// directory, because bpffs has no regular files.
     pub(crate) fn note_qdisc(&self, ifindex: u32) {
         let _ = std::fs::create_dir(self.link(CLSACT, ifindex));
     }
@@ -177,7 +171,7 @@ impl Pins {
         versions.flat_map(|version| numbers(&version, CLSACT)).collect()
     }
 
-    /// Remembers that the egress program is at the interface's clsact.
+    /// Records that the interface has one of our clsact filters.
     pub(crate) fn note_filter(&self, ifindex: u32) {
         let _ = std::fs::create_dir(self.link(FILTER, ifindex));
     }
@@ -194,48 +188,34 @@ impl Pins {
         let _ = std::fs::create_dir_all(directory.join(fingerprint));
     }
 
-    /// Removes the links of interfaces that are not among these. That detaches what
-    /// an earlier agent attached there.
+    /// Unpins, and so detaches, the links of all interfaces except the given ones.
     pub(crate) fn keep_links(&self, ingress: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
         if let Err(error) = xdp_chain::leave_all(&self.version, |index| ingress.contains(&index)) {
-            warn!("an XDP program stays attached: {}", chain(&error));
+            warn!(error = %chain(&error), "failed to detach an XDP program");
         }
         for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
             for ifindex in numbers(&self.version, hook).into_iter().filter(|it| !kept.contains(it))
             {
                 let link = self.link(hook, ifindex);
                 if let Err(error) = std::fs::remove_file(&link) {
-                    warn!("failed to remove {}: {error}", link.display());
+                    warn!(path = %link.display(), %error, "failed to remove a pinned link");
                 }
             }
         }
     }
 
-    /// Makes the directory.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
     pub(crate) fn create(&self) -> io::Result<()> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.version)
     }
 
-    /// Makes sure that nobody else can pin anything there, or take out what is pinned: where bpffs is mounted
-    /// without a mode everybody may write, and could have made the directories first.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
-    pub(crate) fn close_to_others(&self) -> io::Result<()> {
+    /// Restricts the pin directories to root. By default bpffs is world-writable, so another user could have created
+    /// them first.
+    pub(crate) fn restrict_to_root(&self) -> io::Result<()> {
         [&Self::all(), &self.instance].into_iter().try_for_each(|directory| close(directory))
     }
 
-    /// What earlier agents left, the older first. A data plane whose making was interrupted is gone,
-    /// unless packets came to it already.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
+    /// Lists the data planes of previous agents, oldest first. Removes an interrupted takeover, unless it was already
+    /// handling traffic.
     pub(crate) fn left(&self) -> io::Result<Vec<Leftover>> {
         let [next, last] = [NEXT, LAST].map(|name| self.instance.join(name));
         if next.join(LIVE).exists() {
@@ -251,49 +231,37 @@ impl Pins {
         Ok(left.into_iter().map(Leftover).collect())
     }
 
-    /// Whether that is all there is, and in the place where this agent has its own.
+    /// Whether `left` consists of exactly the current layout version's directory.
     pub(crate) fn are(&self, left: &[Leftover]) -> bool {
         matches!(left, [one] if one.0 == self.version)
     }
 
-    /// The place where one is made that takes over.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
+    /// Creates the staging directory for a takeover.
     pub(crate) fn next(&self) -> io::Result<Self> {
         let next = Self { instance: self.instance.clone(), version: self.instance.join(NEXT) };
         next.create()?;
         Ok(next)
     }
 
-    /// Takes out all that is pinned there.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
+    /// Removes all pins in this version's directory.
     pub(crate) fn empty(&self) -> io::Result<()> {
         remove_tree(&self.version)?;
         self.create()
     }
 
-    /// Notes that packets come to it from now on.
-    ///
-    /// # Errors
-    ///
-    /// The file system's.
+    /// Marks a staged data plane as handling traffic.
     pub(crate) fn go_live(&self) -> io::Result<()> {
         std::fs::create_dir(self.version.join(LIVE))
     }
 
-    /// Puts `next` in the place of what was left, whose links it takes over.
+    /// Moves the links in `left` to `next`, and makes `next` the current directory.
     ///
     /// # Errors
     ///
-    /// The file system's; the next agent finds what is needed to do it then.
+    /// A file system operation failed. The next agent can resume from that state.
     pub(crate) fn put_in_place(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
         for Leftover(old) in left {
-            // Links, and what is noted of interfaces; no map has a dash in its name.
+            // Move the links and interface markers. Unlike map names, their names contain a dash.
             for path in entries(old) {
                 let name = path.file_name().unwrap_or_default();
                 if name == INGRESS || name.as_encoded_bytes().contains(&b'-') {
@@ -306,8 +274,7 @@ impl Pins {
         std::fs::remove_dir(self.version.join(LIVE))
     }
 
-    /// Whether each pinned map is of the type and size of the one given by that name. aya takes over
-    /// whatever it finds at a pin, so this is asked first.
+    /// Whether each pinned map has the type and size that `wanted` returns. aya reuses pinned maps without checking.
     pub(crate) fn fit(&self, wanted: impl Fn(&str) -> Option<MapInfo>) -> bool {
         MAP_NAMES.iter().all(|name| {
             let pinned = MapData::from_pin(self.version.join(name)).ok();
@@ -317,29 +284,25 @@ impl Pins {
         })
     }
 
-    /// Removes what other layouts and this one left, links first: what they attach goes with them.
-    ///
-    /// # Errors
-    ///
-    /// The first entry that could not be removed; the others are.
+    /// Removes the instance's pins of all layout versions, which detaches its programs.
     pub(crate) fn remove(&self) -> io::Result<()> {
         for version in entries(&self.instance) {
             if let Err(error) = xdp_chain::leave_all(&version, |_| false) {
-                warn!("{}: {}", version.display(), chain(&error));
+                warn!(path = %version.display(), error = %chain(&error), "failed to leave an XDP chain");
             }
         }
         let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
         if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
             hidden_pins::forget(instance);
         }
-        // Shared with other instances: goes with the last one.
+        // The parent is shared, so this succeeds only for the last instance.
         if let Some(parent) = self.instance.parent() {
             let _ = std::fs::remove_dir(parent);
         }
         result
     }
 
-    /// The same for what a start leaves that had too few file descriptors: a directory takes one to be read.
+    /// Removes the pins by name, for when no file descriptor is left to list the directory.
     fn remove_named(&self, error: io::Error) -> io::Result<()> {
         for name in MAP_NAMES {
             let _ = std::fs::remove_file(self.version.join(name));
@@ -357,27 +320,25 @@ pub(crate) fn can_pin() -> bool {
     Pins::are_possible()
 }
 
-/// What an earlier agent left, of whatever version.
+/// A previous agent's pin directory, of any layout version.
 #[derive(Clone, Debug)]
 pub(crate) struct Leftover(PathBuf);
 
 impl Leftover {
-    /// The directory.
     pub(crate) fn place(&self) -> &PathBuf {
         &self.0
     }
 
-    /// Where a map of that name would be.
+    /// The pin path of a map, which may not exist.
     pub(crate) fn map(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// Its tables.
     pub(crate) fn tables(&self) -> TablePins {
         TablePins::at(&self.0)
     }
 
-    /// The pinned links of the programs at that hook, each with the number behind its name.
+    /// The pinned links at a hook, each with its ifindex or cgroup id.
     pub(crate) fn links(&self, hook: &str) -> Vec<(u64, PathBuf)> {
         let link = |number: u64| (number, self.0.join(format!("{hook}-{number}")));
         numbers(&self.0, hook).into_iter().map(link).collect()
@@ -389,7 +350,7 @@ impl Leftover {
     }
 }
 
-/// Whether a pinned link attaches nothing any more. Where none is pinned that is not known.
+/// Whether a pinned link has been detached. False if the pin does not exist.
 pub(crate) fn is_detached(link: &Path) -> bool {
     // 0 without an interface: `bpf_xdp_link_show_fdinfo`, `tcx_link_fdinfo`.
     link_field(link, "ifindex:") == Some(0)
@@ -412,13 +373,13 @@ pub(crate) fn interface_name(ifindex: u32) -> Option<String> {
     if_indextoname(ifindex).ok()?.into_string().ok().filter(|name| !name.is_empty())
 }
 
-/// What is in a directory; nothing where it cannot be read.
+/// The paths in a directory; empty if it cannot be read.
 pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
     entries.map(|entry| entry.path()).collect()
 }
 
-/// The numbers behind that name and a dash in a directory.
+/// The numbers of the directory entries named `<name>-<number>`.
 pub(crate) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
     let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
     let number = |path: &PathBuf| {
@@ -427,14 +388,14 @@ pub(crate) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec
     entries(&directory.join(subdirectory)).iter().filter_map(number).collect()
 }
 
-/// Closes a directory to others. One that another user has made goes, with what he has pinned there.
+/// Restricts a directory to root. If another user owns it, removes it with its contents.
 fn close(directory: &Path) -> io::Result<()> {
     let found = match std::fs::symlink_metadata(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
     if found.uid() != 0 || !found.is_dir() {
-        warn!("{} was made by user {} and is removed", directory.display(), found.uid());
+        warn!(path = %directory.display(), uid = found.uid(), "removing an untrusted pin directory");
         return if found.is_dir() {
             remove_tree(directory)
         } else {
@@ -445,7 +406,7 @@ fn close(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     match std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700)) {
-        // Nobody else could write there.
+        // The failure is harmless if only root has write access.
         Err(_) if found.mode() & 0o022 == 0 => Ok(()),
         result => result,
     }

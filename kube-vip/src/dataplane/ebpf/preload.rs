@@ -11,7 +11,7 @@ use super::object::{Hook, Object};
 use super::pins::Pins;
 use crate::config::Limits;
 
-/// Programs that the kernel is looking at.
+/// A preload in progress.
 pub struct First {
     hook: Hook,
     pins: Pins,
@@ -19,7 +19,7 @@ pub struct First {
     task: JoinHandle<Option<Object>>,
 }
 
-/// Programs that nobody has put in place yet.
+/// Preloaded programs, whose maps are still in the staging directory.
 pub struct Begun {
     pins: Pins,
     limits: Limits,
@@ -27,15 +27,15 @@ pub struct Begun {
 }
 
 impl First {
-    /// Begins with maps of the likely sizes; not where an earlier agent has left programs, nor where nothing can
-    /// take their place later. Nobody else may begin with the same instance.
+    /// Starts loading with the expected limits; `None` if the instance already has pins or bpffs is unusable. The
+    /// caller must be the instance's only agent.
     pub fn begin(instance: &str, limits: &Limits) -> Option<Self> {
         Self::begin_for(Hook::Tc, instance, limits)
     }
 
     /// As [`begin`](Self::begin), for the hook that the host is likely to use.
     pub fn begin_for(hook: Hook, instance: &str, limits: &Limits) -> Option<Self> {
-        let pins = Pins::of(instance).filter(|pins| pins.close_to_others().is_ok());
+        let pins = Pins::of(instance).filter(|pins| pins.restrict_to_root().is_ok());
         let pins = pins.filter(|pins| !pins.anything())?.next().ok()?;
         let limits = limits.clone();
         let (of, maps) = (limits.clone(), pins.clone());
@@ -55,36 +55,36 @@ impl First {
         let task = spawn_blocking(move || {
             drop(runtime.block_on(before));
             maps.empty()
-                .inspect_err(|error| debug!("failed to preload the programs: {error}"))
+                .inspect_err(|error| debug!(%error, "failed to preload the programs"))
                 .ok()?;
             load(hook, &of, &maps)
         });
         Self { hook, pins, limits, task }
     }
 
-    /// Waits for them. After a failure, the regular load reports the error.
+    /// Waits for the programs. After a failure, the regular load reports the error.
     pub async fn finish(self) -> Option<Begun> {
         let Self { pins, limits, task, .. } = self;
         let object = task.await.ok()??;
         Some(Begun { pins, limits, object })
     }
 
-    /// Takes them out of the kernel.
+    /// Unloads the programs and removes their pins.
     pub async fn discard(self) {
         let pins = self.pins.clone();
         let _ = self.task.await;
-        // Nothing else is there: it is the agent's first start.
+        // Preloading happens only on a first start, so there are no other pins to preserve.
         let _ = pins.remove();
     }
 }
 
 fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
     let loaded = Object::load_for(hook, limits, Some(pins.maps()));
-    loaded.inspect_err(|error| debug!("failed to preload the programs: {}", chain(error))).ok()
+    loaded.inspect_err(|error| debug!(error = %chain(error), "failed to preload the programs")).ok()
 }
 
 impl Begun {
-    /// Makes them those of an agent, where they have the right sizes.
+    /// Moves the pins into place and returns the programs, if they were loaded with these limits.
     pub(crate) fn put_in_place(self, pins: &Pins, limits: &Limits) -> Option<Object> {
         let fits = self.limits == *limits;
         (fits && rename(self.pins.maps(), pins.maps()).is_ok()).then_some(self.object)

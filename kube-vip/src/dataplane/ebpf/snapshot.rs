@@ -1,5 +1,4 @@
-//! What the maps say of hosts, backends and tables, for whoever reads or writes records beside the
-//! driver.
+//! A read-only view of the nodes, backends and tables in the maps, for flow replication.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,60 +9,59 @@ use kube_vip_common::hash;
 use kube_vip_common::node::THIS_NODE;
 
 use super::records::{Flow, Link};
-use super::tables::Recipe;
+use super::tables::TableSpec;
 use crate::config::{TransportAddr, VipInterface, Vips};
 use crate::plan::{Frontend, Vip};
 use crate::view::Mac;
 
-/// A state of the maps. Nothing of it changes any more.
+/// An immutable snapshot of the maps.
 #[derive(Clone, Default)]
 pub struct World {
-    /// The balanced ports.
     pub frontends: CowMap<TransportAddr, Balanced>,
-    /// The ways of translated packets, by index into `NODES`: over IPv4 and over IPv6.
+    /// The IPv4 and IPv6 next hops for NAT, by index into `NODES`.
     pub ways: BTreeMap<u16, [Option<Link>; 2]>,
-    /// Index into `NODES` of each other host that takes part, by id.
+    /// Each peer's index into `NODES`, by host id.
     pub nodes: BTreeMap<String, u32>,
-    /// The id of the host that an index into `NODES` leads to.
+    /// The host id for each index into `NODES`.
     pub names: BTreeMap<u8, Symbol>,
-    /// The kernel programs know no IPv6 yet, and soon will.
+    /// The eBPF programs are being reloaded with IPv6 support.
     pub awaits_ipv6: bool,
-    /// The addresses that are ours to judge, with their owners.
+    /// The managed VIPs, with their owners.
     pub vips: CowMap<IpAddr, Vip>,
     /// This host's id.
     pub local: Option<Symbol>,
-    /// The first uplink, and this host's address there.
+    /// The primary uplink.
     pub uplink: Option<Uplink>,
-    /// The same of all uplinks, by name.
+    /// All uplinks, by name.
     pub uplinks: BTreeMap<String, Uplink>,
     /// The VIPs as configured.
     pub records: Vips,
 }
 
-/// An interface, and this host's address there.
+/// An interface's index and MAC address.
 pub type Uplink = (u32, Mac);
 
-/// A balanced port.
+/// A frontend and its Maglev table.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Balanced {
-    /// Translated connections come from this host's own address.
+    /// NAT uses the node's address as the source.
     pub from_node: bool,
-    /// The client's address alone chooses the slot.
+    /// Only the client's IP address is hashed (session affinity).
     pub by_client: bool,
-    /// As planned: with the backends that the table leaves out, and the host of each.
+    /// The planned frontend, including the backends that the table omits.
     pub frontend: Arc<Frontend>,
-    pub(crate) recipe: Arc<Recipe>,
+    pub(crate) recipe: Arc<TableSpec>,
 }
 
 impl Balanced {
-    /// One without backends.
+    /// Creates a frontend without backends.
     #[cfg(test)]
     pub(crate) fn empty(seed: u64) -> Self {
-        let recipe = Arc::new(Recipe::new(Default::default(), seed, &[], None));
+        let recipe = Arc::new(TableSpec::new(Default::default(), seed, &[], None));
         Self { from_node: false, by_client: false, frontend: Arc::default(), recipe }
     }
 
-    /// The index into `NODES` that each slot leads to; 0 where it leads nowhere.
+    /// Each slot's index into `NODES`; 0 for an empty slot.
     pub fn slots(&self) -> Vec<u8> {
         self.recipe.nodes()
     }
@@ -88,12 +86,12 @@ impl World {
         }
     }
 
-    /// The id of a VIP's owner, where that is another host.
+    /// The id of a VIP's owner, if that is another host.
     pub fn owner(&self, vip: &IpAddr) -> Option<Symbol> {
         self.other(self.vips.get(vip)?)
     }
 
-    /// Whether another host owns any VIP.
+    /// Whether the peer `host` owns any VIP.
     pub fn is_owner(&self, host: Symbol) -> bool {
         self.vips.values().any(|vip| self.other(vip) == Some(host))
     }
@@ -107,7 +105,7 @@ impl World {
         self.vips.get(vip).is_some_and(|vip| self.is_own(vip))
     }
 
-    /// Whether it owns any.
+    /// Whether this host owns any VIP.
     pub fn owns_any(&self) -> bool {
         self.vips.values().any(|vip| self.is_own(vip))
     }
@@ -116,7 +114,7 @@ impl World {
         vip.grant.is_some() && !vip.host_address && self.other(vip).is_none()
     }
 
-    /// The number of a port's backend, and the way there where it is known.
+    /// A backend's id, and its next hop if known.
     pub fn backend(&self, port: &TransportAddr, server: SocketAddr) -> Option<(u32, Option<Link>)> {
         let mut entries = self.frontends.get(port)?.recipe.entries();
         let entry = entries.find(|it| (it.address, it.port) == (server.ip(), server.port()))?;
@@ -124,8 +122,8 @@ impl World {
         Some((entry.backend, if server.is_ipv4() { v4 } else { v6 }))
     }
 
-    /// The host that gets packets of a VIP's slot: the one it leads to, or else, where no agent is
-    /// there, the VIP's owner. Nothing where that is this host, or not known.
+    /// The host that handles a slot's flows: the slot's node if it runs an agent, otherwise the VIP's owner. `None`
+    /// if that is this host or unknown.
     pub fn holder(&self, vip: SocketAddr, node: u8) -> Option<Symbol> {
         if node == THIS_NODE as u8 {
             return None;

@@ -1,4 +1,4 @@
-//! Where Maglev tables are pinned: `tables/<frontend id>`, beside the maps.
+//! Pins Maglev tables at `tables/<frontend id>` in the map directory.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -8,52 +8,52 @@ use tracing::warn;
 use super::pins::Pins;
 use super::sys::{self, map_info};
 
-/// The directory for tables, beside the maps.
 const TABLES: &str = "tables";
 
-/// The tables, by frontend id: only who may do everything can open a map by the number that `TABLES`
-/// has of it, and histories are to outlive the agent.
+/// The pins through which a restarted agent reads slot histories. Opening a table by its map id in `TABLES` would
+/// need `CAP_SYS_ADMIN`.
 #[derive(Debug, Default)]
 pub(crate) struct TablePins {
     directory: Option<PathBuf>,
 }
 
 impl TablePins {
-    /// Those beside the maps there.
+    /// Refers to the table pins in the map directory `place`.
     pub(crate) fn at(place: &Path) -> Self {
         Self { directory: Some(place.join(TABLES)) }
     }
 
-    /// In a directory of its own beside the maps.
+    /// Creates the directory for table pins. On failure, pinning is disabled.
     pub(crate) fn beside(pins: &Pins) -> Self {
         let directory = pins.maps().join(TABLES);
         let made = std::fs::create_dir_all(&directory).inspect_err(|error| {
             warn!(
-                "{}: {error}; slots forget where they led when the agent ends",
-                directory.display()
+                path = %directory.display(),
+                %error,
+                "failed to create the table pin directory; slot history will be lost on restart"
             );
         });
         Self { directory: made.is_ok().then_some(directory) }
     }
 
-    /// Pins a table that is about to be put in place; there may be none before the `first` one. Whether it has to take
-    /// the place of another pin [after that](Self::replace).
+    /// Pins a table before it is installed. `first` means that the frontend probably has no pin yet. Returns whether
+    /// the pin is temporary and needs [`replace`](Self::replace) afterwards.
     pub(crate) fn prepare(&self, id: u32, table: BorrowedFd<'_>, first: bool) -> bool {
         let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return false };
         if first && sys::pin(&directory.join(id.to_string()), table).is_ok() {
             return false;
         }
-        // Of an agent that ended in between.
+        // An interrupted agent may have left a temporary pin.
         let _ = std::fs::remove_file(&new);
         let pinned = sys::pin(&new, table);
-        pinned.inspect_err(|error| warn!("{}: {error}", new.display())).is_ok()
+        pinned.inspect_err(|error| warn!(path = %new.display(), %error, "failed to pin a Maglev table")).is_ok()
     }
 
-    /// Forgets the table before it.
+    /// Renames the temporary pin over that of the previous table.
     pub(crate) fn replace(&self, id: u32) {
         let (Some(new), Some(directory)) = (self.coming(id), &self.directory) else { return };
         if let Err(error) = std::fs::rename(&new, directory.join(id.to_string())) {
-            warn!("{}: {error}", new.display());
+            warn!(path = %new.display(), %error, "failed to pin a Maglev table");
         }
     }
 
@@ -61,7 +61,7 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
-    /// The table with that number of the kernel's, if it is one that is pinned.
+    /// Opens the pinned table of frontend `id` whose map id is `number`.
     pub(crate) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
         let place = self.directory.as_ref()?.join(id.to_string());
         let tables = [Some(place), self.coming(id)].into_iter().flatten();

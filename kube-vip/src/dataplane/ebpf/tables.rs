@@ -1,4 +1,4 @@
-//! A frontend's table, ready for the kernel.
+//! Builds a frontend's Maglev table in the format of the eBPF maps.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,16 +12,14 @@ use kube_vip_common::table::{
 
 use crate::config::Backend;
 
-/// A backend as a table has it.
+/// A backend of a Maglev table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Its identity, with the port.
+    /// Identifies the backend, together with `port`.
     pub address: IpAddr,
-    /// Where it listens.
     pub port: u16,
-    /// Its share.
     pub weight: u16,
-    /// It fails its checks.
+    /// The backend is failing its health checks.
     pub is_down: bool,
     /// Index into `BACKENDS`.
     pub backend: u32,
@@ -29,29 +27,29 @@ pub(crate) struct Entry {
     pub node: u16,
 }
 
-/// Everything a table depends on: as long as it is the same, the table is.
+/// The inputs of a Maglev table. Equal inputs produce equal tables.
 #[derive(Clone, Debug)]
-pub(crate) struct Recipe {
+pub(crate) struct TableSpec {
     /// Number of slots.
     pub size: TableSize,
-    /// Agreed among all hosts.
+    /// The hash seed, which is the same on all hosts.
     pub seed: u64,
     /// The backends, in any order.
     backends: Arc<[Backend]>,
-    /// Where each of them is in the maps.
+    /// The map indices of each entry in `backends`.
     places: Box<[SlotTarget]>,
 }
 
-/// The list of backends may say more than a table depends on.
-impl PartialEq for Recipe {
+/// Ignores the backend fields that do not affect the table.
+impl PartialEq for TableSpec {
     fn eq(&self, other: &Self) -> bool {
         (self.size, self.seed) == (other.size, other.seed) && self.entries().eq(other.entries())
     }
 }
 
-impl Eq for Recipe {}
+impl Eq for TableSpec {}
 
-/// A backend in the maps.
+/// A backend's map indices and health.
 #[derive(Clone, Copy, Debug)]
 struct SlotTarget {
     backend: u32,
@@ -59,16 +57,16 @@ struct SlotTarget {
     is_down: bool,
 }
 
-/// A table on its way into the kernel.
+/// A computed Maglev table.
 pub(crate) struct Table {
-    /// By the flow's hash.
+    /// Indexed by flow hash.
     pub slots: Vec<Slot>,
-    /// Backends here.
+    /// The backends on this host.
     pub locals: Vec<Slot>,
 }
 
-impl Recipe {
-    /// With these backends. A list that says the same of them may be shared: there may be thousands of tables.
+impl TableSpec {
+    /// Shares the list `known` if it matches `entries`, to save memory with thousands of tables.
     pub(crate) fn new(
         size: TableSize,
         seed: u64,
@@ -103,7 +101,7 @@ impl Recipe {
         })
     }
 
-    /// Computes the table. Entries beyond what slots can name are left out.
+    /// Computes the table from the first `MAX_MEMBERS` backends.
     pub(crate) fn table(&self) -> Table {
         let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
         let mut candidates: Vec<_> = (0..)
@@ -115,7 +113,7 @@ impl Recipe {
         let mut indices = vec![0; self.size.slots() as usize];
         maglev::fill(&mut indices, &mut candidates);
 
-        // The numbers in `indices` count in the order that `fill` left the candidates in.
+        // `indices` refers to the candidates as `fill` has reordered them.
         let slot_of = |candidate: &Candidate| {
             let Entry { backend, node, .. } = entries[candidate.tag as usize];
             Slot::new(backend, node)
@@ -128,7 +126,7 @@ impl Recipe {
         let of = |candidate: &Candidate| &entries[candidate.tag as usize];
         let is_here = |candidate: &&Candidate| of(candidate).node == THIS_NODE;
         let any_serves = candidates.iter().any(|it| is_here(&it) && it.weight > 0);
-        // Who sends here may not know yet that the last one ends, which still answers.
+        // If all local backends are draining, keep them: they still answer, and peers may not have seen the change.
         let serves = |it: &&Candidate| match any_serves {
             true => it.weight > 0,
             false => !of(it).is_down,
@@ -139,13 +137,12 @@ impl Recipe {
         Table { slots, locals }
     }
 
-    /// The index into `NODES` that each slot leads to; 0 where it leads nowhere.
+    /// Each slot's index into `NODES`; 0 for an empty slot.
     pub(crate) fn nodes(&self) -> Vec<u8> {
         self.table().slots.iter().map(|slot| slot.node() as u8).collect()
     }
 
-    /// The recipe of the others, as they used it before this host took part; nothing where this host
-    /// takes none.
+    /// The inputs that peers used before this host joined; `None` if it has no backend.
     pub(crate) fn without_this_host(&self) -> Option<Self> {
         let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();
         let is_less = entries.len() < self.places.len();
@@ -154,8 +151,7 @@ impl Recipe {
 }
 
 impl Table {
-    /// What the kernel gets, at the beginning of the table, with the histories of the slots if any has one; `changed` is the second
-    /// in which it gets it.
+    /// Serialises the table and its slot histories. `changed` is the `CLOCK` second of its installation.
     pub(crate) fn lines(&self, pasts: &[Past], changed: u32) -> Vec<Line> {
         let Self { slots, locals } = self;
         let geometry = Geometry {

@@ -1,12 +1,12 @@
-//! Several instances on the interfaces of one host. An interface takes one XDP program; what is none of
-//! that one's it hands on to the next instance's, which it finds in `NEXT`.
+//! Chains the XDP programs of several instances. An interface accepts only one, so each program tail-calls the next
+//! through `NEXT` for packets that it does not handle.
 //!
 //! ```text
 //! eth0 ──link──> PROGRAM of "control-plane" ──NEXT[2]──> PROGRAM of "services" ──> the kernel
 //! ```
 //!
-//! All of that is pinned, so no agent has to run for it. Whoever leaves gives his place to the one behind
-//! him. Who changes the order holds the lock on the directory of all instances.
+//! The chain is pinned, so it works without running agents. A departing instance hands its position to its successor.
+//! Changes require the lock on the instances' parent directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,38 +18,33 @@ use nix::net::if_::if_nameindex;
 use super::pins::{self, Pins};
 use super::sys::{self, SysError};
 
-/// The map of the programs behind, by interface.
+/// The map from ifindex to the next program in the chain.
 const NEXT: &str = "NEXT";
 
-/// Where an instance's XDP program is pinned, for those before it. Only where it hands on itself.
+/// The pin through which other instances find the XDP program. It exists only if the program supports tail calls.
 pub(crate) const PROGRAM: &str = "PROGRAM";
 
-/// An order that could not be changed.
+/// A failure to modify an XDP chain.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SharingError {
-    /// bpffs refuses.
-    #[error("{path}")]
+pub(crate) enum ChainError {
+    #[error("failed to access {path}")]
     Pins {
-        /// What it was about.
         path: PathBuf,
-        /// Its answer.
         source: io::Error,
     },
-    /// The kernel refuses.
     #[error(transparent)]
     Sys(#[from] SysError),
 }
 
-/// An instance's place on an interface: with a link of its own, or behind others.
+/// An instance's position on an interface: attached by its own link, or chained behind another instance.
 #[derive(Clone, Debug)]
-pub(crate) struct Seat {
-    /// Where its maps are pinned.
+pub(crate) struct ChainPosition {
+    /// The instance's map directory.
     pub(crate) place: PathBuf,
-    /// The interface's number.
     pub(crate) ifindex: u32,
 }
 
-/// An instance, as others find it.
+/// An instance's pinned XDP program and `NEXT` map.
 struct Member {
     place: PathBuf,
     program: OwnedFd,
@@ -65,7 +60,7 @@ impl Member {
         Some(Self { place: place.to_owned(), program, id, next })
     }
 
-    /// The number of the program behind this one there.
+    /// The id of the next program on an interface.
     fn after(&self, ifindex: u32) -> Option<u32> {
         sys::lookup(self.next.as_fd(), NEXT, &ifindex).ok().flatten()
     }
@@ -80,27 +75,27 @@ impl Member {
     /// The links that attach its program to an interface; there is one at most.
     fn links(&self, ifindex: u32) -> impl Iterator<Item = PathBuf> {
         let link = move |hook| self.place.join(format!("{hook}-{ifindex}"));
-        pins::ARRIVING.map(link).into_iter().filter(|link| link.exists())
+        pins::XDP_HOOKS.map(link).into_iter().filter(|link| link.exists())
     }
 }
 
-/// Everybody there is.
+/// All instances with a pinned XDP program.
 fn members() -> Vec<Member> {
-    let all = Pins::everybody().into_iter().flat_map(|instance| pins::entries(&instance));
+    let all = Pins::instance_dirs().into_iter().flat_map(|instance| pins::entries(&instance));
     all.filter_map(|place| Member::at(&place)).collect()
 }
 
-/// Until it is dropped nobody else changes an order.
-fn lock() -> Result<File, SharingError> {
+/// Locks all chains until the returned file is dropped.
+fn lock() -> Result<File, ChainError> {
     let path = Pins::all();
     let lock = File::open(&path).and_then(|directory| {
         directory.lock()?;
         Ok(directory)
     });
-    lock.map_err(|source| SharingError::Pins { path, source })
+    lock.map_err(|source| ChainError::Pins { path, source })
 }
 
-/// The interface, and those whose frames come to a program at it: a bond runs it at its members.
+/// The interface and, for a bond, its members, on which the XDP program actually runs.
 fn receivers(ifindex: u32) -> Vec<u32> {
     let all = if_nameindex();
     let all: Vec<_> = all.iter().flatten().collect();
@@ -114,10 +109,10 @@ fn receivers(ifindex: u32) -> Vec<u32> {
     [ifindex].into_iter().chain(members).collect()
 }
 
-impl Seat {
-    /// Takes a place behind those who are there already. How the first one's program is attached, by the
-    /// name of its link; nothing where none of them is of an instance.
-    pub(crate) fn take(&self) -> Result<Option<&'static str>, SharingError> {
+impl ChainPosition {
+    /// Joins the end of the chain. Returns the pin name of the first program's link, or `None` if that program is not
+    /// kube-vip's.
+    pub(crate) fn take(&self) -> Result<Option<&'static str>, ChainError> {
         let _lock = lock()?;
         let members = members();
         let Some(own) = members.iter().find(|it| it.place == self.place) else { return Ok(None) };
@@ -126,7 +121,7 @@ impl Seat {
                 let link = it.place.join(format!("{hook}-{}", self.ifindex));
                 link.exists() && !pins::is_detached(&link)
             };
-            pins::ARRIVING.into_iter().find(pinned)
+            pins::XDP_HOOKS.into_iter().find(pinned)
         };
         let others = || members.iter().filter(|it| it.id != own.id);
         let Some((first, hook)) = others().find_map(|it| Some((it, hook(it)?))) else {
@@ -137,7 +132,7 @@ impl Seat {
                 continue;
             }
             let mut last = first;
-            // No more steps than there are instances, whoever has had a hand in it.
+            // Bound the walk, in case the chain has a cycle.
             for _ in &members {
                 let next = last.after(ifindex);
                 let Some(next) = others().find(|it| Some(it.id) == next) else { break };
@@ -148,13 +143,12 @@ impl Seat {
         Ok(Some(hook))
     }
 
-    /// Whether frames come to the instance's program: by way of another one's, or, if that has left, by
-    /// the link that it has left.
+    /// Whether frames reach the instance's program, through the chain or through an inherited link.
     pub(crate) fn is_held(&self) -> bool {
-        // Whoever leaves does so in several steps.
+        // Another instance may be midway through leaving the chain.
         let Ok(_lock) = lock() else { return false };
         let link = |hook| self.place.join(format!("{hook}-{}", self.ifindex));
-        if let Some(link) = pins::ARRIVING.map(link).iter().find(|link| link.exists()) {
+        if let Some(link) = pins::XDP_HOOKS.map(link).iter().find(|link| link.exists()) {
             return !pins::is_detached(link);
         }
         let members = members();
@@ -163,20 +157,20 @@ impl Seat {
         receivers(self.ifindex).into_iter().all(behind)
     }
 
-    /// Gives the place up: to the one behind, if there is one. Else what was there before is there again.
-    pub(crate) fn leave(&self) -> Result<(), SharingError> {
+    /// Leaves the chain, and hands the position to the next instance, if any.
+    pub(crate) fn leave(&self) -> Result<(), ChainError> {
         let _lock = lock()?;
         self.leave_among(&members())
     }
 
-    fn leave_among(&self, members: &[Member]) -> Result<(), SharingError> {
+    fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
         let failed = |path: &Path| {
             let path = path.to_owned();
-            move |source| SharingError::Pins { path, source }
+            move |source| ChainError::Pins { path, source }
         };
         let Some(own) = members.iter().find(|it| it.place == self.place) else {
-            // Nobody can be behind it.
-            for hook in pins::ARRIVING {
+            // Without a pinned program, the instance has no successor.
+            for hook in pins::XDP_HOOKS {
                 let link = self.place.join(format!("{hook}-{}", self.ifindex));
                 if link.exists() {
                     fs::remove_file(&link).map_err(failed(&link))?;
@@ -208,18 +202,18 @@ impl Seat {
     }
 }
 
-/// Gives up all places of an instance, but those on the interfaces that `stays` names.
+/// Leaves the chains of all interfaces except those for which `stays` is true.
 ///
 /// # Errors
 ///
-/// The first that could not be; the others are.
-pub(crate) fn leave_all(place: &Path, stays: impl Fn(u32) -> bool) -> Result<(), SharingError> {
+/// Returns the first error after trying all interfaces.
+pub(crate) fn leave_all(place: &Path, stays: impl Fn(u32) -> bool) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
     let mut result = Ok(());
     for ifindex in known(place).into_iter().filter(|ifindex| !stays(*ifindex)) {
-        let seat = Seat { place: place.to_owned(), ifindex };
-        result = result.and(seat.leave_among(&members));
+        let position = ChainPosition { place: place.to_owned(), ifindex };
+        result = result.and(position.leave_among(&members));
     }
     result
 }
@@ -229,26 +223,26 @@ pub(crate) fn unpin_program(place: &Path) {
     let _ = fs::remove_file(place.join(PROGRAM));
 }
 
-/// The interfaces there are, and those that something is pinned for.
+/// The indices of all existing interfaces, and of those with a pinned link.
 fn known(place: &Path) -> std::collections::BTreeSet<u32> {
-    let links = pins::ARRIVING.into_iter().flat_map(|hook| pins::numbers(place, hook));
+    let links = pins::XDP_HOOKS.into_iter().flat_map(|hook| pins::numbers(place, hook));
     let there = if_nameindex();
     links.chain(there.iter().flatten().map(nix::net::if_::Interface::index)).collect()
 }
 
-/// Puts a program in the places that its instance's earlier ones have behind others, and has it hand on
-/// to whom they do. From then on others find it. `left` are their places, `place` is its own.
+/// Substitutes `program` in all chains for the instance's old programs, which are pinned in `left`. Then pins it in
+/// `place`.
 pub(crate) fn succeed(
     left: &[PathBuf],
     place: &Path,
     program: BorrowedFd<'_>,
-) -> Result<(), SharingError> {
+) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
     let next = place.join(NEXT);
     let failed = |path: &Path| {
         let path = path.to_owned();
-        move |source| SharingError::Pins { path, source }
+        move |source| ChainError::Pins { path, source }
     };
     let own = sys::pinned(&next).map_err(failed(&next))?;
     for old in members.iter().filter(|it| left.contains(&it.place)) {
@@ -265,7 +259,7 @@ pub(crate) fn succeed(
             }
         }
     }
-    // At no moment is there none.
+    // Rename over the old pin, so that one always exists.
     let new = place.join(format!("{PROGRAM}new"));
     let _ = fs::remove_file(&new);
     sys::pin(&new, program).map_err(failed(&new))?;

@@ -1,19 +1,17 @@
-//! Balancing by rules, written down: connections to the VIPs' ports go to backends by address
-//! translation. Pure.
+//! Generates the nftables rules that balance connections with NAT. No I/O.
 //!
 //! ```text
-//! chain arriving, own  the VIP is held: to its lease; else on, as if there were no rules
-//! chain lease-0        before the deadline by the wall clock: to balance; else drop
-//! chain balance        by address, protocol and port to a frontend; else on, to this host itself
-//! chain frontend-0     where it is not for everybody: the client may use it, on to allowed-0; else drop
-//! chain frontend-0     by the client's address and port to one of its backends
-//! chain backend-0      the connection goes there
-//! chain leaving        what goes to a backend elsewhere comes from this host, so that replies do too
-//! chain missed         a new connection to a balanced port that nobody has translated: drop
+//! chain arriving, own  go to the VIP's lease chain if it is held; otherwise accept
+//! chain lease-0        go to balance before the wall-clock deadline; otherwise drop
+//! chain balance        select a frontend by address, protocol and port; otherwise accept
+//! chain frontend-0     with source ranges: go to allowed-0 if the client matches; otherwise drop
+//! chain frontend-0     select a backend by hashing the client's address and port
+//! chain backend-0      DNAT to the backend
+//! chain leaving        masquerade connections to remote backends, so that replies return here
+//! chain missed         drop new connections to a frontend that bypassed DNAT
 //! ```
 //!
-//! Only the first packet of a connection is asked about; connection tracking does the same with all
-//! others, whatever becomes of the rules.
+//! Only a connection's first packet traverses the NAT chains. Conntrack handles the rest, even if the rules change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,47 +21,47 @@ use kube_vip_common::frontend::{Affinity, Protocol};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
-use super::expiry::WHILE_ATTENDED;
+use super::expiry::UNLESS_EXPIRED;
 use super::guard::Guard;
-use super::rules::{Judged, Moment, Part, Terms, begin, renew, sets};
+use super::rules::{FenceSpec, ClockReading, Part, Terms, begin, renew, sets};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::sync::server;
-use crate::dataplane::ebpf::tables::{Entry, Recipe};
+use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::netfilter::{
-    Batch, Comparison, Element, Expression, Family, Hook, Meta, NEW, Refusal, Register, Set, Table,
+    Batch, Comparison, Element, Expression, Family, Hook, Meta, NEW, RejectWith, Register, Set, Table,
     Tracked, Verdict, destination, key, octets, port_set,
 };
 use crate::plan::{DataPlane, Frontend, Way};
 
-/// What is balanced.
+/// The inputs of the load balancing rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Balanced {
-    ports: BTreeMap<TransportAddr, Spread>,
+pub(crate) struct BalancerSpec {
+    ports: BTreeMap<TransportAddr, FrontendSpec>,
     /// Backends on other hosts.
     elsewhere: BTreeSet<TransportAddr>,
     pub(super) guard: Guard,
 }
 
-/// What becomes of connections to a port.
+/// The settings of one frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Spread {
-    /// It is at this host's own address: no lease ends it.
+struct FrontendSpec {
+    /// The frontend uses a node address, so it needs no lease.
     own: bool,
     affinity: Affinity,
     silent: bool,
-    /// Who may use it, if not everybody.
+    /// The allowed source ranges; `None` allows all clients.
     sources: Option<BTreeSet<IpNet>>,
-    /// Which backends get how much.
-    recipe: Recipe,
+    /// The backends and their weights.
+    recipe: TableSpec,
 }
 
-impl Balanced {
-    /// What the plan has for this host.
+impl BalancerSpec {
+    /// Selects the frontends that this host balances.
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let here = |(port, frontend): &(&TransportAddr, &Frontend)| {
             let own = SocketAddr::new(port.0, port.1);
-            // Where a host's own address and port are a backend too, what comes there may be for that
-            // backend: another host has chosen it, or looks at it.
+            // Skip a node address and port that is also a backend: its traffic may be another host's forwarded
+            // connection or health check.
             match desired.vips.get(&port.0) {
                 Some(vip) if vip.host_address => vip.held && !frontend.backends.contains_key(&own),
                 vip => vip.is_some(),
@@ -77,8 +75,8 @@ impl Balanced {
             away.map(|(address, _)| server(port.2, *address)).collect()
         };
         let spread = |(port, frontend): (&TransportAddr, &Frontend)| {
-            let mut spread = Spread::of(frontend);
-            // A host that has the VIP speaks to it from the VIP.
+            let mut spread = FrontendSpec::of(frontend);
+            // Local clients of a local VIP use the VIP as their source address.
             let own = desired.nodes.values().filter(|node| node.local).flat_map(|it| &it.addresses);
             if let Some(sources) = &mut spread.sources
                 && own.clone().any(|own| sources.iter().any(|range| range.contains(own)))
@@ -94,7 +92,7 @@ impl Balanced {
         }
     }
 
-    /// What this host's own clients are to reach where nothing else leads them: backends here, if there are any.
+    /// The frontends for local clients when socket load balancing is unavailable. Local backends are preferred.
     pub(super) fn for_own_clients(desired: &DataPlane) -> Self {
         let mut ports = BTreeMap::new();
         let mut elsewhere = BTreeSet::new();
@@ -107,7 +105,7 @@ impl Balanced {
             } else {
                 elsewhere.extend(frontend.backends.keys().map(|address| server(port.2, *address)));
             }
-            ports.insert(*port, Spread { own: true, ..Spread::of(&frontend) });
+            ports.insert(*port, FrontendSpec { own: true, ..FrontendSpec::of(&frontend) });
         }
         Self { ports, elsewhere, guard: Guard::default() }
     }
@@ -118,7 +116,7 @@ impl Balanced {
     }
 }
 
-impl Spread {
+impl FrontendSpec {
     fn of(frontend: &Frontend) -> Self {
         let usable = frontend.backends.iter().filter(|(_, it)| !matches!(it.way, Way::None(_)));
         let usable = usable.filter(|(_, backend)| backend.share() > 0);
@@ -131,8 +129,8 @@ impl Spread {
             node: THIS_NODE,
         };
         let entries: Vec<_> = (0..).zip(usable).map(entry).collect();
-        // Each slot is an element of a set. Connection tracking remembers what the others must work out
-        // from their tables, so these may be small, and of another size with more backends.
+        // Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small
+        // and can change size.
         let fits = |size: &&TableSize| size.slots() as usize >= 20 * entries.len();
         let size = TableSize::ALL.iter().find(fits).copied().unwrap_or_default();
         Self {
@@ -140,7 +138,7 @@ impl Spread {
             affinity: frontend.affinity,
             silent: frontend.silent,
             sources: frontend.sources.clone(),
-            recipe: Recipe::new(size, frontend.seed, &entries, None),
+            recipe: TableSpec::new(size, frontend.seed, &entries, None),
         }
     }
 }
@@ -150,12 +148,12 @@ const FRONTENDS: &str = "frontends";
 const PORTS: &str = "ports";
 const ELSEWHERE: &str = "elsewhere";
 
-/// A table for each IP version, by the name of the instance's others.
+/// The IPv4 and IPv6 tables with this name.
 pub(super) fn tables(name: &str) -> [Table<'_>; 2] {
     [Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
-/// The name of these tables: not one that another instance's could have.
+/// The name of the load balancing tables, which cannot collide with another instance's.
 pub(super) fn name(instance: &str) -> String {
     format!("kube-vip-{instance}.{BALANCE}")
 }
@@ -167,44 +165,44 @@ fn parts(name: &str) -> [Part<'_>; 2] {
     })
 }
 
-/// Takes all of it away.
+/// Deletes both tables.
 pub(super) fn remove(batch: &mut Batch, name: &str) {
     for table in tables(name) {
-        // What is not there cannot be deleted.
+        // Add the table first, because deleting a missing one fails the batch.
         batch.add_table(table, false);
         batch.delete_table(table);
     }
 }
 
-/// All of it, in the place of whatever is there.
-pub(super) fn whole(
+/// Replaces both tables completely.
+pub(super) fn replace_all(
     batch: &mut Batch,
     name: &str,
-    (balanced, judged): (&Balanced, &Judged),
+    (balanced, spec): (&BalancerSpec, &FenceSpec),
     terms: &Terms,
     owned: bool,
-    now: Moment,
+    now: ClockReading,
 ) {
     for part in parts(name) {
-        begin(batch, part, judged, owned);
+        begin(batch, part, spec, owned);
         let version = Version::of(part);
         version.targets(batch, balanced);
-        version.hold(batch, (balanced, judged), terms, now);
-        // Last of all, so that nothing is asked of a table that is not whole.
-        version.ask(batch);
+        version.hold(batch, (balanced, spec), terms, now);
+        // Add the base chains last, so that no packet sees an incomplete table.
+        version.add_base_chains(batch);
     }
 }
 
-/// The terms alone.
+/// Updates only the lease deadlines.
 pub(super) fn terms(
     batch: &mut Batch,
     name: &str,
-    (balanced, judged): (&Balanced, &Judged),
+    (balanced, spec): (&BalancerSpec, &FenceSpec),
     terms: &Terms,
-    now: Moment,
+    now: ClockReading,
 ) {
     for part in parts(name) {
-        Version::of(part).hold(batch, (balanced, judged), terms, now);
+        Version::of(part).hold(batch, (balanced, spec), terms, now);
     }
 }
 
@@ -214,7 +212,7 @@ struct Version<'n> {
     part: Part<'n>,
     table: Table<'n>,
     v4: bool,
-    /// Words of an address.
+    /// The length of an address in 32-bit words.
     words: u32,
 }
 
@@ -228,8 +226,8 @@ impl<'n> Version<'n> {
         address.is_ipv4() == self.v4
     }
 
-    /// Frontends and their backends, which nothing leads to yet.
-    fn targets(&self, batch: &mut Batch, balanced: &Balanced) {
+    /// Adds the sets and chains of frontends and backends.
+    fn targets(&self, batch: &mut Batch, balanced: &BalancerSpec) {
         let table = self.table;
         let set = port_set(PORTS, self.v4);
         batch.add_set(table, set);
@@ -289,7 +287,7 @@ impl<'n> Version<'n> {
         batch.add_rule(table, BALANCE, &[&destination(self.v4)[..], &lookup].concat());
     }
 
-    /// Lets clients in these networks go on to another chain, and no others.
+    /// Adds a chain that sends clients in `sources` to the chain `to`, and drops all others.
     fn admit(&self, batch: &mut Batch, (chain, to): (&str, &str), sources: &BTreeSet<IpNet>) {
         use Expression::{Compare, Do, Mask, Packet};
         let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
@@ -305,7 +303,7 @@ impl<'n> Version<'n> {
         batch.add_rule(self.table, chain, &[Do(Verdict::Drop)]);
     }
 
-    /// Has the connection go to a backend.
+    /// Adds a backend's DNAT chain.
     fn backend(&self, batch: &mut Batch, chain: &str, (address, port, protocol): TransportAddr) {
         use Expression::{Count, Put, Translate};
         let (octets, at) = (octets(&address), port.to_be_bytes());
@@ -320,13 +318,13 @@ impl<'n> Version<'n> {
         batch.add_rule(self.table, chain, &[&of(&[protocol as u8])[..], &to].concat());
     }
 
-    /// Chooses a backend, or refuses where there is none.
+    /// Adds a chain that selects a backend, or rejects the connection if there is none.
     fn frontend(
         &self,
         batch: &mut Batch,
         chain: &str,
         protocol: Protocol,
-        spread: &Spread,
+        spread: &FrontendSpec,
         to: impl Fn(&Entry) -> String,
     ) {
         use Expression::{Do, Hash, MapUnnamed, Packet, Refuse, Segment};
@@ -336,9 +334,9 @@ impl<'n> Version<'n> {
         let of = of(&number);
         if entries.is_empty() {
             let refusal = match protocol {
-                Protocol::Tcp => Refusal::Reset,
-                _ if self.v4 => Refusal::Unreachable4,
-                _ => Refusal::Unreachable6,
+                Protocol::Tcp => RejectWith::Reset,
+                _ if self.v4 => RejectWith::Unreachable4,
+                _ => RejectWith::Unreachable6,
             };
             let answer = if spread.silent { Do(Verdict::Drop) } else { Refuse(refusal) };
             batch.add_rule(self.table, chain, &[&of[..], &[answer]].concat());
@@ -350,7 +348,7 @@ impl<'n> Version<'n> {
             slots.iter().map(|slot| Verdict::Goto(&names[slot.backend() as usize])).collect();
         let slots = batch.add_unnamed(self.table, &verdicts);
         let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
-        // Whatever was mixed into the seed, these are as good as all of it.
+        // The seed is well mixed, so its low 32 bits suffice.
         let seed = spread.recipe.seed as u32;
         let from = Register::Word(4);
         let mut choice = vec![Packet { offset, length, to: from }];
@@ -365,10 +363,10 @@ impl<'n> Version<'n> {
         batch.add_rule(self.table, chain, &[&of[..], &choice].concat());
     }
 
-    /// Which addresses are held.
-    fn hold(&self, batch: &mut Batch, what: (&Balanced, &Judged), terms: &Terms, now: Moment) {
-        let (balanced, judged) = what;
-        renew(batch, self.part, judged, terms, Verdict::Goto(BALANCE), now);
+    /// Writes the held addresses and their deadlines.
+    fn hold(&self, batch: &mut Batch, what: (&BalancerSpec, &FenceSpec), terms: &Terms, now: ClockReading) {
+        let (balanced, spec) = what;
+        renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
         let own = balanced.ports.iter().filter(|(port, spread)| spread.own && self.has(port.0));
         let own: BTreeSet<_> = own.map(|(port, _)| port.0).collect();
         for address in own {
@@ -378,19 +376,19 @@ impl<'n> Version<'n> {
         }
     }
 
-    /// Has the kernel ask.
-    fn ask(&self, batch: &mut Batch) {
+    /// Adds the base chains, which connect the table to the netfilter hooks.
+    fn add_base_chains(&self, batch: &mut Batch) {
         use Expression::{Compare, Do, In, Map, Mask, Masquerade, Packet, Track};
         let ([vips, held], one) = (sets(self.v4), Register::One);
         let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
         for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
             batch.add_chain(self.table, chain, Some(hook));
             let rule = [Packet { offset, length, to: one }, Map(one, held)];
-            batch.add_rule(self.table, chain, &[WHILE_ATTENDED, rule].concat());
+            batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
         }
         let target = if self.v4 { Tracked::Target4 } else { Tracked::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
-        let ours = [WHILE_ATTENDED, [Track(target, one), In(one, vips)]].concat();
+        let ours = [UNLESS_EXPIRED, [Track(target, one), In(one, vips)]].concat();
         let away = [In(one, ELSEWHERE), Masquerade];
         batch.add_rule(self.table, "leaving", &[&ours, &destination(self.v4)[..], &away].concat());
         let (new, nothing) = (NEW.to_ne_bytes(), [0; 4]);
@@ -399,7 +397,7 @@ impl<'n> Version<'n> {
             Mask(one, &new),
             Compare(one, Comparison::Different, &nothing),
         ];
-        let missed = [&[In(one, PORTS)][..], &WHILE_ATTENDED, &[Do(Verdict::Drop)]].concat();
+        let missed = [&[In(one, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
         batch.add_chain(self.table, "missed", Some(Hook::Input));
         batch.add_rule(
             self.table,
@@ -409,8 +407,7 @@ impl<'n> Version<'n> {
     }
 }
 
-/// Only for that protocol. Each value is there already; who reads the rules, `nft` among them, wants to
-/// know whose ports they are about.
+/// Matches a transport protocol. The match is redundant, but `nft` needs it to print and parse the ports.
 fn of(protocol: &[u8]) -> [Expression<'_>; 2] {
     let one = Register::One;
     [Expression::Load(Meta::Transport, one), Expression::Compare(one, Comparison::Equal, protocol)]

@@ -1,8 +1,7 @@
-//! Backends that rules give nothing new any more, and the connections that connection tracking still
-//! leads to them.
+//! Deletes the conntrack entries of draining and failed backends.
 //!
-//! Those of TCP end by themselves, or after `drainTimeout`. UDP has no end: a client that always sends from
-//! the same port would never leave a backend that is down.
+//! TCP connections close on their own, or are ended after `drainTimeout`. UDP flows never close, so a client with a
+//! fixed source port would stay on a failed backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,21 +13,21 @@ use crate::config::TransportAddr;
 use crate::netfilter::{Filter, FilterError};
 use crate::plan::{Backend, DataPlane, Way};
 
-/// A backend of a port.
+/// A frontend and one of its backends.
 type Member = (TransportAddr, SocketAddr);
 
-/// The backends as they were last.
+/// Tracks draining backends between reconciliations.
 #[derive(Default)]
-pub(crate) struct Leavers {
-    /// Those that UDP may go to.
+pub(crate) struct DrainingBackends {
+    /// The usable UDP backends; `None` before the first call.
     reached: Option<BTreeSet<Member>>,
     known: BTreeSet<Member>,
-    /// Since when they get nothing new; nothing once their connections were ended.
+    /// When each backend began to drain; `None` once its connections have been ended.
     since: BTreeMap<Member, Option<Instant>>,
 }
 
-impl Leavers {
-    /// Ends what has to end.
+impl DrainingBackends {
+    /// Deletes the conntrack entries of timed-out drains and unusable UDP backends.
     pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
         let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
             let frontends = desired.frontends.iter();
@@ -54,7 +53,7 @@ impl Leavers {
         };
         let over: BTreeSet<_> =
             self.since.iter().filter(|(_, since)| over(since)).map(|(member, _)| *member).collect();
-        // Before the first time an earlier agent's may be there.
+        // The first call also scans for a previous agent's UDP flows.
         let has_udp = !reached.is_empty() || self.reached.as_ref().is_some_and(|it| !it.is_empty());
         if over.is_empty() && (!has_udp || self.reached.as_ref() == Some(&reached)) {
             self.reached = Some(reached);
@@ -66,7 +65,7 @@ impl Leavers {
             let Some(protocol) = protocol else { return false };
             let port = (connection.target.ip(), connection.target.port(), protocol);
             let member = (port, connection.server);
-            // What nobody has translated leads to another host, which owns the VIP.
+            // A flow without DNAT goes to another host that owns the VIP.
             let ours =
                 desired.frontends.contains_key(&port) && connection.server != connection.target;
             let lost = protocol == Protocol::Udp && ours && !reached.contains(&member);

@@ -1,5 +1,5 @@
-//! Ownership on a host without kernel programs: the kernel answers for the VIPs, and rules of the packet
-//! filter see to it that it does so only while this host owns them. They balance too.
+//! The data plane for hosts without eBPF. The kernel answers for the VIPs; nftables rules restrict that to valid
+//! leases, and balance connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,71 +8,71 @@ use std::time::Duration;
 use kube_vip_common::lease::LEASES;
 use tracing::warn;
 
-use super::draining::Leavers;
+use super::draining::DrainingBackends;
 use super::untranslated::Untranslated;
-use super::{Balanced, Claims, FenceHook, Judged};
+use super::{BalancerSpec, NftFence, FenceHook, FenceSpec};
 use crate::dataplane::driver::DriverError;
 use crate::dataplane::ebpf::ids::Ids;
 use crate::dataplane::ebpf::sync::SyncError;
 use crate::dataplane::fence::{Fence, Term};
 use crate::plan::{DataPlane, Vip};
 
-/// The rules, and what they are about.
-pub(crate) struct Ruled {
-    claims: Option<Claims>,
-    /// Of the leases.
+/// The nftables fence and load balancer.
+pub(crate) struct NftDataPlane {
+    nft_fence: Option<NftFence>,
+    /// The lease index of each VIP.
     numbers: Ids<IpAddr>,
-    /// Why there are no rules.
-    trouble: Option<String>,
-    /// Why nothing is balanced.
+    /// Why the fence is not installed.
+    last_error: Option<String>,
+    /// Why load balancing is disabled.
     unbalanced: Option<String>,
-    /// See [`Judged::lifetime`].
+    /// See [`FenceSpec::lifetime`].
     pub(crate) lifetime: Option<Duration>,
-    leavers: Leavers,
+    drains: DrainingBackends,
     untranslated: Untranslated,
 }
 
-impl Ruled {
-    /// Finds the packet filter. What cannot be done is said by [`Ruled::trouble`].
+impl NftDataPlane {
+    /// Connects to nftables. [`NftDataPlane::last_error`] reports a failure.
     pub(crate) fn open(instance: &str) -> Self {
-        let (claims, trouble) = match Claims::open(instance) {
-            Ok(claims) => (Some(claims), None),
+        let (nft_fence, last_error) = match NftFence::open(instance) {
+            Ok(nft_fence) => (Some(nft_fence), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        let unbalanced = trouble.clone();
+        let unbalanced = last_error.clone();
         Self {
-            claims,
+            nft_fence,
             numbers: Ids::new(0, LEASES as u32),
-            trouble,
+            last_error,
             unbalanced,
             lifetime: None,
-            leavers: Leavers::default(),
+            drains: DrainingBackends::default(),
             untranslated: Untranslated::default(),
         }
     }
 
-    /// The fence that these rules are.
+    /// A fence backed by these rules.
     pub(crate) fn fence(&self) -> Fence {
-        self.claims.clone().map_or_else(Fence::none, Fence::of_rules)
+        self.nft_fence.clone().map_or_else(Fence::none, Fence::of_rules)
     }
 
-    /// Where the kernel asks the rules, if they are in force.
-    pub(crate) fn way(&self) -> Option<FenceHook> {
-        self.claims.as_ref()?.way()
+    /// The hook of the fence rules, if they are installed.
+    pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
+        self.nft_fence.as_ref()?.fence_hook()
     }
 
-    /// Why they are not.
-    pub(crate) fn trouble(&self) -> Option<&str> {
-        self.trouble.as_deref()
+    /// Why the fence is not installed.
+    pub(crate) fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
     }
 
-    /// Why the rules do not balance.
+    /// Why load balancing is disabled.
     pub(crate) fn unbalanced(&self) -> Option<&str> {
         self.unbalanced.as_deref()
     }
 
-    /// Silences these VIPs at these interfaces, unless they have a lease. True if that is so now.
-    pub(crate) fn judge<'v>(
+    /// Blocks announcements of VIPs without a lease on these interfaces. Returns whether the fence is installed.
+    pub(crate) fn set_vips<'v>(
         &mut self,
         interfaces: BTreeMap<String, u32>,
         vips: impl Iterator<Item = &'v IpAddr>,
@@ -82,18 +82,18 @@ impl Ruled {
             number.map(|number| (*vip, number)).map_err(SyncError::from)
         };
         let vips = vips.map(number).collect::<Result<_, _>>()?;
-        let Some(claims) = &self.claims else { return Ok(false) };
+        let Some(nft_fence) = &self.nft_fence else { return Ok(false) };
         let result =
-            claims.judge(Judged { interfaces, vips, lifetime: self.lifetime, tunnels: false });
-        let trouble = result.err().map(|error| error.to_string());
-        if let Some(trouble) = trouble.as_ref().filter(|_| self.trouble != trouble) {
-            warn!("the packet filter does not end what this host owns: {trouble}");
+            nft_fence.set_vips(FenceSpec { interfaces, vips, lifetime: self.lifetime, tunnels: false });
+        let last_error = result.err().map(|error| error.to_string());
+        if let Some(last_error) = last_error.as_ref().filter(|_| self.last_error != last_error) {
+            warn!(error = %last_error, "failed to install the nftables fence");
         }
-        self.trouble = trouble;
-        Ok(self.trouble.is_none())
+        self.last_error = last_error;
+        Ok(self.last_error.is_none())
     }
 
-    /// Ends what is not owned any more, has everything judged, and begins what is owned.
+    /// Ends lost leases, updates the rules, then starts new leases.
     pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         let known: Vec<_> = self.numbers.iter().map(|(vip, index)| (*vip, index)).collect();
         for (vip, index) in known {
@@ -104,13 +104,13 @@ impl Ruled {
                 self.numbers.release(&vip);
             }
         }
-        if let Some(claims) = &self.claims {
-            claims.balance(Balanced::of(desired));
+        if let Some(nft_fence) = &self.nft_fence {
+            nft_fence.balance(BalancerSpec::of(desired));
         }
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
         let vips =
             desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
-        if self.judge(interfaces.collect(), vips.map(|(address, _)| address))? {
+        if self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))? {
             for (vip, grant) in desired.leases() {
                 if let (Some(grant), Some(index)) = (grant, self.numbers.get(vip)) {
                     fence.take_up(vip, index, grant.epoch)?;
@@ -118,23 +118,23 @@ impl Ruled {
             }
             for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
                 if let Some(index) = self.numbers.get(vip) {
-                    fence.offer(vip, FOR_EVER)?;
-                    fence.take_up(vip, index, FOR_EVER.epoch)?;
+                    fence.offer(vip, UNLIMITED_TERM)?;
+                    fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
                 }
             }
         }
-        if let Some(claims) = &self.claims {
-            let unbalanced = claims.settle();
+        if let Some(nft_fence) = &self.nft_fence {
+            let unbalanced = nft_fence.settle();
             if let Some(reason) = unbalanced.as_ref().filter(|_| self.unbalanced != unbalanced) {
-                warn!("nothing is balanced: {reason}");
+                warn!(%reason, "load balancing is disabled");
             }
             self.unbalanced = unbalanced;
             if let Err(error) = self.untranslated.forget(desired) {
-                warn!("connections that began before this host balanced stay unanswered: {error}");
+                warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
             }
-            // Once the rules lead nobody there any more.
-            if let Err(error) = self.leavers.end(desired) {
-                warn!("connections to backends that are gone go on: {error}");
+            // This must follow the rule update, or new flows could still reach those backends.
+            if let Err(error) = self.drains.end(desired) {
+                warn!(%error, "failed to delete the conntrack entries of removed backends");
             }
         }
         Ok(())
@@ -142,21 +142,21 @@ impl Ruled {
 
     /// Restarts the rules' lifetime. The writer logs a failure.
     pub(crate) fn refresh(&self) {
-        if let Some(claims) = self.claims.as_ref().filter(|_| self.lifetime.is_some()) {
-            claims.settle();
+        if let Some(nft_fence) = self.nft_fence.as_ref().filter(|_| self.lifetime.is_some()) {
+            nft_fence.settle();
         }
     }
 
-    /// Takes the rules away.
+    /// Removes the rules.
     pub(crate) fn close(&self) {
-        if let Some(Err(error)) = self.claims.as_ref().map(Claims::close) {
-            warn!("rules stay behind: {error}");
+        if let Some(Err(error)) = self.nft_fence.as_ref().map(NftFence::close) {
+            warn!(%error, "failed to remove the nftables rules");
         }
     }
 }
 
-/// The term of a VIP that all hosts hold: the rules balance only what has one.
-const FOR_EVER: Term = Term { epoch: 0, until: u64::MAX };
+/// An unlimited term for VIPs that all hosts hold, because the rules balance only VIPs with a lease.
+const UNLIMITED_TERM: Term = Term { epoch: 0, until: u64::MAX };
 
 /// Whether this host holds a VIP without having been elected for it.
 fn is_shared(vip: &Vip) -> bool {

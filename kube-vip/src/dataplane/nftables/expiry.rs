@@ -1,6 +1,6 @@
 //! Disables the rules of a dead agent, which would otherwise block a successor for ever.
 //!
-//! Rules that drop or redirect begin with [`WHILE_ATTENDED`], a lookup in a set whose elements time out. Every
+//! Rules that drop or redirect begin with [`UNLESS_EXPIRED`], a lookup in a set whose elements time out. Every
 //! transaction refreshes them. They outlast the agent's addresses, so no address is left without its fence.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ const SET: &str = "attended";
 const ETHERTYPES: [[u8; 2]; 3] = [[0x08, 0x00], [0x08, 0x06], [0x86, 0xdd]];
 
 /// Ends a rule once the table has expired.
-pub(super) const WHILE_ATTENDED: [Expression<'static>; 2] =
+pub(super) const UNLESS_EXPIRED: [Expression<'static>; 2] =
     [Expression::Load(Meta::Protocol, Register::One), Expression::In(Register::One, SET)];
 
 pub(super) fn add_set(batch: &mut Batch, table: Table<'_>) {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::balance;
-use super::expiry::{self, WHILE_ATTENDED};
+use super::expiry::{self, UNLESS_EXPIRED};
 use crate::config::TransportAddr;
 use crate::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Tracked,
@@ -96,7 +96,7 @@ fn chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
     for condition in allowed {
         batch.add_rule(table, GUARD, &[condition, &[Do(Verdict::Accept)]].concat());
     }
-    batch.add_rule(table, GUARD, &[WHILE_ATTENDED, [Count, Do(Verdict::Drop)]].concat());
+    batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, [Count, Do(Verdict::Drop)]].concat());
     batch.add_chain(table, ENTRY, Some(Hook::Prerouting));
     batch.add_rule(table, ENTRY, &[address, In(one, VIPS), Do(Verdict::Goto(GUARD))]);
 }

@@ -1,42 +1,41 @@
-//! Processes and Pods of a VIP's owner where no program can lead their sockets, as in a container that does
-//! not see the host's cgroups: the VIP is a local address there, and rules lead to a backend who connects to a
-//! port where nobody listens.
+//! Balances local clients with DNAT when the socket programs are unavailable, as in a container without the host's
+//! cgroups. On a VIP's owner the VIP is a local address, so these clients would otherwise hit a closed port.
 
 use std::time::Duration;
 
 use tracing::{info, warn};
 
-use super::balance::{self, Balanced};
+use super::balance::{self, BalancerSpec};
 use super::expiry;
-use super::rules::{Judged, Moment, Terms};
+use super::rules::{FenceSpec, ClockReading, Terms};
 use crate::netfilter::{Batch, Filter};
 use crate::plan::DataPlane;
 
-/// The rules for them.
-pub(crate) struct OwnClients {
-    /// Of the tables.
+/// The DNAT rules for local processes and Pods.
+pub(crate) struct LocalClientRules {
+    /// The table name.
     name: String,
-    written: Balanced,
-    /// Why they could not be written.
-    trouble: Option<String>,
-    /// See [`Judged::lifetime`].
+    written: BalancerSpec,
+    /// The last write error, remembered to log it only once.
+    last_error: Option<String>,
+    /// See [`FenceSpec::lifetime`].
     pub(crate) lifetime: Option<Duration>,
 }
 
-impl OwnClients {
-    /// Those of an instance; there are none yet.
+impl LocalClientRules {
+    /// Writes no rules yet.
     pub(crate) fn of(instance: &str) -> Self {
         Self {
             name: balance::name(instance),
-            written: Balanced::default(),
-            trouble: None,
+            written: BalancerSpec::default(),
+            last_error: None,
             lifetime: None,
         }
     }
 
-    /// Has the rules as desired, where these clients are `unled`.
-    pub(crate) fn apply(&mut self, desired: &DataPlane, unled: bool) {
-        let wanted = if unled { Balanced::for_own_clients(desired) } else { Balanced::default() };
+    /// Installs the rules if `is_needed`, and removes them otherwise.
+    pub(crate) fn apply(&mut self, desired: &DataPlane, is_needed: bool) {
+        let wanted = if is_needed { BalancerSpec::for_own_clients(desired) } else { BalancerSpec::default() };
         if wanted == self.written {
             return;
         }
@@ -44,24 +43,24 @@ impl OwnClients {
         if wanted.is_empty() {
             balance::remove(&mut batch, &self.name);
         } else {
-            // No lease ends them: the plan does.
-            let what = (&wanted, &Judged { lifetime: self.lifetime, ..Judged::default() });
-            balance::whole(&mut batch, &self.name, what, &Terms::new(), false, Moment::now());
+            // These rules follow the plan, and have no lease deadline.
+            let what = (&wanted, &FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() });
+            balance::replace_all(&mut batch, &self.name, what, &Terms::new(), false, ClockReading::now());
         }
         match Filter::open().and_then(|filter| filter.change(batch)) {
             Ok(()) => {
                 if wanted.is_empty() != self.written.is_empty() {
-                    let ends = if wanted.is_empty() { "no longer " } else { "" };
-                    info!("clients on this host are {ends}led to backends by nf_tables");
+                    let state = if wanted.is_empty() { "disabled" } else { "enabled" };
+                    info!("nftables load balancing {state} for local clients");
                 }
-                (self.written, self.trouble) = (wanted, None);
+                (self.written, self.last_error) = (wanted, None);
             }
             Err(error) => {
-                let trouble = Some(error.to_string());
-                if self.trouble != trouble {
-                    warn!("clients on this host reach only what listens at the VIPs: {error}");
+                let last_error = Some(error.to_string());
+                if self.last_error != last_error {
+                    warn!(%error, "failed to write the nftables rules for local clients; their connections are not balanced");
                 }
-                self.trouble = trouble;
+                self.last_error = last_error;
             }
         }
     }
@@ -77,13 +76,14 @@ impl OwnClients {
         }
         if let Err(error) = Filter::open().and_then(|filter| filter.change(batch)) {
             warn!(
-                "failed to refresh the nftables rules for local clients; rewriting them: {error}"
+                %error,
+                "failed to refresh the nftables rules for local clients; rewriting them"
             );
-            self.written = Balanced::default();
+            self.written = BalancerSpec::default();
         }
     }
 
-    /// Takes the rules away.
+    /// Removes the rules.
     pub(crate) fn close(&mut self) {
         self.apply(&DataPlane::default(), false);
     }

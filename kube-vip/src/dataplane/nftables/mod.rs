@@ -1,16 +1,14 @@
-//! The fence of a host without kernel programs: rules of the packet filter that let it speak for a VIP
-//! only while its lease holds.
+//! The nftables fence, which lets a host without eBPF announce a VIP only while its lease is valid.
 //!
-//! The kernel looks at two deadlines with each frame. One is by the wall clock and to the nanosecond.
-//! It is absolute, so it does not matter how long this process was stopped before it got to the kernel,
-//! and it passes while the machine is suspended. The other is the lifetime of an element in a set, in
-//! ticks since the kernel took it up; nobody can set that clock. A lease ends with the first of them.
+//! A lease ends at the earlier of two deadlines. One is an absolute wall-clock time in nanoseconds, which is
+//! unaffected by process pauses and system suspend. The other is a set element's timeout in jiffies, which is
+//! unaffected by clock changes.
 //!
-//! The same host balances by rules too (`balance.rs`), which are in force for a VIP by the same two
-//! deadlines: whoever may not answer for it balances nothing that is new.
+//! The load balancing rules (`balance.rs`) use the same deadlines, so a host without a lease accepts no new
+//! connections.
 //!
-//! A thread of its own talks to the kernel, because others may hold the packet filter's lock for as long
-//! as their rules are many, and an election must not wait for them.
+//! A dedicated thread writes the rules, because programs with large rulesets can hold the nftables lock for a long
+//! time, and elections must not wait for them.
 //!
 //! Each renewal is one transaction of about 90 µs. After a restart the old tables stay until the transaction in
 //! which the new agent's lease begins.
@@ -32,60 +30,60 @@ use std::time::Duration;
 use kube_vip_common::lease::Lease;
 use tracing::{info, warn};
 
-use self::rules::{Moment, Ruled, Terms};
+use self::rules::{ClockReading, FenceOptions, Terms};
 use crate::host::boot_time;
 use crate::netfilter::{Batch, Filter, FilterError};
 
-pub(crate) use balance::Balanced;
-pub(crate) use local_clients::OwnClients;
-pub(crate) use rules::{FenceHook, Judged};
+pub(crate) use balance::BalancerSpec;
+pub(crate) use local_clients::LocalClientRules;
+pub(crate) use rules::{FenceHook, FenceSpec};
 pub(crate) use tunnels::{TunnelFence, remove_tunnel_fence};
 
-/// So long somebody waits who has to know that the kernel knows.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The same for a lease that begins or ends, while an election waits: others are told of an end only
-/// if the kernel knows.
-const TURN: Duration = Duration::from_millis(100);
-/// Renewals of several leases come together; within this time they are one change.
-const GATHER: Duration = Duration::from_millis(1);
-/// While something is held, the wall clock is looked at this often.
-const LOOK: Duration = Duration::from_millis(100);
-/// Somebody has set it if it has moved so many nanoseconds against the boot time.
-const STEP: u64 = 1_000_000;
+/// The timeout of a synchronous rule update.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for starting or ending a lease, which blocks the election. A release is reported to peers only once
+/// the kernel has applied it.
+const LEASE_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Renewals within this window share one transaction.
+const COALESCE_WINDOW: Duration = Duration::from_millis(1);
+/// How often the wall clock is checked for steps while a lease is held.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The wall clock counts as stepped if its offset from boot time changes by more than this many nanoseconds.
+const CLOCK_STEP_THRESHOLD: u64 = 1_000_000;
 
-/// A handle; all copies are the same rules.
+/// A shared handle to an instance's nftables rules and their writer thread.
 #[derive(Clone)]
-pub(crate) struct Claims(Arc<Shared>);
+pub(crate) struct NftFence(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
-    /// There is something to write.
-    asked: Condvar,
-    /// It was tried.
+    /// Signalled when a write is requested.
+    requested: Condvar,
+    /// Signalled after each write attempt.
     done: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    judged: Judged,
+    spec: FenceSpec,
     terms: Terms,
-    /// What is to be balanced; nothing where what an earlier agent has left is to go on.
-    balanced: Option<Arc<Balanced>>,
-    /// Why it is not.
+    /// The desired load balancing; `None` keeps a previous agent's rules.
+    balanced: Option<Arc<BalancerSpec>>,
+    /// Why the kernel rejected the load balancing rules.
     unbalanced: Option<String>,
-    /// The terms that the kernel has.
+    /// The leases that the kernel has acknowledged.
     written: Terms,
-    /// Those that are on their way to it, or may have got there though it seemed to fail.
+    /// The leases in flight, including those of failed writes that may still have been applied.
     sent: Terms,
-    /// Changes that were asked for, and how many of them were tried.
+    /// The number of requested changes. `tried` counts those that were attempted.
     changes: u64,
     tried: u64,
-    /// Somebody waits for them.
+    /// A caller is waiting, so the write must not be delayed.
     urgent: bool,
-    /// Why the last try failed.
+    /// The error of the last write.
     failure: Option<Failure>,
-    way: Option<FenceHook>,
-    /// What was refused is to be tried again.
+    fence_hook: Option<FenceHook>,
+    /// Rejected load balancing rules should be retried.
     again: bool,
     closing: bool,
 }
@@ -99,9 +97,8 @@ impl From<Failure> for io::Error {
     }
 }
 
-impl Claims {
-    /// Rules of an instance, in the network namespace of the calling thread. There are none before
-    /// [`Claims::judge`].
+impl NftFence {
+    /// Starts the writer in the calling thread's network namespace. No rules exist before [`NftFence::set_vips`].
     pub(crate) fn open(instance: &str) -> Result<Self, FilterError> {
         if forced("none") {
             return Err(FilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
@@ -109,7 +106,7 @@ impl Claims {
         let filter = Filter::open()?;
         let shared = Arc::new(Shared {
             state: Mutex::default(),
-            asked: Condvar::new(),
+            requested: Condvar::new(),
             done: Condvar::new(),
         });
         let writer = Writer {
@@ -122,48 +119,48 @@ impl Claims {
         };
         let of_thread = Arc::clone(&shared);
         std::thread::Builder::new()
-            .name("claims".to_owned())
+            .name("nftables".to_owned())
             .spawn(move || run(writer, &of_thread))
             .map_err(FilterError::Reach)?;
         Ok(Self(shared))
     }
 
-    /// Has these VIPs judged at these interfaces, from now on: what has no lease there is silent.
-    pub(crate) fn judge(&self, judged: Judged) -> io::Result<()> {
+    /// Sets the fenced VIPs and interfaces, and waits for the write. VIPs without a lease are blocked.
+    pub(crate) fn set_vips(&self, spec: FenceSpec) -> io::Result<()> {
         let mut state = self.0.lock();
-        if state.judged == judged && state.failure.is_none() {
+        if state.spec == spec && state.failure.is_none() {
             return Ok(());
         }
-        state.judged = judged;
-        self.0.finish(state, PATIENCE)
+        state.spec = spec;
+        self.0.finish(state, WRITE_TIMEOUT)
     }
 
-    /// Has this balanced with the next change: a lease that begins with it finds it in place.
-    pub(crate) fn balance(&self, balanced: Balanced) {
+    /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
+    pub(crate) fn balance(&self, balanced: BalancerSpec) {
         let mut state = self.0.lock();
         if state.balanced.as_deref() != Some(&balanced) {
             state.balanced = Some(Arc::new(balanced));
         }
     }
 
-    /// Writes everything that is not written yet, and what somebody else has removed. Why nothing is
-    /// balanced, where that is so.
+    /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
+    /// is disabled.
     pub(crate) fn settle(&self) -> Option<String> {
         let mut state = self.0.lock();
         state.again = true;
-        match self.0.finish(state, PATIENCE) {
+        match self.0.finish(state, WRITE_TIMEOUT) {
             Ok(()) => self.0.lock().unbalanced.clone(),
             Err(error) => Some(error.to_string()),
         }
     }
 
-    /// Where the kernel asks, if it does.
-    pub(crate) fn way(&self) -> Option<FenceHook> {
+    /// The hook of the fence rules, if they are installed.
+    pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
         let state = self.0.lock();
-        state.way.filter(|_| state.failure.is_none())
+        state.fence_hook.filter(|_| state.failure.is_none())
     }
 
-    /// A lease as it was put in last, or as the kernel has it or may get it yet: whichever ends last.
+    /// The requested, in-flight or written version of a lease, whichever ends last.
     pub(crate) fn get(&self, index: u32) -> Lease {
         let state = self.0.lock();
         let all = [&state.written, &state.sent, &state.terms];
@@ -171,13 +168,12 @@ impl Claims {
         known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
     }
 
-    /// A lease as the kernel has it.
+    /// The version of a lease that the kernel has acknowledged.
     pub(crate) fn written(&self, index: u32) -> Lease {
         self.0.lock().written.get(&index).copied().unwrap_or_default()
     }
 
-    /// Puts a lease in. Returns at once where it only goes on; where it begins or ends, not before the
-    /// kernel knows.
+    /// Sets a lease. A renewal returns immediately; starting or ending a lease waits for the kernel.
     pub(crate) fn set(&self, index: u32, lease: Lease) -> io::Result<()> {
         let mut state = self.0.lock();
         let now = boot_time();
@@ -185,38 +181,38 @@ impl Claims {
         state.terms.insert(index, lease);
         if held && lease.holds_at(now) {
             state.changes += 1;
-            self.0.asked.notify_one();
+            self.0.requested.notify_one();
             return Ok(());
         }
-        self.0.finish(state, TURN)
+        self.0.finish(state, LEASE_WRITE_TIMEOUT)
     }
 
-    /// Takes the rules away, and all leases with them.
+    /// Removes all rules and leases.
     pub(crate) fn close(&self) -> io::Result<()> {
         let mut state = self.0.lock();
         state.closing = true;
-        self.0.finish(state, PATIENCE)
+        self.0.finish(state, WRITE_TIMEOUT)
     }
 }
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change under the lock leaves the state whole.
+        // The state is consistent even after a panic, so poisoning is ignored.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the state written, and waits for that.
-    fn finish(&self, mut state: MutexGuard<'_, State>, patience: Duration) -> io::Result<()> {
+    /// Requests a write and waits for its result.
+    fn finish(&self, mut state: MutexGuard<'_, State>, timeout: Duration) -> io::Result<()> {
         state.changes += 1;
         state.urgent = true;
         let number = state.changes;
-        self.asked.notify_one();
+        self.requested.notify_one();
         let waiting = |state: &mut State| state.tried < number;
-        let waited = self.done.wait_timeout_while(state, patience, waiting);
+        let waited = self.done.wait_timeout_while(state, timeout, waiting);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         match &state.failure {
             _ if waited.timed_out() => {
-                let text = format!("nf_tables has not answered within {patience:?}");
+                let text = format!("nftables update timed out after {timeout:?}");
                 Err(io::Error::new(io::ErrorKind::TimedOut, text))
             }
             Some(failure) => Err(failure.clone().into()),
@@ -224,21 +220,21 @@ impl Shared {
         }
     }
 
-    /// Waits until there is something to write: a change, or other terms by a clock that was set.
+    /// Waits for a requested change, or for a wall-clock step that invalidates the deadlines.
     fn next(&self, ahead: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
         while state.changes == state.tried {
             let now = boot_time();
             let ends = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
             if !state.written.values().any(ends) {
-                state = self.asked.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            let moved = Moment::now().ahead().wrapping_sub(ahead).cast_signed();
-            if moved.unsigned_abs() > STEP {
+            let moved = ClockReading::now().ahead().wrapping_sub(ahead).cast_signed();
+            if moved.unsigned_abs() > CLOCK_STEP_THRESHOLD {
                 break;
             }
-            let waited = self.asked.wait_timeout(state, LOOK);
+            let waited = self.requested.wait_timeout(state, CLOCK_CHECK_INTERVAL);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         state
@@ -251,11 +247,11 @@ fn run(mut writer: Writer, shared: &Shared) {
         let mut state = shared.next(ahead);
         if !state.urgent {
             drop(state);
-            std::thread::sleep(GATHER);
+            std::thread::sleep(COALESCE_WINDOW);
             state = shared.lock();
         }
         state.urgent = false;
-        let (judged, terms) = (state.judged.clone(), state.terms.clone());
+        let (spec, terms) = (state.spec.clone(), state.terms.clone());
         let balanced = state.balanced.clone();
         if std::mem::take(&mut state.again) {
             writer.refused = None;
@@ -266,11 +262,11 @@ fn run(mut writer: Writer, shared: &Shared) {
             *sent = if lease.until > sent.until { *lease } else { *sent };
         }
         drop(state);
-        ahead = Moment::now().ahead();
+        ahead = ClockReading::now().ahead();
         let result = if closing {
             writer.remove()
         } else {
-            writer.write(&judged, balanced.as_ref(), &terms)
+            writer.write(&spec, balanced.as_ref(), &terms)
         };
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
@@ -278,21 +274,21 @@ fn run(mut writer: Writer, shared: &Shared) {
         match result {
             Ok(()) => {
                 if state.failure.take().is_some() {
-                    info!("nf_tables takes the terms of VIPs again");
+                    info!("nftables lease updates have recovered");
                 }
                 state.written = if closing { Terms::new() } else { terms };
                 state.sent.clear();
             }
             Err(error) => {
                 if state.failure.is_none() {
-                    warn!("VIPs end by their deadline: {error}");
+                    warn!(%error, "failed to update the nftables fence; VIP leases will expire at their deadline");
                 }
                 let kind = error.errno().map(|errno| io::Error::from_raw_os_error(errno).kind());
                 let kind = kind.unwrap_or(io::ErrorKind::Other);
                 state.failure = Some(Failure(kind, error.to_string()));
             }
         }
-        state.way = writer.built.as_ref().map(|(_, ruled)| ruled.way);
+        state.fence_hook = writer.built.as_ref().map(|(_, options)| options.fence_hook);
         shared.done.notify_all();
         if closing {
             return;
@@ -303,43 +299,43 @@ fn run(mut writer: Writer, shared: &Shared) {
 struct Writer {
     filter: Filter,
     name: String,
-    /// Name of the tables that balance.
+    /// The name of the load balancing tables.
     balance: String,
-    /// What the tables are about.
-    built: Option<(Judged, Ruled)>,
-    /// The same of those that balance.
-    balanced: Option<Arc<Balanced>>,
-    /// What the kernel does not balance, and why.
-    refused: Option<(Arc<Balanced>, String)>,
+    /// The inputs and options of the installed fence.
+    built: Option<(FenceSpec, FenceOptions)>,
+    /// The inputs of the installed load balancing rules.
+    balanced: Option<Arc<BalancerSpec>>,
+    /// The load balancing rules that the kernel rejected, with the error.
+    refused: Option<(Arc<BalancerSpec>, String)>,
 }
 
 impl Writer {
     fn write(
         &mut self,
-        judged: &Judged,
-        balanced: Option<&Arc<Balanced>>,
+        spec: &FenceSpec,
+        balanced: Option<&Arc<BalancerSpec>>,
         terms: &Terms,
     ) -> Result<(), FilterError> {
-        let now = Moment::now();
+        let now = ClockReading::now();
         let refused = self.refused.as_ref().map(|(refused, _)| refused);
         let balanced = balanced.filter(|balanced| refused != Some(balanced));
-        if let Some((built, ruled)) = &self.built
-            && built == judged
+        if let Some((built, options)) = &self.built
+            && built == spec
         {
             let mut batch = Batch::new();
-            rules::terms(&mut batch, &self.name, judged, terms, ruled.way, now);
-            self.spread(&mut batch, judged, balanced, terms, now);
+            rules::terms(&mut batch, &self.name, spec, terms, options.fence_hook, now);
+            self.add_balancer(&mut batch, spec, balanced, terms, now);
             if self.filter.change(batch).is_ok() {
                 self.balanced = balanced.cloned();
                 return Ok(());
             }
         }
-        self.fence(judged, terms, now)?;
-        // By itself: the fence must stand whatever the kernel says to the rest.
+        self.fence(spec, terms, now)?;
+        // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
         self.balanced = None;
         if let Some(wanted) = balanced {
             let mut batch = Batch::new();
-            self.spread(&mut batch, judged, balanced, terms, now);
+            self.add_balancer(&mut batch, spec, balanced, terms, now);
             match self.filter.change(batch) {
                 Ok(()) => self.balanced = Some(Arc::clone(wanted)),
                 Err(error) => self.refused = Some((Arc::clone(wanted), error.to_string())),
@@ -348,22 +344,22 @@ impl Writer {
         Ok(())
     }
 
-    /// What fences, in the place of whatever is there.
-    fn fence(&mut self, judged: &Judged, terms: &Terms, now: Moment) -> Result<(), FilterError> {
-        // Somebody may have removed them: `nft flush ruleset` does so with all tables.
-        let known = self.built.take().map(|(_, ruled)| ruled);
+    /// Replaces the fence tables, using the best options that the kernel supports.
+    fn fence(&mut self, spec: &FenceSpec, terms: &Terms, now: ClockReading) -> Result<(), FilterError> {
+        // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
+        let known = self.built.take().map(|(_, options)| options);
         let ways = if forced("output") {
             &[FenceHook::Output][..]
         } else {
             &[FenceHook::Egress, FenceHook::Output]
         };
-        let all = ways.iter().flat_map(|way| [true, false].map(|owned| Ruled { way: *way, owned }));
+        let all = ways.iter().flat_map(|fence_hook| [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned }));
         let mut first = None;
-        for ruled in known.into_iter().chain(all) {
-            let batch = rules::whole(&self.name, judged, terms, ruled, now);
+        for options in known.into_iter().chain(all) {
+            let batch = rules::replace_all(&self.name, spec, terms, options, now);
             match self.filter.change(batch) {
                 Ok(()) => {
-                    self.built = Some((judged.clone(), ruled));
+                    self.built = Some((spec.clone(), options));
                     return Ok(());
                 }
                 Err(error) => drop(first.get_or_insert(error)),
@@ -372,29 +368,29 @@ impl Writer {
         first.map_or(Ok(()), Err)
     }
 
-    /// What balances: the terms alone where the rest is there.
-    fn spread(
+    /// Adds the load balancing rules to the batch, or only their deadlines if the rules are unchanged.
+    fn add_balancer(
         &self,
         batch: &mut Batch,
-        judged: &Judged,
-        balanced: Option<&Arc<Balanced>>,
+        spec: &FenceSpec,
+        balanced: Option<&Arc<BalancerSpec>>,
         terms: &Terms,
-        now: Moment,
+        now: ClockReading,
     ) {
         let Some(wanted) = balanced else { return };
         let known = self.balanced.as_ref() == Some(wanted);
-        let owned = self.built.as_ref().is_some_and(|(_, ruled)| ruled.owned);
+        let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
         let guard = guard::name(&self.name);
         if self.balanced.as_ref().is_none_or(|old| !known && old.guard != wanted.guard) {
             wanted.guard.write(batch, &guard, owned);
         }
-        wanted.guard.refresh(batch, &guard, judged.lifetime);
+        wanted.guard.refresh(batch, &guard, spec.lifetime);
         match (wanted.is_empty(), known) {
             (true, true) => {}
             (true, false) => balance::remove(batch, &self.balance),
-            (false, true) => balance::terms(batch, &self.balance, (wanted, judged), terms, now),
+            (false, true) => balance::terms(batch, &self.balance, (wanted, spec), terms, now),
             (false, false) => {
-                balance::whole(batch, &self.balance, (wanted, judged), terms, owned, now);
+                balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
             }
         }
     }
@@ -405,11 +401,11 @@ impl Writer {
     }
 }
 
-/// Takes away what an agent left that had no kernel programs; true if there was something.
+/// Removes a previous agent's nftables tables, and returns whether there were any.
 pub(crate) fn remove_left(instance: &str) -> Result<bool, FilterError> {
     match Filter::open() {
         Ok(filter) => remove(&filter, &name(instance), &balance::name(instance)),
-        // This kernel has no packet filter.
+        // This kernel has no netfilter support.
         Err(error) if error.errno() == Some(libc::EPROTONOSUPPORT) => Ok(false),
         Err(error) => Err(error),
     }
@@ -418,7 +414,7 @@ pub(crate) fn remove_left(instance: &str) -> Result<bool, FilterError> {
 fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, FilterError> {
     let mut found = false;
     let guard = guard::name(name);
-    // What balances first: until then connections find their way.
+    // Remove the load balancer first, and the fence last.
     for table in [balance, &guard].into_iter().flat_map(balance::tables).chain(rules::tables(name))
     {
         if filter.has(table)? {
@@ -435,11 +431,10 @@ fn name(instance: &str) -> String {
     format!("kube-vip-{instance}")
 }
 
-/// The variable is for tests: `output` as if the kernel were older than 5.16, `none` as if it had no
-/// packet filter.
-fn forced(way: &str) -> bool {
+/// A test switch: `output` simulates a kernel before 5.16, and `none` one without nftables.
+fn forced(fence_hook: &str) -> bool {
     cfg!(feature = "testing")
-        && std::env::var_os("KUBE_VIP_FENCE").is_some_and(|forced| forced == way)
+        && std::env::var_os("KUBE_VIP_FENCE").is_some_and(|forced| forced == fence_hook)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! The rules, written down. Pure.
+//! Generates the nftables fence rules. No I/O.
 //!
 //! ```text
-//! chain claims        ARP, ND and ICMP: what speaks for a VIP that is held goes to its lease,
-//!                     what speaks for any other VIP is dropped
-//! map held4, held6    VIPs that are held, each for a limited time
-//! chain lease-0       before the deadline by the wall clock: accept; else drop
+//! chain claims        ARP, ND and ICMP from a held VIP go to its lease chain;
+//!                     from any other VIP they are dropped
+//! map held4, held6    the held VIPs, each with a timeout
+//! chain lease-0       accept before the wall-clock deadline; otherwise drop
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use kube_vip_common::lease::Lease;
 
-use super::expiry::{self, WHILE_ATTENDED};
+use super::expiry::{self, UNLESS_EXPIRED};
 use super::tunnels;
 use crate::host::boot_time;
 use crate::netfilter::{
@@ -21,13 +21,12 @@ use crate::netfilter::{
     octets,
 };
 
-/// What is judged.
+/// The VIPs and interfaces to fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Judged {
-    /// Interfaces that VIPs are announced on, with the kernel's number: a new device of an old name
-    /// has no rules.
+pub(crate) struct FenceSpec {
+    /// The interfaces on which VIPs are announced. The ifindex reveals a recreated device, which has lost its rules.
     pub(crate) interfaces: BTreeMap<String, u32>,
-    /// The VIPs, and the numbers of their leases.
+    /// The lease index of each VIP.
     pub(crate) vips: BTreeMap<IpAddr, u32>,
     /// How long the rules apply after the last transaction; `None` is for ever.
     pub(crate) lifetime: Option<Duration>,
@@ -35,58 +34,58 @@ pub(crate) struct Judged {
     pub(crate) tunnels: bool,
 }
 
-/// Leases by number.
+/// Leases by index.
 pub(super) type Terms = BTreeMap<u32, Lease>;
 
-/// Where the kernel asks.
+/// The netfilter hook of the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FenceHook {
-    /// Where everything passes that leaves a device (Linux 5.16).
+    /// The netdev egress hook, which sees all frames (Linux 5.16).
     Egress,
-    /// Where the kernel's own ARP and IPv6 leave. What packet sockets send is not seen there.
+    /// The ARP and IPv6 output hooks, which packet sockets bypass.
     Output,
 }
 
-/// How the tables are made.
+/// The table options that depend on kernel support.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ruled {
-    pub(super) way: FenceHook,
-    /// Nobody else can change them.
+pub(super) struct FenceOptions {
+    pub(super) fence_hook: FenceHook,
+    /// Only our netlink socket can modify the tables.
     pub(super) owned: bool,
 }
 
-/// One moment by two clocks, in nanoseconds.
+/// Simultaneous readings of boot time and wall-clock time, in nanoseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub(super) struct ClockReading {
     pub(super) boot: u64,
     pub(super) wall: u64,
 }
 
-impl Moment {
+impl ClockReading {
     pub(super) fn now() -> Self {
-        // In this order: a process that is stopped in between makes a deadline earlier, never later.
+        // Read the wall clock first, so that a pause between the readings can only shorten a lease.
         let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         Self { boot: boot_time(), wall }
     }
 
-    /// What the wall clock is ahead; another number after somebody has set it.
+    /// The wall clock's offset from boot time, which changes when the clock is stepped.
     pub(super) fn ahead(&self) -> u64 {
         self.wall.wrapping_sub(self.boot)
     }
 
-    /// Until when the wall clock may say that a lease holds, and the time that is left of it.
+    /// A lease's wall-clock deadline and remaining time; `None` if it has expired.
     fn end(&self, lease: Lease) -> Option<(u64, Option<Duration>)> {
         if lease.until == u64::MAX {
             return Some((u64::MAX, None));
         }
         let left = lease.until.checked_sub(self.boot).filter(|_| lease.holds_at(self.boot))?;
         let lifetime = Duration::from_millis(left / 1_000_000);
-        // A lifetime of zero would be none, and so forever.
+        // nftables treats a zero timeout as infinite.
         (!lifetime.is_zero()).then_some((self.wall.saturating_add(left), Some(lifetime)))
     }
 }
 
-/// One of the tables, and which VIPs are its business.
+/// A table and the IP versions of the VIPs that it handles.
 #[derive(Clone, Copy)]
 pub(super) struct Part<'n> {
     pub(super) table: Table<'n>,
@@ -105,46 +104,46 @@ impl Part<'_> {
     }
 }
 
-fn parts<'n>(name: &'n str, judged: &Judged, way: FenceHook) -> Vec<Part<'n>> {
+fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
     let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
-    match way {
-        _ if judged.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
+    match fence_hook {
+        _ if spec.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
         FenceHook::Egress => vec![part(Family::Device, true, true)],
         FenceHook::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
     }
 }
 
-/// Every table that there may be of that name.
+/// The tables with this name in every family that a fence may use.
 pub(super) fn tables(name: &str) -> [Table<'_>; 4] {
     [Family::Device, Family::Arp, Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
-/// All of it, in the place of whatever is there.
-pub(super) fn whole(
+/// Builds a batch that replaces the fence tables completely.
+pub(super) fn replace_all(
     name: &str,
-    judged: &Judged,
+    spec: &FenceSpec,
     terms: &Terms,
-    ruled: Ruled,
-    now: Moment,
+    options: FenceOptions,
+    now: ClockReading,
 ) -> Batch {
-    let Ruled { way, owned } = ruled;
+    let FenceOptions { fence_hook, owned } = options;
     let mut batch = Batch::new();
-    for part in parts(name, judged, way) {
-        begin(&mut batch, part, judged, owned);
-        renew(&mut batch, part, judged, terms, Verdict::Accept, now);
+    for part in parts(name, spec, fence_hook) {
+        begin(&mut batch, part, spec, owned);
+        renew(&mut batch, part, spec, terms, Verdict::Accept, now);
     }
-    // Last of all, so that nothing is asked of a table that is not whole.
-    for part in parts(name, judged, way) {
-        let devices: Vec<&str> = judged.interfaces.keys().map(String::as_str).collect();
+    // Add the base chains last, so that no packet sees an incomplete table.
+    for part in parts(name, spec, fence_hook) {
+        let devices: Vec<&str> = spec.interfaces.keys().map(String::as_str).collect();
         let hook = match part.table.family {
-            _ if judged.tunnels => Hook::OutputFirst,
+            _ if spec.tunnels => Hook::OutputFirst,
             Family::Device => Hook::Egress(&devices),
             Family::Arp => Hook::ArpOutput,
             Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
         };
         batch.add_chain(part.table, CLAIMS, Some(hook));
-        if judged.tunnels {
-            tunnels::add_rules(&mut batch, part.table, CLAIMS, judged);
+        if spec.tunnels {
+            tunnels::add_rules(&mut batch, part.table, CLAIMS, spec);
             continue;
         }
         for rule in claims(part.table.family) {
@@ -154,24 +153,24 @@ pub(super) fn whole(
     batch
 }
 
-/// The terms alone.
+/// Updates only the lease deadlines.
 pub(super) fn terms(
     batch: &mut Batch,
     name: &str,
-    judged: &Judged,
+    spec: &FenceSpec,
     terms: &Terms,
-    way: FenceHook,
-    now: Moment,
+    fence_hook: FenceHook,
+    now: ClockReading,
 ) {
-    for part in parts(name, judged, way) {
-        renew(batch, part, judged, terms, Verdict::Accept, now);
+    for part in parts(name, spec, fence_hook) {
+        renew(batch, part, spec, terms, Verdict::Accept, now);
     }
 }
 
-/// A table in the place of whatever is there, with all VIPs and none of them held.
-pub(super) fn begin(batch: &mut Batch, part: Part<'_>, judged: &Judged, owned: bool) {
+/// Recreates a table with all VIPs and no leases.
+pub(super) fn begin(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: bool) {
     let table = part.table;
-    // What is not there cannot be deleted.
+    // Add the table first, because deleting a missing one fails the batch.
     batch.add_table(table, false);
     batch.delete_table(table);
     batch.add_table(table, owned);
@@ -184,7 +183,7 @@ pub(super) fn begin(batch: &mut Batch, part: Part<'_>, judged: &Judged, owned: b
         batch.add_set(table, set);
         batch.add_set(table, Set { name: held, map: true, timeout: true, ..set });
     }
-    for (vip, lease) in judged.vips.iter().filter(|(vip, _)| part.has(vip)) {
+    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
         batch.add_chain(table, &chain(*lease), None);
         let element = Element { key: &octets(vip), verdict: None, lifetime: None };
         batch.add_element(table, sets(vip.is_ipv4())[0], element);
@@ -197,27 +196,27 @@ fn chain(lease: u32) -> String {
     format!("lease-{lease}")
 }
 
-/// The set of all VIPs, and the map from those that are held to their leases.
+/// The names of the set of all VIPs, and of the map from held VIPs to lease chains.
 pub(super) fn sets(v4: bool) -> [&'static str; 2] {
     if v4 { ["vips4", "held4"] } else { ["vips6", "held6"] }
 }
 
-/// Writes which VIPs are held, and until when; `then` is what becomes of packets until then.
+/// Writes the held VIPs and their deadlines. `then` is the verdict while a lease is valid.
 pub(super) fn renew(
     batch: &mut Batch,
     part: Part<'_>,
-    judged: &Judged,
+    spec: &FenceSpec,
     terms: &Terms,
     then: Verdict<'_>,
-    now: Moment,
+    now: ClockReading,
 ) {
     use Expression::{Compare, Do, Load, NetworkOrder};
     let table = part.table;
-    expiry::refresh(batch, table, judged.lifetime);
+    expiry::refresh(batch, table, spec.lifetime);
     for v4 in part.versions() {
         batch.empty_set(table, sets(v4)[1]);
     }
-    for (vip, lease) in judged.vips.iter().filter(|(vip, _)| part.has(vip)) {
+    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
         let (chain, key, held) = (chain(*lease), octets(vip), sets(vip.is_ipv4())[1]);
         batch.empty_chain(table, &chain);
         if let Some((end, lifetime)) = terms.get(lease).and_then(|lease| now.end(*lease)) {
@@ -235,10 +234,9 @@ pub(super) fn renew(
     }
 }
 
-/// What speaks for an address: its sender in ARP, and the source of ICMP, in which neighbour discovery
-/// is. The kernel advertises an address that it has from that address (`ndisc_send_na` in
-/// net/ipv6/ndisc.c), and so does the agent. Offsets are from the start of the network header; such
-/// packets have no extension headers.
+/// The rules for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
+/// discovery. Both the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent advertise an address from that
+/// address. Offsets are relative to the network header; these packets have no extension headers.
 fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
     use Expression::{Compare, Do, In, Load, Map, Packet};
     const ICMP: &[u8] = &[1];
@@ -251,10 +249,10 @@ fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
     let not = |value| Compare(Register::One, Comparison::Different, value);
     let icmp = [at(9, 1), is(ICMP), at(20, 2), not(&[8, 0]), at(20, 2), not(&[3, 4]), at(12, 4)];
     let icmpv6 = [at(6, 1), is(ICMPV6), at(40, 1), not(&[128]), at(40, 1), not(&[2]), at(8, 16)];
-    // Who speaks is in the register by then.
+    // Each match leaves the claimed address in the register.
     let speakers = match family {
         Family::Arp => vec![(true, arp.to_vec())],
-        // IPv4 has ARP for it.
+        // The ARP table covers IPv4.
         Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6.to_vec())],
         Family::Device => vec![
             (true, [&protocol(&[0x08, 0x06])[..], &arp].concat()),
@@ -262,11 +260,11 @@ fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
             (false, [&protocol(&[0x86, 0xdd])[..], &icmpv6].concat()),
         ],
     };
-    let judge = |(v4, speaker): (bool, Vec<_>)| {
+    let fence_rules = |(v4, speaker): (bool, Vec<_>)| {
         let [vips, held] = sets(v4);
         let silent =
-            [&[In(Register::One, vips)][..], &WHILE_ATTENDED, &[Do(Verdict::Drop)]].concat();
+            [&[In(Register::One, vips)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
         [[&speaker[..], &[Map(Register::One, held)]].concat(), [&speaker[..], &silent].concat()]
     };
-    speakers.into_iter().flat_map(judge).collect()
+    speakers.into_iter().flat_map(fence_rules).collect()
 }

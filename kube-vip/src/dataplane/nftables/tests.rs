@@ -1,4 +1,4 @@
-//! Against the kernel, in namespaces of their own: who answers, and until when.
+//! Tests the nftables fence and load balancer against the kernel, in private network namespaces.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -11,13 +11,13 @@ use super::*;
 use crate::testing::namespace::{Peer, in_namespace, ip};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
-const EGRESS: Ruled = Ruled { way: FenceHook::Egress, owned: true };
+const EGRESS: FenceOptions = FenceOptions { fence_hook: FenceHook::Egress, owned: true };
 const MS: u64 = 1_000_000;
 
-/// This host, which has the VIPs as its addresses, and another one that asks.
+/// A host with the VIPs configured, and a neighbour that resolves them.
 struct Bench {
     peer: Peer,
-    judged: Judged,
+    spec: FenceSpec,
 }
 
 impl Bench {
@@ -33,12 +33,12 @@ impl Bench {
         }
         let interfaces = [("up0".to_owned(), nix::net::if_::if_nametoindex("up0").unwrap())];
         let vips = VIPS.iter().zip(0..).map(|(vip, lease)| (vip.parse().unwrap(), lease));
-        let judged =
-            Judged { interfaces: interfaces.into(), vips: vips.collect(), ..Judged::default() };
-        Self { peer, judged }
+        let spec =
+            FenceSpec { interfaces: interfaces.into(), vips: vips.collect(), ..FenceSpec::default() };
+        Self { peer, spec }
     }
 
-    /// Which of the VIPs tell the other host where they are. It takes a tenth of a second if they do not.
+    /// The VIPs that answer ARP or neighbour discovery. Each silent one takes 100 ms.
     fn answering(&self) -> Vec<&'static str> {
         VIPS.into_iter().filter(|vip| self.answers(vip)).collect()
     }
@@ -50,11 +50,11 @@ impl Bench {
         self.peer.ip(&format!("neigh show {vip} dev far0")).contains("lladdr")
     }
 
-    /// Puts down rules with a lease of `left` for both VIPs, as a process would that reads these clocks.
-    fn put(&self, filter: &Filter, ruled: Ruled, left: u64, now: Moment) {
+    /// Installs the fence with both leases ending `left` nanoseconds after `now`.
+    fn put(&self, filter: &Filter, options: FenceOptions, left: u64, now: ClockReading) {
         let lease = Lease { since: 0, until: now.boot + left, epoch: 1 };
         let terms = Terms::from([(0, lease), (1, lease)]);
-        filter.change(rules::whole("test", &self.judged, &terms, ruled, now)).unwrap();
+        filter.change(rules::replace_all("test", &self.spec, &terms, options, now)).unwrap();
     }
 }
 
@@ -64,21 +64,21 @@ fn vip_answers_while_its_lease_holds_and_not_a_moment_longer() {
     in_namespace(|| async {
         let bench = Bench::new();
         assert_eq!(bench.answering(), VIPS, "without rules the kernel answers");
-        let claims = Claims::open("test").unwrap();
-        claims.judge(bench.judged.clone()).unwrap();
+        let nft_fence = NftFence::open("test").unwrap();
+        nft_fence.set_vips(bench.spec.clone()).unwrap();
         assert_eq!(bench.answering(), [""; 0], "no lease");
         let now = boot_time();
-        claims.set(0, Lease { since: now, until: now + 2_000 * MS, epoch: 1 }).unwrap();
+        nft_fence.set(0, Lease { since: now, until: now + 2_000 * MS, epoch: 1 }).unwrap();
         assert_eq!(bench.answering(), [VIPS[0]]);
-        claims.set(1, Lease { since: now, until: u64::MAX, epoch: 1 }).unwrap();
+        nft_fence.set(1, Lease { since: now, until: u64::MAX, epoch: 1 }).unwrap();
         assert_eq!(bench.answering(), VIPS);
         sleep(Duration::from_nanos((now + 2_001 * MS).saturating_sub(boot_time())));
         assert_eq!(bench.answering(), [VIPS[1]], "the first lease is over");
-        claims.set(1, Lease { since: now, until: boot_time(), epoch: 1 }).unwrap();
+        nft_fence.set(1, Lease { since: now, until: boot_time(), epoch: 1 }).unwrap();
         assert_eq!(bench.answering(), [""; 0], "ended by hand");
-        // Other addresses are nobody's business.
+        // Other addresses are not fenced.
         assert!(bench.answers("192.0.2.1") && bench.answers("2001:db8::1"));
-        claims.close().unwrap();
+        nft_fence.close().unwrap();
         assert_eq!(bench.answering(), VIPS, "the rules stay");
     });
 }
@@ -89,16 +89,16 @@ fn each_of_the_two_deadlines_is_enough() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        let true_now = Moment::now;
-        // Somebody sets the wall clock back by an hour: what was to be over by it is an hour away.
+        let true_now = ClockReading::now;
+        // Simulate the wall clock being set back an hour after the write.
         let now = true_now();
-        bench.put(&filter, EGRESS, 1_000 * MS, Moment { wall: now.wall + 3_600_000 * MS, ..now });
+        bench.put(&filter, EGRESS, 1_000 * MS, ClockReading { wall: now.wall + 3_600_000 * MS, ..now });
         assert_eq!(bench.answering(), VIPS);
         sleep(Duration::from_millis(1_000));
         assert_eq!(bench.answering(), [""; 0], "the element outlives its time");
-        // The ticks stand still, as while the machine is suspended: a minute is left by them.
+        // Simulate a suspend, which stops jiffies: the element timeout still has a minute left.
         let now = true_now();
-        let now = Moment { wall: now.wall - 59_000 * MS, ..now };
+        let now = ClockReading { wall: now.wall - 59_000 * MS, ..now };
         bench.put(&filter, EGRESS, 60_000 * MS, now);
         assert_eq!(bench.answering(), VIPS);
         sleep(Duration::from_millis(1_000));
@@ -112,8 +112,8 @@ fn terms_that_come_late_count_from_when_they_were_made() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        let made = Moment::now();
-        // Stopped between reading the clocks and telling the kernel.
+        let made = ClockReading::now();
+        // Simulate a pause between reading the clocks and writing the rules.
         sleep(Duration::from_millis(600));
         bench.put(&filter, EGRESS, 500 * MS, made);
         assert_eq!(bench.answering(), [""; 0]);
@@ -122,14 +122,14 @@ fn terms_that_come_late_count_from_when_they_were_made() {
 
 #[test]
 #[ignore = "needs root"]
-fn older_kernels_judge_what_they_send_themselves() {
+fn output_hook_fences_kernel_replies() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        let ruled = Ruled { way: FenceHook::Output, owned: false };
-        bench.put(&filter, ruled, 0, Moment::now());
+        let options = FenceOptions { fence_hook: FenceHook::Output, owned: false };
+        bench.put(&filter, options, 0, ClockReading::now());
         assert_eq!(bench.answering(), [""; 0]);
-        bench.put(&filter, ruled, 60_000 * MS, Moment::now());
+        bench.put(&filter, options, 60_000 * MS, ClockReading::now());
         assert_eq!(bench.answering(), VIPS);
         assert!(remove(&filter, "test", "test.balance").unwrap());
         assert!(!remove(&filter, "test", "test.balance").unwrap());
@@ -138,33 +138,33 @@ fn older_kernels_judge_what_they_send_themselves() {
 
 #[test]
 #[ignore = "needs root"]
-fn whoever_flushes_all_rules_does_not_get_these() {
+fn fence_survives_flush_ruleset() {
     in_namespace(|| async {
         let bench = Bench::new();
-        let claims = Claims::open("test").unwrap();
-        claims.judge(bench.judged.clone()).unwrap();
+        let nft_fence = NftFence::open("test").unwrap();
+        nft_fence.set_vips(bench.spec.clone()).unwrap();
         let flush = || Command::new("nft").args(["flush", "ruleset"]).status().unwrap().success();
         assert!(flush());
         assert_eq!(bench.answering(), [""; 0]);
-        claims.close().unwrap();
+        nft_fence.close().unwrap();
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn rules_that_somebody_saves_can_be_read_back() {
+fn saved_rules_can_be_restored() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        bench.put(&filter, Ruled { owned: false, ..EGRESS }, 60_000 * MS, Moment::now());
+        bench.put(&filter, FenceOptions { owned: false, ..EGRESS }, 60_000 * MS, ClockReading::now());
         let line = "nft list ruleset | tee /dev/stderr | nft -c -f -";
         let output = Command::new("sh").args(["-c", line]).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     });
 }
 
-/// A frontend on the first VIP and one on the second, each with a backend here and one elsewhere.
-fn balanced() -> Balanced {
+/// Frontends on both VIPs, with one local and one remote backend.
+fn balanced() -> BalancerSpec {
     use crate::plan::{Backend, DataPlane, Frontend, Vip, Way};
     let here = Backend::new(None, 1, Way::Here);
     let away = Backend::new(None, 3, Way::Nat("hop".to_owned()));
@@ -190,20 +190,20 @@ fn balanced() -> Balanced {
             desired.frontends.insert((vip, 82, protocol), some.into());
         }
     }
-    Balanced::of(&desired)
+    BalancerSpec::of(&desired)
 }
 
 #[test]
 #[ignore = "needs root"]
-fn what_balances_is_taken_by_the_kernel_and_read_back_by_people() {
+fn balancing_rules_load_and_round_trip_through_nft() {
     in_namespace(|| async {
         let bench = Bench::new();
-        let claims = Claims::open("test").unwrap();
-        claims.judge(bench.judged.clone()).unwrap();
-        claims.balance(balanced());
+        let nft_fence = NftFence::open("test").unwrap();
+        nft_fence.set_vips(bench.spec.clone()).unwrap();
+        nft_fence.balance(balanced());
         let now = boot_time();
-        claims.set(0, Lease { since: now, until: now + 60_000 * MS, epoch: 1 }).unwrap();
-        assert_eq!(claims.settle(), None);
+        nft_fence.set(0, Lease { since: now, until: now + 60_000 * MS, epoch: 1 }).unwrap();
+        assert_eq!(nft_fence.settle(), None);
         let list = || {
             let output = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
             String::from_utf8(output.stdout).unwrap()
@@ -223,35 +223,35 @@ fn what_balances_is_taken_by_the_kernel_and_read_back_by_people() {
         ] {
             assert!(rules.contains(part), "no {part:?} in\n{rules}");
         }
-        // As somebody does who saves the rules and loads them again.
+        // The rules must survive being saved and restored with `nft`.
         let saved = "nft -s list table ip kube-vip-test.balance; nft -s list table ip6 kube-vip-test.balance";
         let line = format!("({saved}) | sed '/flags owner/d' | unshare -n nft -c -f -");
         let output = Command::new("sh").args(["-c", &line]).output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{error}\n{rules}");
-        // Nothing to balance, nothing to look at.
-        claims.balance(Balanced::default());
-        assert_eq!(claims.settle(), None);
+        // Without frontends, the tables are removed.
+        nft_fence.balance(BalancerSpec::default());
+        assert_eq!(nft_fence.settle(), None);
         assert!(!list().contains("balance"));
-        claims.close().unwrap();
+        nft_fence.close().unwrap();
     });
 }
 
-/// Prints what a renewal costs; fails where it could not be had every 40 ms.
+/// Prints the latency of a renewal, which must be well below the 40 ms renewal interval.
 #[test]
 #[ignore = "needs root"]
 fn renewing_takes_a_small_part_of_the_time_between_two() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        bench.put(&filter, EGRESS, 180 * MS, Moment::now());
+        bench.put(&filter, EGRESS, 180 * MS, ClockReading::now());
         let mut times: Vec<Duration> = (0..500)
             .map(|_| {
-                let (began, now) = (Instant::now(), Moment::now());
+                let (began, now) = (Instant::now(), ClockReading::now());
                 let lease = Lease { since: 0, until: now.boot + 180 * MS, epoch: 1 };
                 let terms = Terms::from([(0, lease), (1, lease)]);
                 let mut batch = Batch::new();
-                rules::terms(&mut batch, "test", &bench.judged, &terms, FenceHook::Egress, now);
+                rules::terms(&mut batch, "test", &bench.spec, &terms, FenceHook::Egress, now);
                 filter.change(batch).unwrap();
                 began.elapsed()
             })

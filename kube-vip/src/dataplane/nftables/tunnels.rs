@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use kube_vip_common::lease::Lease;
 
 use super::rules::sets;
-use super::{Claims, Judged};
+use super::{NftFence, FenceSpec};
 use crate::config::Tunnel;
 use crate::netfilter::{
     Batch, Comparison, Expression, FilterError, Meta, Register, Table, Verdict, octets,
@@ -19,14 +19,14 @@ use crate::netfilter::{
 
 /// A second set of tables, whose leases are numbered by listen port.
 pub(crate) struct TunnelFence {
-    claims: Claims,
+    nft_fence: NftFence,
     ports: BTreeMap<IpAddr, u32>,
 }
 
 impl TunnelFence {
     pub(crate) fn open(instance: &str) -> io::Result<Self> {
-        let claims = Claims::open(&name(instance)).map_err(io::Error::other)?;
-        Ok(Self { claims, ports: BTreeMap::new() })
+        let nft_fence = NftFence::open(&name(instance)).map_err(io::Error::other)?;
+        Ok(Self { nft_fence, ports: BTreeMap::new() })
     }
 
     /// Changes the ports, and ends the leases of removed ones. Returns the call that writes the rules, which may wait for
@@ -38,18 +38,18 @@ impl TunnelFence {
         let ports: BTreeMap<_, _> =
             ports.iter().map(|(vip, port)| (*vip, u32::from(*port))).collect();
         for (_, port) in self.ports.iter().filter(|(vip, port)| ports.get(vip) != Some(port)) {
-            self.claims.0.lock().terms.remove(port);
+            self.nft_fence.0.lock().terms.remove(port);
         }
         self.ports.clone_from(&ports);
-        let claims = self.claims.clone();
-        move || claims.judge(Judged { vips: ports, tunnels: true, ..Judged::default() })
+        let nft_fence = self.nft_fence.clone();
+        move || nft_fence.set_vips(FenceSpec { vips: ports, tunnels: true, ..FenceSpec::default() })
     }
 
     /// Sets a VIP's lease. The default one ends it.
     pub(crate) fn set(&self, vip: &IpAddr, lease: Lease) -> io::Result<()> {
         match self.ports.get(vip) {
-            Some(port) if self.claims.get(*port).until != lease.until => {
-                self.claims.set(*port, lease)
+            Some(port) if self.nft_fence.get(*port).until != lease.until => {
+                self.nft_fence.set(*port, lease)
             }
             _ => Ok(()),
         }
@@ -57,11 +57,11 @@ impl TunnelFence {
 
     /// Whether the kernel lets a VIP's tunnel send.
     pub(crate) fn is_open(&self, vip: &IpAddr, now: u64) -> bool {
-        self.ports.get(vip).is_some_and(|port| self.claims.written(*port).holds_at(now))
+        self.ports.get(vip).is_some_and(|port| self.nft_fence.written(*port).holds_at(now))
     }
 
     pub(crate) fn close(self) -> io::Result<()> {
-        self.claims.close()
+        self.nft_fence.close()
     }
 }
 
@@ -74,11 +74,11 @@ fn name(instance: &str) -> String {
     format!("{instance}.tunnels")
 }
 
-pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, judged: &Judged) {
+pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
     use Expression::{Compare, Do, Load, Map, Put, Segment};
     const UDP: [u8; 1] = [17];
     let (one, mark) = (Register::One, Tunnel::MARK.to_ne_bytes());
-    for (vip, port) in &judged.vips {
+    for (vip, port) in &spec.vips {
         let (port, address) = ((*port as u16).to_be_bytes(), octets(vip));
         let is = |value| Compare(one, Comparison::Equal, value);
         let encrypted = [

@@ -1,7 +1,7 @@
-//! Connections whose first packet came before the rules balanced its VIP.
+//! Deletes the conntrack entries of connections that began before their VIP's NAT rules existed.
 //!
-//! The kernel has routed that packet on and tracks the connection as untranslated. Only a first packet is translated, so
-//! every retransmission would end in the chain `missed`.
+//! NAT is decided on a connection's first packet, so all their retransmissions would be dropped in the chain
+//! `missed`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -9,12 +9,12 @@ use std::net::{IpAddr, SocketAddr};
 use crate::netfilter::{Filter, FilterError};
 use crate::plan::DataPlane;
 
-/// The VIPs that the rules have balanced last.
+/// The VIPs that were balanced at the last reconciliation.
 #[derive(Default)]
 pub(crate) struct Untranslated(BTreeSet<IpAddr>);
 
 impl Untranslated {
-    /// Has the kernel forget unanswered ones to VIPs that are balanced now and were not before.
+    /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
     pub(crate) fn forget(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
         let is_here =
             |vip: &IpAddr| desired.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());

@@ -1,4 +1,4 @@
-//! Which of its addresses the kernel gives when it asks who a neighbour is.
+//! Sets `arp_announce`, which selects the sender address of the kernel's ARP requests.
 
 use std::path::Path;
 
@@ -6,31 +6,32 @@ use tracing::info;
 
 use super::parameters::{IPV4, Parameters, name, read};
 
-/// The one that is on the neighbour's network (`arp_announce`, Documentation/networking/ip-sysctl.rst).
-const OF_THE_LINK: &str = "2";
+/// Use an address in the target's subnet (`arp_announce`, Documentation/networking/ip-sysctl.rst).
+const TARGET_SUBNET: &str = "2";
 
 impl Parameters {
-    /// On a host with several uplinks an answer may leave by another one than its own address is on. Clients ignore
-    /// who asks for them by an address of another network, and would never get it. Asking by the address of a macvlan
-    /// would give them the wrong MAC address for it. Says what cannot be set.
+    /// Sets `arp_announce=2` if the host has several uplinks or macvlans. Returns an error message on failure.
+    ///
+    /// A reply may leave through an uplink that lacks its source address, and clients ignore ARP requests from
+    /// another subnet. A request from a macvlan's address would teach them the wrong MAC address.
     pub(crate) fn ask_by_the_links_address(
         &mut self,
         uplinks: &[&String],
         has_macvlans: bool,
     ) -> Option<String> {
         let all = read(&Path::new(IPV4).join("all/arp_announce"));
-        if uplinks.len() < 2 && !has_macvlans || all.as_deref() == Some(OF_THE_LINK) {
+        if uplinks.len() < 2 && !has_macvlans || all.as_deref() == Some(TARGET_SUBNET) {
             return None;
         }
         let paths = uplinks.iter().map(|uplink| Path::new(IPV4).join(uplink).join("arp_announce"));
         for path in paths {
-            if read(&path).is_none_or(|value| value == OF_THE_LINK) {
+            if read(&path).is_none_or(|value| value == TARGET_SUBNET) {
                 continue;
             }
-            if let Err(error) = self.set(&path, OF_THE_LINK) {
-                return Some(format!("{error}, or clients may not get answers"));
+            if let Err(error) = self.set(&path, TARGET_SUBNET) {
+                return Some(format!("{error}, or replies may not reach clients"));
             }
-            info!("{} is 2 now: this host has VIPs on several links", name(&path));
+            info!(sysctl = %name(&path), value = 2, "set a sysctl because this host has VIPs on several links");
         }
         None
     }

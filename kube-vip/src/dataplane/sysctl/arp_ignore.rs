@@ -1,4 +1,4 @@
-//! Which addresses the kernel answers ARP for on interfaces that are no uplinks.
+//! Sets `arp_ignore`, so that only uplinks answer ARP for VIPs.
 
 use std::path::Path;
 
@@ -6,12 +6,12 @@ use tracing::info;
 
 use super::parameters::{IPV4, Parameters, name, read};
 
-/// Those of the interface that was asked (`arp_ignore`, Documentation/networking/ip-sysctl.rst).
-const ITS_OWN: &str = "1";
+/// Answer only for the receiving interface's addresses (`arp_ignore`, Documentation/networking/ip-sysctl.rst).
+const RECEIVING_INTERFACE: &str = "1";
 
 impl Parameters {
-    /// Keeps interfaces on an uplink's segment from answering for VIPs. Nothing is lost by it, as the uplink answers
-    /// there for all the host's addresses. Says what cannot be set.
+    /// Stops other interfaces on an uplink's segment from answering for VIPs. This is safe, because the uplink
+    /// answers for all the host's addresses. Returns an error message on failure.
     pub(crate) fn answer_only_for_their_own<'a>(
         &mut self,
         interfaces: impl IntoIterator<Item = &'a String>,
@@ -21,12 +21,13 @@ impl Parameters {
             if read(&path).as_deref() != Some("0") {
                 continue;
             }
-            if let Err(error) = self.set(&path, ITS_OWN) {
+            if let Err(error) = self.set(&path, RECEIVING_INTERFACE) {
                 return Some(format!(
-                    "{error}, or {interface} answers for VIPs and balances nothing"
+                    "{error}, or {interface} answers ARP for VIPs and their traffic bypasses \
+                     the load balancer"
                 ));
             }
-            info!("{} is 1 now: {interface} must not answer for VIPs on other links", name(&path));
+            info!(sysctl = %name(&path), value = 1, "set a sysctl so that only uplinks answer ARP for VIPs");
         }
         None
     }

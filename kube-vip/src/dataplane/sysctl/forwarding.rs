@@ -1,4 +1,4 @@
-//! Whether this host passes on what its rules send to backends elsewhere.
+//! Enables IP forwarding, which the kernel needs to pass connections to remote backends.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,7 @@ use crate::view::Forwards;
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
 
 impl Parameters {
-    /// Has this host forward what arrives on these interfaces, of the IP versions that are asked for
-    /// (IPv4, IPv6).
+    /// Enables forwarding on these interfaces for the requested IP versions.
     pub(crate) fn forward(&mut self, [v4, v6]: [bool; 2], interfaces: &[&String]) -> Forwards {
         let of = |root: &str, switch: &str| -> Vec<PathBuf> {
             interfaces.iter().map(|name| Path::new(root).join(name).join(switch)).collect()
@@ -23,7 +22,7 @@ impl Parameters {
         }
     }
 
-    /// Since Linux 6.17 an interface can forward by itself, and the host stays one in all else.
+    /// Prefers the per-interface `force_forwarding` (Linux 6.17), which does not turn the host into a router.
     fn forward_v6(&mut self, by_interface: Vec<PathBuf>) -> Result<(), String> {
         let all = Path::new(IPV6).join("all/forwarding");
         if is_on(&all) {
@@ -34,10 +33,11 @@ impl Parameters {
         }
         let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
         let accepts = |interface: &str| read(&Path::new(IPV6).join(interface).join("accept_ra"));
-        match losing_its_way(&routes, accepts) {
+        match ra_route_at_risk(&routes, accepts) {
             Some(interface) => Err(format!(
-                "net.ipv6.conf.all.forwarding is 0, and with 1 this host would lose the default route \
-                 that a router advertises: set net.ipv6.conf.{interface}.accept_ra to 2 first"
+                "net.ipv6.conf.all.forwarding is 0, and enabling it would remove the default \
+                 route learned from router advertisements: set \
+                 net.ipv6.conf.{interface}.accept_ra to 2 first"
             )),
             None => self.switch_on(vec![all]),
         }
@@ -46,7 +46,7 @@ impl Parameters {
     fn switch_on(&mut self, switches: Vec<PathBuf>) -> Result<(), String> {
         for path in switches.into_iter().filter(|path| !is_on(path)) {
             self.set(&path, "1")?;
-            info!("{} is 1 now, so that connections reach backends on other hosts", name(&path));
+            info!(sysctl = %name(&path), value = 1, "enabled IP forwarding to reach backends on other hosts");
         }
         Ok(())
     }
@@ -56,10 +56,9 @@ fn is_on(path: &Path) -> bool {
     read(path).is_some_and(|value| value != "0")
 }
 
-/// The interface of a default route that a router has advertised and that a host drops when it begins to forward:
-/// all but those with 2 in `accept_ra` (`rt6_purge_dflt_routers`, net/ipv6/route.c). `routes` are the lines of
-/// `/proc/net/ipv6_route`.
-fn losing_its_way(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) -> Option<&str> {
+/// Finds an interface that would lose its advertised default route if forwarding were enabled, which happens unless
+/// `accept_ra` is 2 (`rt6_purge_dflt_routers`, net/ipv6/route.c). `routes` is the content of `/proc/net/ipv6_route`.
+fn ra_route_at_risk(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) -> Option<&str> {
     /// `RTF_DEFAULT` and `RTF_ADDRCONF`.
     const LEARNT: u32 = 0x0001_0000 | 0x0004_0000;
     routes.lines().find_map(|line| {
@@ -131,11 +130,11 @@ mod tests {
         };
         let learnt = line("00", "00450003", "eth0");
         let told = |routes: &str, accepts: &str| {
-            losing_its_way(routes, |_| Some(accepts.to_owned())).map(str::to_owned)
+            ra_route_at_risk(routes, |_| Some(accepts.to_owned())).map(str::to_owned)
         };
         assert_eq!(told(&learnt, "1"), Some("eth0".to_owned()));
         assert_eq!(told(&learnt, "2"), None);
-        assert_eq!(told(&line("00", "00000003", "eth0"), "1"), None, "somebody has written it");
+        assert_eq!(told(&line("00", "00000003", "eth0"), "1"), None, "a static route");
         assert_eq!(told(&line("40", "00450003", "eth0"), "1"), None);
     }
 }

@@ -1,5 +1,4 @@
-//! Kernel parameters of the network that this host's part needs: set where they say otherwise, and given back at
-//! the end.
+//! Sets network sysctls, and restores their original values at shutdown.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,69 +11,71 @@ use tracing::warn;
 use crate::host::netlink::set_ipv4_parameter;
 use crate::host::run_dir;
 
-/// The parameters that were changed.
+/// The sysctls that this instance has changed.
 pub(crate) struct Parameters {
-    /// Where they stand, for an agent after this one: a line for each, with its old value.
+    /// The file that lists each changed sysctl with its original value, for a restarted agent.
     record: PathBuf,
     pub(crate) changed: BTreeMap<PathBuf, String>,
 }
 
 pub(crate) const IPV4: &str = "/proc/sys/net/ipv4/conf";
 
-/// Those that the kernel takes by netlink too, with their numbers (`IPV4_DEVCONF_FORWARDING` and so on,
-/// include/uapi/linux/ip.h).
+/// The sysctls that netlink can also set, with their `IPV4_DEVCONF_*` numbers (include/uapi/linux/ip.h).
 const BY_NETLINK: [(&str, u16); 3] = [("forwarding", 1), ("arp_announce", 18), ("arp_ignore", 19)];
 
 impl Parameters {
-    /// Takes up what an earlier agent of the instance has changed.
+    /// Loads the changes recorded by a previous agent of the instance.
     pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
         let record = run_dir.join(format!("{instance}.forwarding"));
         let text = fs::read_to_string(&record).unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.rsplit_once(' '));
         let changed = lines.map(|(path, old)| (PathBuf::from(path), old.to_owned()));
-        // Others may be able to write there, and this process may write anywhere.
+        // Validate the file, because other users may be able to write it and this process is privileged.
         let changed = changed
             .filter(|(path, old)| is_parameter(path) && matches!(old.as_str(), "0" | "1" | "2"));
         Self { record, changed: changed.collect() }
     }
 
-    /// Gives back what was changed.
+    /// Restores the original values, and returns a message for each.
     pub(crate) fn close(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         for (path, old) in std::mem::take(&mut self.changed) {
-            // Of an interface that is gone nothing is left.
+            // Skip sysctls that are unchanged or whose interface is gone.
             let Some(now) = read(&path).filter(|now| *now != old) else { continue };
             match write(&path, &old) {
-                Ok(()) => done.push(format!("{} is {old} again", name(&path))),
-                Err(error) => warn!("{} stays {now}: {error}", name(&path)),
+                Ok(()) => done.push(format!("restored {} to {old}", name(&path))),
+                Err(error) => warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl"),
             }
         }
         match fs::remove_file(&self.record) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                warn!("{} stays behind: {error}", self.record.display());
+                warn!(path = %self.record.display(), %error, "failed to remove the sysctl state file");
             }
             _ => {}
         }
         done
     }
 
-    /// Sets one. Its old value is known then, also to an agent after this one.
+    /// Sets a sysctl, after saving its original value to the state file.
     pub(crate) fn set(&mut self, path: &Path, value: &str) -> Result<(), String> {
         let name = name(path);
         let old = read(path).unwrap_or_else(|| "0".to_owned());
-        // What an earlier agent has found counts.
+        // Keep the original value that a previous agent recorded.
         self.changed.entry(path.to_owned()).or_insert_with(|| old.clone());
         let line = |(path, old): (&PathBuf, &String)| format!("{} {old}\n", path.display());
         let text: String = self.changed.iter().map(line).collect();
-        // Before the change: whoever comes after a crash in between finds it.
+        // Save first, so that the value can be restored after a crash.
         let written = run_dir::open(&self.record).and_then(|mut file| {
             file.set_len(0)?;
             file.write_all(text.as_bytes())
         });
         if let Err(error) = written {
             warn!(
-                "{}: {error}; {name} stays {value} if this agent is killed",
-                self.record.display()
+                path = %self.record.display(),
+                sysctl = %name,
+                value,
+                %error,
+                "failed to save a sysctl's original value; it will not be restored if the agent is killed"
             );
         }
         if let Err(error) = write(path, value) {
@@ -87,7 +88,7 @@ impl Parameters {
     }
 }
 
-/// What a parameter says; nothing where there is none.
+/// Reads a sysctl; `None` if it does not exist.
 pub(crate) fn read(path: &Path) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.trim().to_owned())
 }
@@ -109,13 +110,13 @@ fn write(path: &Path, value: &str) -> io::Result<()> {
     }
 }
 
-/// Whether it is a parameter of the network, of which alone records are made.
+/// Whether the path is inside `/proc/sys/net`.
 fn is_parameter(path: &Path) -> bool {
     let leads_on = |part| !matches!(part, Component::ParentDir);
     path.starts_with("/proc/sys/net") && path.components().all(leads_on)
 }
 
-/// As `sysctl` calls it.
+/// Converts a path under `/proc/sys` to its dotted sysctl name.
 pub(crate) fn name(path: &Path) -> String {
     let path = path.strip_prefix("/proc/sys").unwrap_or(path);
     let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy().replace('.', "/")).collect();
@@ -129,7 +130,7 @@ mod tests {
     use crate::testing::namespace::{Peer, in_namespace};
 
     #[test]
-    fn a_record_that_somebody_else_has_written_leads_nowhere() {
+    fn tampered_state_file_is_ignored() {
         let dir = TempDir::new();
         let theirs = dir.path().join("theirs");
         fs::write(&theirs, "1").unwrap();

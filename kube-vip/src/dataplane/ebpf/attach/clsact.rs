@@ -1,4 +1,4 @@
-//! Our filters at a clsact qdisc, for kernels without TCX.
+//! Manages our filters on a clsact qdisc, for kernels without TCX.
 //!
 //! A filter has no link to pin, so an instance finds its own by their handle.
 
@@ -48,7 +48,7 @@ impl Filters {
         if ahead.all(|it| it.is_kube_vip) { Order::First } else { Order::Behind }
     }
 
-    /// Puts the program in the place of the instance's filter, or adds one. The qdisc must exist.
+    /// Replaces the program of the instance's filter, or adds a filter. The qdisc must exist.
     pub(crate) fn install(
         &self,
         program: &mut SchedClassifier,
@@ -56,7 +56,7 @@ impl Filters {
         let Some(last) = self.own().last() else { return self.add(program, PRIORITY, self.tag) };
         let id = program.attach_to_link(self.link(last)?)?;
         let link = program.take_link(id)?;
-        // Left by an agent that was killed while it had two.
+        // Remove the duplicate that an agent leaves if it is killed while moving its filter.
         self.own().filter(|it| *it != last).try_for_each(|it| self.link(it)?.detach())?;
         Ok(link)
     }

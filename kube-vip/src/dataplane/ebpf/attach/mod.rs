@@ -32,36 +32,36 @@ const MAX_MOVE_DELAY: Duration = Duration::from_secs(300);
 
 const BEHIND: &str = "another product's TC program runs before ours (`bpftool net` shows it)";
 
-/// How arriving packets are handled.
+/// The hook at which the balancer is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ingress {
-    /// In the driver.
+    /// Native XDP, in the driver.
     Native,
-    /// In the network stack.
+    /// Generic XDP, in the network stack.
     Generic,
     /// At TC ingress.
     Tc,
-    /// By the kernel alone.
+    /// Not attached.
     None,
 }
 
-/// How leaving packets are handled.
+/// The hook at which the egress program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Egress {
     /// At TCX. Minimum kernel: 6.6.
     Tcx,
     /// At a clsact qdisc.
     Clsact,
-    /// By the kernel alone.
+    /// Not attached.
     None,
 }
 
-/// What an interface is for.
+/// An interface's role, which determines the programs that it gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Packets arrive and leave there.
+    /// Receives client traffic, and gets both the balancer and the egress program.
     Uplink,
-    /// Replies leave there: only the egress program is attached.
+    /// Only sends replies, and gets only the egress program.
     Replies,
 }
 
@@ -74,21 +74,17 @@ pub(crate) struct Target<'a> {
     pub(crate) ifindex: u32,
 }
 
-/// The programs on one interface; dropping it leaves what is pinned.
+/// The programs attached to one interface. Pinned links survive a drop.
 pub struct Attachment {
-    /// The interface.
     pub uplink: Uplink,
-    /// What it is for.
     pub role: Role,
-    /// How arriving packets are handled.
     pub ingress: Ingress,
-    /// How leaving packets are handled.
     pub egress: Egress,
-    /// Why it is not the best of the modes.
+    /// Why the attachment is degraded or does not use native XDP.
     pub reason: Option<String>,
-    /// The clsact qdisc is ours.
+    /// This instance created the clsact qdisc.
     pub added_clsact: bool,
-    /// When it was attached, or tried to.
+    /// The time of the last attempt to attach.
     pub tried: Instant,
     /// Why the balancer is not at native XDP.
     pub(crate) hook_reason: Option<String>,
@@ -109,7 +105,7 @@ impl Attachment {
         self.tc_ingress.is_some()
     }
 
-    /// Attaches to that interface. What fails is left out, with the reason.
+    /// Attaches the programs to an interface. Failures are recorded in `reason`.
     pub(crate) fn new(
         object: &mut Object,
         target: &Target<'_>,
@@ -144,7 +140,7 @@ impl Attachment {
         if self.tc_egress.is_none() {
             let link = TcLink::attach(object, target, Direction::Egress);
             self.egress_error =
-                link.as_ref().err().map(|error| format!("no program on egress: {error:#}"));
+                link.as_ref().err().map(|error| format!("failed to attach the egress program: {error:#}"));
             self.tc_egress = link.ok();
         }
         if self.role == Role::Uplink {
@@ -198,7 +194,8 @@ impl Attachment {
             Err(error) => {
                 self.detach_tc(target)?;
                 bail!(
-                    "{error:#}; the kernel answers for the VIPs, and nothing is balanced; xdpMode: auto would use TC"
+                    "{error:#}; the kernel answers for the VIPs, and load balancing is \
+                     disabled; xdpMode: auto would use TC"
                 )
             }
         }
@@ -278,7 +275,7 @@ impl Attachment {
         self.reason = (!reasons.is_empty()).then(|| reasons.join("; "));
     }
 
-    /// Whether nothing would be gained by trying again.
+    /// Whether all required programs are attached.
     pub fn is_whole(&self) -> bool {
         let ingress = self.ingress != Ingress::None
             || self.uplink.xdp == XdpMode::None
@@ -291,7 +288,7 @@ impl Attachment {
         RESET_TIMEOUT.checked_sub(self.reset?.elapsed())
     }
 
-    /// Detaches. What was there before is there again, but for a clsact qdisc of ours.
+    /// Detaches the programs, but leaves the clsact qdisc in place.
     pub fn detach(self) -> Result<(), String> {
         let xdp = self.xdp.map_or(Ok(()), XdpLink::detach);
         let tc = self.tc_ingress.into_iter().chain(self.tc_egress).try_for_each(TcLink::detach);

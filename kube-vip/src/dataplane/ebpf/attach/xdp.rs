@@ -8,18 +8,18 @@ use aya::programs::links::FdLink;
 use aya::programs::xdp::XdpMode;
 
 use super::{Ingress, Target, adopt};
-use crate::dataplane::ebpf::kernel::show_others;
+use crate::dataplane::ebpf::kernel::publish_xdp_program;
 use crate::dataplane::ebpf::object::Object;
 use crate::dataplane::ebpf::pins::{XDP_GENERIC, XDP_NATIVE};
 use crate::dataplane::ebpf::sys;
-use crate::dataplane::ebpf::xdp_chain::Seat;
+use crate::dataplane::ebpf::xdp_chain::ChainPosition;
 
 /// The attached program. Dropping it detaches the program, unless it is pinned.
 pub(super) struct XdpLink {
     /// Native or generic.
     pub(super) mode: Ingress,
-    seat: Option<Seat>,
-    /// Held open, so that it outlives its pin. There is none behind another instance's program.
+    position: Option<ChainPosition>,
+    /// Held open, so that the link outlives its pin. `None` if chained behind another instance's program.
     link: Option<FdLink>,
 }
 
@@ -28,42 +28,43 @@ impl XdpLink {
     pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
         object.xdp()?;
         if let Some(pins) = target.pins {
-            show_others(object, std::slice::from_ref(pins.maps()), pins);
+            publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
         }
-        let (program, seat) = (object.xdp()?, seat(target));
+        let (program, position) = (object.xdp()?, position(target));
         let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
         if let Some(pin) = &pin
             && let Some(link) = adopt(pin, program.fd()?.as_fd())
         {
-            return Ok(Self { mode, seat, link: Some(link) });
+            return Ok(Self { mode, position, link: Some(link) });
         }
         let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
         let id = match program.attach_to_if_index(target.ifindex, flags) {
-            Err(error) if is_occupied(&error) => return Self::share(seat),
+            Err(error) if is_occupied(&error) => return Self::share(position),
             result => result.context(pin_name(mode))?,
         };
-        // Where the kernel refuses a link, aya attaches through netlink. That could not be pinned, and ends here.
+        // If the kernel rejects a link, aya falls back to netlink. That attachment cannot be pinned, so it fails
+        // here.
         let mut link = FdLink::try_from(program.take_link(id)?)?;
         if let Some(pin) = pin {
             link = link.pin(pin)?.into();
         }
-        Ok(Self { mode, seat, link: Some(link) })
+        Ok(Self { mode, position, link: Some(link) })
     }
 
-    fn share(seat: Option<Seat>) -> Result<Self> {
-        let first = seat.as_ref().map(Seat::take).transpose();
+    fn share(position: Option<ChainPosition>) -> Result<Self> {
+        let first = position.as_ref().map(ChainPosition::take).transpose();
         let mode =
             match first.context("failed to chain behind another instance's program")?.flatten() {
                 Some(XDP_NATIVE) => Ingress::Native,
                 Some(_) => Ingress::Generic,
                 None => bail!("another XDP program is attached (`bpftool net` shows it)"),
             };
-        Ok(Self { mode, seat, link: None })
+        Ok(Self { mode, position, link: None })
     }
 
     pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
-        match (&self.seat, &self.link) {
-            (Some(seat), None) => !seat.is_held(),
+        match (&self.position, &self.link) {
+            (Some(position), None) => !position.is_held(),
             _ => target
                 .pins
                 .is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex)),
@@ -71,7 +72,7 @@ impl XdpLink {
     }
 
     pub(super) fn detach(self) -> Result<()> {
-        Ok(self.seat.as_ref().map_or(Ok(()), Seat::leave)?)
+        Ok(self.position.as_ref().map_or(Ok(()), ChainPosition::leave)?)
     }
 }
 
@@ -91,11 +92,11 @@ pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
         .zip(pinned_mode(target))
         .map(|(pins, mode)| pins.link(pin_name(mode), target.ifindex));
     let _link = pin.map(|pin| sys::pinned(&pin));
-    Ok(seat(target).as_ref().map_or(Ok(()), Seat::leave)?)
+    Ok(position(target).as_ref().map_or(Ok(()), ChainPosition::leave)?)
 }
 
-fn seat(target: &Target<'_>) -> Option<Seat> {
-    target.pins.map(|pins| Seat { place: pins.maps().clone(), ifindex: target.ifindex })
+fn position(target: &Target<'_>) -> Option<ChainPosition> {
+    target.pins.map(|pins| ChainPosition { place: pins.maps().clone(), ifindex: target.ifindex })
 }
 
 fn pin_name(mode: Ingress) -> &'static str {

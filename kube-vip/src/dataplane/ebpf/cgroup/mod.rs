@@ -1,4 +1,4 @@
-//! Attaches the programs for sockets to a cgroup, so that processes of this host reach the VIPs.
+//! Attaches the socket programs to a cgroup, so that local processes can connect to the VIPs.
 
 pub(crate) mod root;
 
@@ -21,15 +21,15 @@ use crate::config::LocalClients;
 use crate::host::memory;
 use crate::plan::Clients;
 
-/// A cgroup that could not be attached to is tried again this often.
-const RETRY: Duration = Duration::from_secs(10);
+/// The delay before a failed attach is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The programs for sockets on this host; dropping it leaves what is pinned.
+/// The cgroup socket programs. Pinned links survive a drop.
 #[derive(Default)]
 pub struct Sockets {
     wanted: Option<Clients>,
     attached: Option<Attached>,
-    /// Why they are not attached, or not for all they should be.
+    /// Why the programs are not attached, or do not cover the requested clients.
     reason: Option<String>,
     tried: Option<Instant>,
 }
@@ -37,32 +37,32 @@ pub struct Sockets {
 struct Attached {
     cgroup: PathBuf,
     /// In the order of [`PROGRAMS`].
-    links: Vec<Hold>,
+    links: Vec<CgroupLink>,
 }
 
-/// What keeps a program attached.
-enum Hold {
+/// The link that keeps a program attached.
+enum CgroupLink {
     Pinned(PinnedLink),
     Open(#[expect(dead_code, reason = "closing it detaches the program")] FdLink),
 }
 
 impl Sockets {
-    /// The cgroup whose processes are led to backends.
+    /// The cgroup to which the programs are attached.
     pub fn cgroup(&self) -> Option<&Path> {
         self.attached.as_ref().map(|attached| attached.cgroup.as_path())
     }
 
-    /// Why there is none, or what is not as it was asked for.
+    /// Why the programs are not attached, or do not cover the requested clients.
     pub fn reason(&self) -> Option<&str> {
         self.reason.as_deref()
     }
 
-    /// Attaches or detaches as desired. Where that does not go the host does without, and says why.
+    /// Attaches or detaches the programs. A failure is logged and retried later.
     pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let changed = self.wanted.as_ref() != Some(clients);
         let again = self.attached.is_none()
             && clients.whose != LocalClients::None
-            && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY);
+            && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
         if !changed && !again {
             return;
         }
@@ -80,15 +80,16 @@ impl Sockets {
         match (self.cgroup(), &self.reason) {
             now if (now.0.map(Path::to_owned), now.1.clone()) == before => {}
             (Some(cgroup), None) => {
-                info!("clients on this host are led to backends, at {}", cgroup.display());
+                info!(cgroup = %cgroup.display(), "socket load balancing enabled for local clients");
             }
             (Some(cgroup), Some(reason)) => warn!(
-                "clients on this host are led to backends, at {}, but: {reason}",
-                cgroup.display()
+                cgroup = %cgroup.display(),
+                %reason,
+                "socket load balancing enabled for local clients, with a limitation"
             ),
             (None, reason) => info!(
-                "clients on this host go through the owner: {}",
-                reason.as_deref().unwrap_or_default()
+                reason = %reason.as_deref().unwrap_or_default(),
+                "socket load balancing disabled; local clients connect through the VIP's owner"
             ),
         }
     }
@@ -113,14 +114,14 @@ impl Sockets {
         }
         if clients.whose == LocalClients::Host && network_namespace().is_none() {
             self.reason = Some(
-                "this kernel tells no number of a network namespace (Linux 5.14 does): clients in \
-                 the initial one are led, whichever the agent's is"
+                "this kernel has no network namespace cookies (added in Linux 5.14): clients \
+                 in the initial namespace are balanced, even if the agent runs in another"
                     .to_owned(),
             );
         }
     }
 
-    /// Detaches: connections go on, but see their backend's address from now on.
+    /// Detaches the programs. Open connections continue, but now see the backend's address as their peer.
     pub(crate) fn detach(&mut self) {
         if let Some(attached) = self.attached.take() {
             attached.detach();
@@ -129,11 +130,11 @@ impl Sockets {
 }
 
 impl Attached {
-    /// All of them or none: a socket that was led has to see the VIP.
+    /// Attaches all programs or none, because a redirected socket must still see the VIP as its peer.
     fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> Result<Self, String> {
         let error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
         let directory = File::open(cgroup).map_err(error)?;
-        // The inode is the kernel's number of the cgroup (kernfs).
+        // The inode number is the cgroup id (kernfs).
         let number = directory.metadata().map_err(error)?.ino();
         remove_others(pins, Some(number));
         let mut attached = Self { cgroup: cgroup.to_owned(), links: Vec::new() };
@@ -143,7 +144,7 @@ impl Attached {
                 Ok(link) => attached.links.push(link),
                 Err(error) => {
                     attached.detach();
-                    return Err(format!("{name} at {}: {error}", cgroup.display()));
+                    return Err(format!("failed to attach {name} to {}: {error}", cgroup.display()));
                 }
             }
         }
@@ -151,12 +152,12 @@ impl Attached {
     }
 
     fn detach(self) {
-        // What leads away from the VIP first.
+        // Detach the redirecting programs before those that restore the VIP.
         for link in self.links.into_iter().rev() {
-            if let Hold::Pinned(link) = link
+            if let CgroupLink::Pinned(link) = link
                 && let Err(error) = link.unpin()
             {
-                warn!("a program for sockets stays attached: {error}");
+                warn!(%error, "failed to detach a cgroup socket program");
             }
         }
     }
@@ -167,56 +168,56 @@ fn attach(
     name: &'static str,
     directory: &File,
     pin: Option<&Path>,
-) -> Result<Hold, String> {
+) -> Result<CgroupLink, String> {
     let program = object.socket(name).map_err(|error| chain(&error))?;
     if let Some(pin) = pin.filter(|pin| pin.exists()) {
         let fd = program.fd().map_err(|error| chain(&error))?;
         match update_link(pin, fd.as_fd()) {
             Ok(()) => {
-                return PinnedLink::from_pin(pin).map(Hold::Pinned).map_err(|error| chain(&error));
+                return PinnedLink::from_pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error));
             }
             // The cgroup it was attached to is gone.
             Err(error) => {
-                info!("{name}: what an earlier agent left is replaced: {}", chain(&error));
+                info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
                 std::fs::remove_file(pin).map_err(|error| error.to_string())?;
             }
         }
     }
-    // Links are for many programs by nature; the kernel refuses a link with a flag (`EINVAL`, Linux
-    // kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`), and this mode is none.
+    // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
+    // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
     let id = program
         .attach(directory, CgroupAttachMode::Single)
         .map_err(|error| format!("{}{}", chain(&error), hint(&error)))?;
     let link = program.take_link(id).map_err(|error| chain(&error))?;
     let link = FdLink::try_from(link).map_err(|error| chain(&error))?;
     match pin {
-        Some(pin) => link.pin(pin).map(Hold::Pinned).map_err(|error| chain(&error)),
-        None => Ok(Hold::Open(link)),
+        Some(pin) => link.pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error)),
+        None => Ok(CgroupLink::Open(link)),
     }
 }
 
-/// What the kernel means where its word alone does not say.
+/// The likely causes of an attach error, to append to its message.
 fn hint(error: &aya::programs::ProgramError) -> &'static str {
     let aya::programs::ProgramError::SyscallError(error) = error else {
         return "";
     };
     match error.io_error.raw_os_error() {
         Some(libc::EPERM) => {
-            " (NET_ADMIN is missing, or somebody attached a program there that tolerates no other: \
+            " (NET_ADMIN is missing, or another program is attached in exclusive mode: \
              `bpftool cgroup tree` shows it)"
         }
         _ => "",
     }
 }
 
-/// Removes what an earlier agent attached to other cgroups than that one.
+/// Removes a previous agent's links to any cgroup other than `cgroup`.
 fn remove_others(pins: Option<&Pins>, cgroup: Option<u64>) {
     let Some(pins) = pins else {
         return;
     };
     for pin in PROGRAMS.iter().rev().flat_map(|name| pins.other_socket_links(name, cgroup)) {
         if let Err(error) = std::fs::remove_file(&pin) {
-            warn!("{}: {error}", pin.display());
+            warn!(path = %pin.display(), %error, "failed to remove a stale cgroup link");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Where the root of the cgroup2 hierarchy is: a pure v2 host mounts it at /sys/fs/cgroup, a hybrid
-//! one below, a container sees its own part there and the host's where a manifest mounted it. A host that
-//! is a container itself (kind, LXD) has only a part, too.
+//! Finds the root of the cgroup2 hierarchy. A pure v2 host mounts it at /sys/fs/cgroup, and a hybrid host below that.
+//! A container sees only its own subtree there, and the host's hierarchy wherever the manifest mounts it. A host that
+//! is itself a container (kind, LXD) also has only a subtree.
 //!
-//! A container's own part is not used unless `cgroupRoot` names it: it holds only the container's processes, so
+//! A container's own subtree is not used unless `cgroupRoot` names it: it holds only the container's processes, so
 //! programs there would serve no client.
 
 use std::ffi::OsString;
@@ -11,34 +11,33 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
-/// Finds the cgroup whose processes are led, or says why there is none.
+/// Returns the cgroup to attach to, or the reason why there is none.
 pub(crate) fn find(given: Option<&Path>) -> Result<PathBuf, String> {
     if let Some(path) = given {
-        return match look(path) {
+        return match classify(path) {
             CgroupKind::Root | CgroupKind::Part => Ok(path.to_owned()),
             CgroupKind::Other => {
-                Err(format!("cgroupRoot: {} is not a directory of cgroup2", path.display()))
+                Err(format!("cgroupRoot: {} is not a cgroup2 directory", path.display()))
             }
         };
     }
     let table = std::fs::read("/proc/self/mountinfo")
         .map_err(|error| format!("/proc/self/mountinfo: {error}"))?;
-    // Some other mount's name may be anything.
-    choose(&mounts(&String::from_utf8_lossy(&table)), look)
+    // Mount points need not be valid UTF-8.
+    choose(&mounts(&String::from_utf8_lossy(&table)), classify)
 }
 
-/// What is at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CgroupKind {
     /// The root of the hierarchy.
     Root,
     /// A cgroup below the root.
     Part,
-    /// Something else, or nothing.
+    /// Not a cgroup2 directory.
     Other,
 }
 
-fn look(path: &Path) -> CgroupKind {
+fn classify(path: &Path) -> CgroupKind {
     if !statfs(path).is_ok_and(|fs| fs.filesystem_type() == CGROUP2_SUPER_MAGIC) {
         return CgroupKind::Other;
     }
@@ -47,21 +46,22 @@ fn look(path: &Path) -> CgroupKind {
     if path.join("cgroup.events").exists() { CgroupKind::Part } else { CgroupKind::Root }
 }
 
-/// Where every system has its own.
-const USUAL: &str = "/sys/fs/cgroup";
+/// The standard cgroup mount point.
+const DEFAULT_MOUNT: &str = "/sys/fs/cgroup";
 
-fn choose(mounts: &[PathBuf], look: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
-    let parts = || mounts.iter().filter(|mount| look(mount) == CgroupKind::Part);
-    // What is mounted elsewhere was mounted for us: it is all that the host has.
-    let given = || parts().find(|part| !part.starts_with(USUAL));
-    if let Some(root) = mounts.iter().find(|mount| look(mount) == CgroupKind::Root).or_else(given) {
+fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
+    let parts = || mounts.iter().filter(|mount| classify(mount) == CgroupKind::Part);
+    // A subtree mounted at another path comes from our manifest, and covers a containerised host.
+    let given = || parts().find(|part| !part.starts_with(DEFAULT_MOUNT));
+    if let Some(root) = mounts.iter().find(|mount| classify(mount) == CgroupKind::Root).or_else(given) {
         return Ok(root.clone());
     }
     Err(match parts().next() {
         Some(part) => format!(
-            "{} is only the part of the cgroup hierarchy that is seen from here: in a container, \
-             mount the host's /sys/fs/cgroup at /host/cgroup (hostPath); on a host that is a \
-             container itself, name this one (cgroupRoot in the file, vip_cgrouproot in a manifest)",
+            "{} is only a subtree of the cgroup hierarchy: in a container, mount the host's \
+             /sys/fs/cgroup at /host/cgroup (hostPath); on a host that is itself a container, \
+             select this path explicitly (cgroupRoot in the file, vip_cgrouproot in a \
+             manifest)",
             part.display()
         ),
         None => "no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)"
@@ -69,10 +69,10 @@ fn choose(mounts: &[PathBuf], look: impl Fn(&Path) -> CgroupKind) -> Result<Path
     })
 }
 
-/// Where cgroup2 is mounted, by `/proc/self/mountinfo` (`proc_pid_mountinfo(5)`), in its order.
+/// The cgroup2 mount points in `/proc/self/mountinfo` (`proc_pid_mountinfo(5)`), in order.
 pub(crate) fn mounts(table: &str) -> Vec<PathBuf> {
     let mount = |line: &str| {
-        // Optional fields stand before the dash, in any number.
+        // Any number of optional fields may precede the dash.
         let (before, after) = line.split_once(" - ")?;
         let point = before.split(' ').nth(4)?;
         (after.split(' ').next()? == "cgroup2").then(|| unescape(point))
@@ -80,7 +80,7 @@ pub(crate) fn mounts(table: &str) -> Vec<PathBuf> {
     table.lines().filter_map(mount).collect()
 }
 
-/// Blanks and the like are written as three octal digits behind a backslash.
+/// Decodes mountinfo's octal escapes, such as `\040` for a space.
 fn unescape(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -133,7 +133,7 @@ mod tests {
             // No optional fields, and many.
             ("1 2 0:3 / /a rw - cgroup2 none rw\n", &["/a"]),
             ("1 2 0:3 / /b rw shared:1 master:2 propagate_from:3 - cgroup2 none rw\n", &["/b"]),
-            // Cut short, or something else in every place.
+            // Truncated and malformed lines.
             ("\n1 2 0:3 / /c rw - \n1 2 0:3 / /c\ncgroup2\n1 2 - cgroup2 none rw\n", &[]),
         ];
         for (table, expected) in cases {
@@ -163,10 +163,10 @@ mod tests {
             _ => CgroupKind::Part,
         };
         assert_eq!(choose(&container, host), Ok("/host/cgroup root".into()));
-        // Covered by something else since.
+        // The mounts are hidden by later ones.
         assert!(choose(&container, |_| CgroupKind::Other).unwrap_err().contains("no cgroup2"));
         let refused = choose(&container[..1], |_| CgroupKind::Part).unwrap_err();
-        assert!(refused.starts_with("/sys/fs/cgroup is only the part"), "{refused}");
+        assert!(refused.starts_with("/sys/fs/cgroup is only a subtree"), "{refused}");
         assert!(choose(&mounts(LEGACY), |_| CgroupKind::Root).unwrap_err().contains("no cgroup2"));
     }
 
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn a_given_path_must_be_a_cgroup() {
         let refused = find(Some(Path::new("/proc"))).unwrap_err();
-        assert_eq!(refused, "cgroupRoot: /proc is not a directory of cgroup2");
+        assert_eq!(refused, "cgroupRoot: /proc is not a cgroup2 directory");
         assert!(find(Some(Path::new("/nowhere"))).is_err());
     }
 }

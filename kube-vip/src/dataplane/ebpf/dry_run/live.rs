@@ -1,4 +1,4 @@
-//! What the live maps say of a flow.
+//! Looks up a flow in a running agent's maps.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -17,53 +17,50 @@ use kube_vip_common::table::{SLOTS_PER_LINE, Slot, USUAL_SLOTS};
 use super::record::Record;
 use crate::dataplane::ebpf::history::Words;
 use crate::dataplane::ebpf::records::{Flow, Key};
-use crate::dataplane::ebpf::sys::{self, Bytes, SysError};
+use crate::dataplane::ebpf::sys::{self, RawMap, SysError};
 use crate::dataplane::ebpf::table_pins::TablePins;
 use crate::view::Mac;
 
-/// The maps of an agent, by their pins.
+/// An agent's maps, opened through their pins.
 pub struct Live {
     place: PathBuf,
     tables: TablePins,
 }
 
-/// Where a frontend's table leads a flow.
+/// The result of looking up a flow in a frontend's Maglev table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chosen {
-    /// The flow's slot.
     pub slot: u32,
-    /// Slots of the table.
+    /// The size of the table.
     pub slots: u32,
-    /// The backend in that slot; nothing where there is none.
+    /// `None` if the slot is empty.
     pub backend: Option<SocketAddr>,
-    /// That is one which the client stays with, and the table has another one there.
+    /// Session affinity chose the backend, overriding the table.
     pub stays: bool,
 }
 
-/// What is on record of a flow that has begun and not ended.
+/// The recorded state of an active flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowRecord {
-    /// It is delivered here.
+    /// Delivered to this local backend.
     Delivered(SocketAddr),
-    /// The same, but the client has yet to answer the backend.
+    /// Delivered to this local backend, but the handshake is incomplete.
     HalfOpen(SocketAddr),
-    /// It is translated here.
+    /// Forwarded to this backend with NAT.
     Translated(SocketAddr),
-    /// The host with that address has said that it has it.
+    /// Reported by the peer with this address.
     Elsewhere(IpAddr),
 }
 
-/// Where a frame goes that leaves.
+/// The outgoing interface and destination of a forwarded frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextHop {
-    /// The interface it leaves through.
     pub interface: u32,
-    /// The host that it is for; nothing where that has no agent, or a router is next.
+    /// The destination host; `None` for a router or a host without an agent.
     pub host: Option<IpAddr>,
 }
 
 impl Live {
-    /// Those pinned in that directory.
     pub(super) fn at(place: &Path) -> Self {
         Self { place: place.to_owned(), tables: TablePins::at(place) }
     }
@@ -81,32 +78,20 @@ impl Live {
         sys::lookup(self.map(name)?.as_fd(), name, key)
     }
 
-    /// This host's own Ethernet address on an uplink; nothing where the interface is none.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// The MAC address of an uplink; `None` for other interfaces.
     pub fn own_mac(&self, interface: u32) -> Result<Option<Mac>, SysError> {
         let uplink: Option<Uplink> = self.get("UPLINKS", &interface)?;
         Ok(uplink.map(|uplink| Mac(uplink.mac.octets)))
     }
 
     /// Whether an address is this host's own.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
     pub fn is_here(&self, address: IpAddr) -> Result<bool, SysError> {
         let here: Option<Node> = self.get("NODES", &u32::from(THIS_NODE))?;
         let address = Address::from(address);
         Ok(here.is_some_and(|here| [here.v4, here.v6].contains(&address)))
     }
 
-    /// Where the table leads a flow; nothing where its port is not balanced.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Selects the backend for a flow; `None` if it matches no frontend.
     pub fn chosen(&self, flow: &Flow) -> Result<Option<Chosen>, SysError> {
         let (vip, protocol) = (flow.vip, flow.protocol.into());
         let key = FrontendKey { address: vip.ip().into(), port: vip.port(), protocol, pad: 0 };
@@ -132,7 +117,7 @@ impl Live {
         Ok(Some(Chosen { slot, slots, backend, stays: affinity.is_some() }))
     }
 
-    /// The backend in a slot of the table with that number of the kernel's.
+    /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.
     fn backend(&self, id: u32, table: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
         let what = "a table";
         let error = |source| SysError { call: "BPF_MAP_GET_FD_BY_ID", what, source };
@@ -152,11 +137,7 @@ impl Live {
         Ok(backend.map(|backend| SocketAddr::new(backend.address.to_ip(), backend.port)))
     }
 
-    /// What is on record of a flow.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Looks up a flow in the flow, NAT and stray maps.
     pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
         type Kind = fn(SocketAddr) -> FlowRecord;
         let ipv4 = flow.vip.is_ipv4();
@@ -167,7 +148,7 @@ impl Live {
         };
         let key = Key::of(flow.client, flow.vip, flow.protocol);
         let value =
-            |name: &'static str| Bytes::pinned(&self.place.join(name), name)?.get(key.bytes());
+            |name: &'static str| RawMap::pinned(&self.place.join(name), name)?.get(key.bytes());
         let kinds: [(_, Kind); 3] = [
             (flows, FlowRecord::Delivered),
             (half_open, FlowRecord::HalfOpen),
@@ -185,11 +166,7 @@ impl Live {
         Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
     }
 
-    /// Where a frame between these Ethernet addresses goes; nothing where no such way is known.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Finds the next hop with these source and destination MAC addresses.
     pub fn next_hop(&self, own: Mac, to: Mac, ipv4: bool) -> Result<Option<NextHop>, SysError> {
         let mut found = None;
         sys::read_batches(self.map("NODES")?.as_fd(), "NODES", |_: &[u32], nodes: &[Node]| {
@@ -205,7 +182,7 @@ impl Live {
     }
 }
 
-/// A host's address of an IP version.
+/// A node's IPv4 or IPv6 address, if it has one.
 fn address_of(node: &Node, ipv4: bool) -> Option<IpAddr> {
     let address = if ipv4 { node.v4 } else { node.v6 };
     (address != Address::default()).then(|| address.to_ip())

@@ -1,9 +1,7 @@
-//! The XDP program once more, for packets that nobody has sent. It reads the live maps that agents
-//! write; all that programs write goes to maps of its own. So it judges as the live program would, and
-//! leaves no trace.
+//! Runs synthetic packets through a second copy of the XDP program. The copy shares the live configuration maps but
+//! writes only to private maps, so it reaches the same verdict without side effects.
 //!
-//! What programs have written before counts for their judgement too: [`memory`] has copies of what a
-//! packet can meet.
+//! Existing flows also affect the verdict, so [`flow_state`] copies the relevant entries.
 
 mod flow_state;
 mod live;
@@ -17,17 +15,17 @@ use aya::maps::{MapData, PerCpuArray};
 use aya::programs::{ProgramError, ProgramInfo, TestRun as _, TestRunOptions};
 use kube_vip_common::stats::{Count, Reason};
 
-use self::flow_state::Memory;
+use self::flow_state::FlowState;
 pub use self::live::{Chosen, FlowRecord, Live, NextHop};
 use super::object::{self, LoadError};
 use super::pins::{Pins, has_other_object};
 use super::records::Flow;
-use super::sys::{self, Bytes, SysError};
+use super::sys::{self, RawMap, SysError};
 use super::xdp_chain::PROGRAM;
 use super::{counters, maps};
 
-/// What only agents write, and the programs read; but for `SETTINGS`, which ARP and neighbour discovery change where
-/// no agent is. Neither is tried here.
+/// The maps that the programs only read. The exception is `SETTINGS`, which ARP and neighbour discovery update after
+/// an agent dies, but dry runs send neither.
 const SHARED: [&str; 15] = [
     "VIPS",
     "LEASES",
@@ -46,141 +44,126 @@ const SHARED: [&str; 15] = [
     "CLOCK",
 ];
 
-/// What an agent writes, and the programs empty when no agent is there any more.
+/// This map is copied instead of shared, because the programs clear it after the agent dies.
 const FILTER: &str = "FILTER";
 
-/// Counters by ids of the live maps.
+/// Counter maps, which must be as large as the live ones because they use the same ids.
 const SIZED: [&str; 2] = ["FRONTEND_STATS", "BACKEND_STATS"];
 
-/// Why a packet cannot be tried.
+/// A failure to set up or execute a dry run.
 #[derive(Debug, thiserror::Error)]
 pub enum DryRunError {
-    /// Nothing is pinned.
     #[error(
-        "the maps of the kernel programs are not at {}: the agent pins them where bpffs is mounted \
-         at /sys/fs/bpf, in its container too, and this command has to see the same",
+        "no pinned eBPF maps found at {}: bpffs must be mounted at /sys/fs/bpf for the agent \
+         (also inside its container), and this command must see the same mount",
         .0.display()
     )]
     NotPinned(PathBuf),
-    /// The live program is another one.
-    #[error("the agent runs other kernel programs than this kube-vip has")]
+    #[error("the agent's eBPF programs differ from those of this kube-vip binary")]
     Other,
-    /// The program does not load.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The kernel does not run it.
-    #[error("running the XDP program without a packet (Linux 5.15 or newer)")]
+    #[error("failed to test-run the XDP program (requires Linux 5.15 or newer)")]
     Run(#[source] ProgramError),
     /// A map could not be read or written.
     #[error(transparent)]
     Sys(#[from] SysError),
 }
 
-/// What becomes of a frame.
+/// The XDP verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// It ends here.
+    /// `XDP_DROP` or `XDP_ABORTED`.
     Drop,
-    /// Up, to the kernel.
+    /// `XDP_PASS`: passed to the network stack.
     Pass,
-    /// Out through the interface it came in by.
+    /// `XDP_TX`: sent back through the receiving interface.
     Transmit,
-    /// Out through another interface.
+    /// `XDP_REDIRECT`: sent through another interface.
     Redirect,
 }
 
-/// What the program has done with a frame.
+/// The result of running the program on a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Where it goes.
     pub action: Action,
-    /// What it looks like then.
+    /// The frame after rewriting.
     pub frame: Vec<u8>,
-    /// What would have been counted.
+    /// The counters that the frame incremented.
     pub counted: Vec<Reason>,
 }
 
-/// The program, and what it reads.
+/// An unattached copy of the XDP program, with its maps.
 pub struct DryRun {
     programs: Ebpf,
     live: Live,
-    memory: Memory,
+    memory: FlowState,
     stats: PerCpuArray<MapData, Count>,
-    /// By earlier runs.
+    /// The counter values after the previous run.
     counted: BTreeMap<Reason, u64>,
 }
 
 impl DryRun {
-    /// Loads the program beside that of an instance's agent, for packets of one IP version. Without IPv6
-    /// the verifier takes half the time.
+    /// Loads a copy of an instance's program for one IP version. Omitting IPv6 halves the verification time.
     ///
     /// Minimum kernel: 5.15.
     ///
     /// # Errors
     ///
-    /// Nothing is pinned, the agent has other programs, or the kernel refuses.
+    /// The maps are not pinned, the agent runs different programs, or loading fails.
     pub fn beside(instance: &str, ipv6: bool) -> Result<Self, DryRunError> {
         let place = Pins::of(instance).map(|pins| pins.maps().clone());
         Self::load(&place.unwrap_or_else(|| Pins::all().join(instance)), ipv6)
     }
 
-    /// The same, where the live maps are pinned in that directory.
-    ///
-    /// # Errors
-    ///
-    /// As [`beside`](Self::beside).
+    /// As [`beside`](Self::beside), for the live maps pinned in `place`.
     pub fn load(place: &Path, ipv6: bool) -> Result<Self, DryRunError> {
         let mut loader = sys::loader();
         loader.override_global("HAS_IPV6", if ipv6 { &1_u8 } else { &0 }, false);
-        // What is none of this instance's would end in the live program of the next one.
+        // A tail call would pass unrelated packets to the next instance's live program.
         loader.override_global("HAS_TAIL_CALLS", &0_u8, false);
         for name in SHARED {
             let path = place.join(name);
-            // aya would make a map and pin it.
+            // Otherwise aya would create and pin the missing map.
             if !path.exists() {
                 return Err(DryRunError::NotPinned(place.to_owned()));
             }
             loader.map_pin_path(name, path);
         }
         for name in SIZED {
-            let entries = Bytes::pinned(&place.join(name), name)?.info.max_entries;
+            let entries = RawMap::pinned(&place.join(name), name)?.info.max_entries;
             loader.map_max_entries(name, entries);
         }
         for name in flow_state::MAPS.into_iter().flatten() {
-            loader.map_max_entries(name, flow_state::MOST);
+            loader.map_max_entries(name, flow_state::MAX_ENTRIES);
         }
         let mut programs = object::load_xdp_alone(&mut loader)?;
         let own = object::xdp(&mut programs)?.info().map_err(DryRunError::Run)?;
-        // It is pinned only where instances can share an interface.
+        // The live program is pinned only if XDP chaining is supported.
         let live = ProgramInfo::from_pin(place.join(PROGRAM));
         if live.is_ok_and(|live| live.tag() != own.tag())
             || has_other_object(place, &object::fingerprint())
         {
             return Err(DryRunError::Other);
         }
-        let filter = Bytes::pinned(&place.join(FILTER), FILTER)?;
-        let own = Bytes::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
+        let filter = RawMap::pinned(&place.join(FILTER), FILTER)?;
+        let own = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
         filter.read(|keys, values| own.write(keys, values))?;
         Ok(Self {
             live: Live::at(place),
-            memory: Memory::of(place, &programs, ipv6)?,
+            memory: FlowState::of(place, &programs, ipv6)?,
             stats: maps::typed(&mut programs, "STATS")?,
             counted: BTreeMap::new(),
             programs,
         })
     }
 
-    /// The live maps.
     pub fn live(&self) -> &Live {
         &self.live
     }
 
-    /// What the live program would do with a frame of that flow that arrives at an interface. The flow is
-    /// of the IP version that was asked for.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Simulates the arrival of a frame of `flow` on an interface. The flow must have the IP version given at load
+    /// time.
     pub fn run(
         &mut self,
         frame: &[u8],
@@ -197,7 +180,7 @@ impl DryRun {
     }
 
     fn once(&mut self, frame: &[u8], interface: u32) -> Result<Outcome, DryRunError> {
-        let mut out = vec![0; frame.len() + ROOM];
+        let mut out = vec![0; frame.len() + MAX_GROWTH];
         let context = context(frame.len() as u32, interface);
         let options = TestRunOptions {
             data_in: Some(frame),
@@ -222,11 +205,11 @@ impl DryRun {
     }
 }
 
-/// Bytes that an answer or a tunnel's header may add to a frame.
-const ROOM: usize = 256;
+/// The bytes that a generated reply or a tunnel header may add to a frame.
+const MAX_GROWTH: usize = 256;
 
-/// `struct xdp_md` (include/uapi/linux/bpf.h) for a frame without metadata: where it begins and ends, its
-/// metadata, the interface it came in by, queue, and the interface it leaves through.
+/// Builds `struct xdp_md` (include/uapi/linux/bpf.h) for a frame without metadata. Its fields are `data`, `data_end`,
+/// `data_meta`, `ingress_ifindex`, `rx_queue_index` and `egress_ifindex`.
 fn context(length: u32, interface: u32) -> [u8; 24] {
     let mut bytes = [0; 24];
     for (to, number) in bytes.chunks_exact_mut(4).zip([0, length, 0, interface, 0, 0]) {

@@ -1,4 +1,4 @@
-//! Where the record of a flow leads it, out of a map's bytes.
+//! Decodes the values of the flow and NAT maps.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,19 +8,18 @@ use kube_vip_common::nat::{Nat4, Nat6, has_ended};
 use crate::dataplane::ebpf::records::Flow;
 use crate::dataplane::ebpf::sys;
 
-/// The two ends behind this host.
+/// A flow's endpoints after rewriting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Who gets the flow's packets.
     pub(super) server: SocketAddr,
-    /// The client, as the server knows it.
+    /// The client address that the backend sees.
     pub(super) client: SocketAddr,
     /// The connection has ended.
     pub(super) over: bool,
 }
 
 impl Record {
-    /// What that map has under the tuple of the flow; nothing where the map leads nowhere.
+    /// Decodes the value that `map` holds for `flow`; `None` for maps that name no backend.
     pub(super) fn read(flow: &Flow, map: &str, value: &[u8]) -> Option<Self> {
         let delivered = |ip: IpAddr, port, client_port, flags| {
             let client_port = if client_port == 0 { flow.client.port() } else { client_port };

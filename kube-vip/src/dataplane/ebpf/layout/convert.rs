@@ -1,12 +1,10 @@
-//! Makes an element of one layout into one of another: each field goes where the other has the one
-//! with its name. What the other does not know is left out, what is new to it is zero.
+//! Converts map entries between layouts by field name. Removed fields are dropped, and new fields are zero.
 //!
-//! So a field keeps its name only as long as it keeps its size and what it means, and zero in a new
-//! field means what was so before there was one.
+//! So a field must be renamed when its size or meaning changes, and zero in a new field must mean the old behaviour.
 
 use super::{Elements, Field};
 
-/// How the elements of one map become those of another.
+/// Converts one map's keys and values to a new layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Conversion {
     key: Part,
@@ -15,40 +13,35 @@ pub(crate) struct Conversion {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Part {
-    /// From where to where, and how many bytes.
+    /// The source offset, destination offset and length of each field.
     moves: Vec<(usize, usize, usize)>,
     old: usize,
     new: usize,
 }
 
-/// Why elements cannot be converted.
+/// An incompatibility between two layouts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Misfit {
-    /// Keys that differ there would become one, or none could be found.
-    #[error("its keys have a field `{0}` on one side only")]
+pub(crate) enum ConversionError {
+    /// Removing a key field would merge entries, and adding one would break lookups.
+    #[error("key field `{0}` exists in only one layout")]
     Key(String),
-    /// It was another one then.
-    #[error("its field `{0}` had another size")]
+    #[error("field `{0}` has changed size")]
     Size(String),
-    /// It says something else than the kernel.
-    #[error("its field `{0}` is outside")]
+    /// The layout contradicts the size that the kernel reports.
+    #[error("field `{0}` is out of bounds")]
     Outside(String),
 }
 
 impl Conversion {
-    /// The way from one to the other. Keys and values are as long as the kernel says (bytes).
-    ///
-    /// # Errors
-    ///
-    /// There is none without a loss.
+    /// Plans the conversion. Each layout comes with the key and value sizes that the kernel reports, in bytes.
     pub(crate) fn new(
         (old, old_sizes): (&Elements, [usize; 2]),
         (new, new_sizes): (&Elements, [usize; 2]),
-    ) -> Result<Self, Misfit> {
+    ) -> Result<Self, ConversionError> {
         let only = |these: &[Field], those: &[Field]| {
             let found =
                 these.iter().find(|field| !is_pad(field) && find(those, &field.name).is_none());
-            found.map_or(Ok(()), |field| Err(Misfit::Key(field.name.clone())))
+            found.map_or(Ok(()), |field| Err(ConversionError::Key(field.name.clone())))
         };
         only(&old.key, &new.key)?;
         only(&new.key, &old.key)?;
@@ -58,29 +51,29 @@ impl Conversion {
         })
     }
 
-    /// Keys, one behind the other.
+    /// Converts a packed array of keys.
     pub(crate) fn keys(&self, old: &[u8]) -> Vec<u8> {
         self.key.convert(old)
     }
 
-    /// Values, one behind the other.
+    /// Converts a packed array of values.
     pub(crate) fn values(&self, old: &[u8]) -> Vec<u8> {
         self.value.convert(old)
     }
 }
 
 impl Part {
-    fn new((old, from): (&[Field], usize), (new, to): (&[Field], usize)) -> Result<Self, Misfit> {
+    fn new((old, from): (&[Field], usize), (new, to): (&[Field], usize)) -> Result<Self, ConversionError> {
         let mut moves = Vec::new();
         for field in new.iter().filter(|field| !is_pad(field)) {
             let Some(before) = find(old, &field.name) else { continue };
             if before.size != field.size {
-                return Err(Misfit::Size(field.name.clone()));
+                return Err(ConversionError::Size(field.name.clone()));
             }
             let ends = |field: &Field| field.at.checked_add(field.size);
             let inside = |field, size| ends(field).is_some_and(|end| end <= size);
             if !inside(before, from) || !inside(field, to) {
-                return Err(Misfit::Outside(field.name.clone()));
+                return Err(ConversionError::Outside(field.name.clone()));
             }
             moves.push((before.at, field.at, field.size));
         }
@@ -102,7 +95,7 @@ fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
     fields.iter().find(|field| field.name == name)
 }
 
-/// Bytes that are always 0.
+/// Whether the field is padding, which is always zero.
 fn is_pad(field: &Field) -> bool {
     field.name.rsplit('.').next().is_some_and(|name| name.starts_with("pad"))
 }
@@ -113,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// Fields one behind the other, and how long all of them are.
+    /// Lays out fields consecutively, and returns them with their total size.
     fn fields(described: &[(&str, usize)]) -> (Vec<Field>, usize) {
         let mut at = 0;
         let field = |(name, size): &(&str, usize)| {
@@ -125,7 +118,7 @@ mod tests {
 
     type Described<'a> = (&'a [(&'a str, usize)], &'a [(&'a str, usize)]);
 
-    fn conversion(old: Described<'_>, new: Described<'_>) -> Result<Conversion, Misfit> {
+    fn conversion(old: Described<'_>, new: Described<'_>) -> Result<Conversion, ConversionError> {
         let elements = |(key, value): Described<'_>| {
             let ((key, a), (value, b)) = (fields(key), fields(value));
             (Elements { key, value }, [a, b])
@@ -142,7 +135,7 @@ mod tests {
             (key, &[("x", 1), ("gone", 2), ("y.z", 2)]),
             (turned, &[("new", 1), ("y.z", 2), ("x", 1), ("pad2", 1)]),
         );
-        let found = found.expect("a way");
+        let found = found.expect("compatible layouts");
         assert_eq!(found.keys(&[1, 2, 3, 0, 4, 5, 6, 0]), [0, 0, 3, 1, 2, 0, 0, 6, 4, 5]);
         assert_eq!(found.values(&[1, 2, 3, 4, 5]), [0, 4, 5, 1, 0]);
     }
@@ -150,11 +143,11 @@ mod tests {
     #[test]
     fn what_would_lose_something_is_refused() {
         let key = |fields| conversion((&[("a", 2)], &[("x", 1)]), (fields, &[("x", 1)]));
-        assert_eq!(key(&[("a", 2), ("b", 1)]), Err(Misfit::Key("b".to_owned())));
-        assert_eq!(key(&[("b", 2)]), Err(Misfit::Key("a".to_owned())));
-        assert_eq!(key(&[("a", 4)]), Err(Misfit::Size("a".to_owned())));
+        assert_eq!(key(&[("a", 2), ("b", 1)]), Err(ConversionError::Key("b".to_owned())));
+        assert_eq!(key(&[("b", 2)]), Err(ConversionError::Key("a".to_owned())));
+        assert_eq!(key(&[("a", 4)]), Err(ConversionError::Size("a".to_owned())));
         let value = conversion((&[("a", 2)], &[("x", 1)]), (&[("a", 2)], &[("x", 2)]));
-        assert_eq!(value, Err(Misfit::Size("x".to_owned())));
+        assert_eq!(value, Err(ConversionError::Size("x".to_owned())));
     }
 
     #[test]
@@ -163,20 +156,20 @@ mod tests {
         let (value, _) = fields(&[("x", 4)]);
         let elements = Elements { key, value };
         let refused = Conversion::new((&elements, [2, 3]), (&elements, [2, 4]));
-        assert_eq!(refused, Err(Misfit::Outside("x".to_owned())));
+        assert_eq!(refused, Err(ConversionError::Outside("x".to_owned())));
         let far = Field { name: "x".to_owned(), at: usize::MAX, size: 4 };
         let far = Elements { value: vec![far], ..elements.clone() };
         assert!(Conversion::new((&far, [2, 4]), (&elements, [2, 4])).is_err());
     }
 
-    /// A layout of fields out of a few, in any order, with gaps.
+    /// Generates a random subset of fields, shuffled and with gaps.
     fn layout() -> impl Strategy<Value = (Vec<Field>, usize)> {
         let names: Vec<usize> = (0..8).collect();
         let some = proptest::sample::subsequence(names, 1..=8).prop_shuffle();
         (some, proptest::collection::vec(0_usize..3, 9)).prop_map(|(names, gaps)| {
             let mut at = 0;
             let field = |(n, gap): (usize, usize)| {
-                // Each has a size of its own, whatever the layout.
+                // A field has the same size in every layout.
                 let (size, start) = (n % 4 + 1, at + gap);
                 at = start + size;
                 Field { name: format!("f{n}"), at: start, size }

@@ -1,8 +1,7 @@
-//! What the keys and values of maps consist of, as each agent leaves it beside its maps, so that
-//! another version can tell what is in them: [`convert`] makes its own of it.
+//! Describes the fields of map keys and values. Each agent pins this description with its maps, so that another
+//! version can [`convert`] their entries.
 //!
-//! It is text, a field a line: map, key or value, place and size in bytes, name. That form never
-//! changes.
+//! The text format is stable. Each line has a map name, `key` or `value`, and a field's byte offset, size and name.
 //!
 //! ```text
 //! FLOWS4 value 4 2 port
@@ -14,35 +13,33 @@ mod types;
 use std::collections::BTreeMap;
 use std::fmt;
 
-pub(crate) use self::convert::{Conversion, Misfit};
+pub(crate) use self::convert::{Conversion, ConversionError};
 pub(crate) use self::types::Types;
 
-/// A field of a key or value; parts of a structure within have a dot in their names.
+/// A field of a key or value. Nested fields have dotted names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Field {
-    /// Its name; empty for a key or value that is a single number.
+    /// Empty if the key or value is a scalar.
     pub(crate) name: String,
-    /// Where it begins, in bytes.
+    /// The offset in bytes.
     pub(crate) at: usize,
-    /// Bytes.
+    /// The size in bytes.
     pub(crate) size: usize,
 }
 
-/// The keys and values of a map.
+/// The key and value fields of a map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Elements {
-    /// The fields of a key.
     pub(crate) key: Vec<Field>,
-    /// The fields of a value.
     pub(crate) value: Vec<Field>,
 }
 
-/// Those of all maps, by name.
+/// The layouts of all maps, by map name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Layout(pub(crate) BTreeMap<String, Elements>);
 
 impl Layout {
-    /// Out of its text; nothing where that is none.
+    /// Parses the text format; `None` if it is invalid.
     pub(crate) fn read(text: &str) -> Option<Self> {
         let mut maps = BTreeMap::<String, Elements>::new();
         for line in text.lines() {

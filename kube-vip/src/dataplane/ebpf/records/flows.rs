@@ -1,4 +1,4 @@
-//! What is delivered here (`FLOWS4`, `FLOWS6`), and what is elsewhere (`STRAYS4`, `STRAYS6`).
+//! Reads and writes local flows (`FLOWS4`, `FLOWS6`) and strays, the flows that peers report (`STRAYS4`, `STRAYS6`).
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -9,16 +9,16 @@ use super::ip_version::{Version, flow};
 use super::{FLOWS, Flow, Put, Recorded, STRAYS};
 use crate::dataplane::ebpf::sys::{self, SysError};
 
-/// Hosts learn of a connection's age in whole seconds, and some time after it was said.
-const UNSURE: u32 = 3;
+/// The tolerance for comparing start times, in seconds. Peers report ages in whole seconds, and with a delay.
+const AGE_TOLERANCE: u32 = 3;
 
-/// Whether a connection that began in the first of these seconds is surely another one than that which
-/// began in the second, with the same ports.
+/// Whether start time `one` is so much later than `other` that it must belong to a new connection with the same
+/// ports.
 fn is_newer(one: u32, other: u32) -> bool {
-    one != 0 && other != 0 && one > other.saturating_add(UNSURE)
+    one != 0 && other != 0 && one > other.saturating_add(AGE_TOLERANCE)
 }
 
-/// Those that have not ended.
+/// Visits the flows that are still open.
 pub(super) fn live<V: Version>(
     map: &OwnedFd,
     each: &mut impl FnMut(Recorded),
@@ -58,13 +58,13 @@ pub(super) fn all<V: Version>(
 pub(super) fn put_strays<'a, V: Version>(
     flows: &OwnedFd,
     strays: &OwnedFd,
-    told: impl Iterator<Item = &'a Recorded>,
+    reported: impl Iterator<Item = &'a Recorded>,
     node: u32,
 ) -> Result<Vec<Recorded>, SysError> {
     let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
-    for Recorded { flow, since } in told {
+    for Recorded { flow, since } in reported {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
-        let (here, other) = rivals::<V>(flows, strays, &key, node)?;
+        let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
         let last = here.max(other).unwrap_or(0);
         if is_newer(last, *since) {
             newer.push(Recorded { flow: *flow, since: last });
@@ -83,22 +83,22 @@ pub(super) fn put_strays<'a, V: Version>(
 pub(super) fn offer_stray<V: Version>(
     flows: &OwnedFd,
     strays: &OwnedFd,
-    told: &Recorded,
+    reported: &Recorded,
     node: u32,
 ) -> Result<(Put, Option<Recorded>), SysError> {
-    let Recorded { flow, since } = *told;
+    let Recorded { flow, since } = *reported;
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let (here, other) = rivals::<V>(flows, strays, &key, node)?;
+    let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
     if let Some(last) = here.max(other) {
         return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
     }
-    // Without an age the record gives way to any other host's.
+    // Without a start time, any other host's report overrides this entry.
     sys::update(strays.as_fd(), STRAYS, &key, &Stray { node, since: 0 })?;
     Ok((Put::Written, None))
 }
 
-/// When connections with the same ports began: one here, and one on another host than `node`.
-fn rivals<V: Version>(
+/// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.
+fn conflicting_flows<V: Version>(
     flows: &OwnedFd,
     strays: &OwnedFd,
     key: &V::Tuple,

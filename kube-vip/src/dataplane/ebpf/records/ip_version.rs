@@ -1,4 +1,4 @@
-//! The maps' keys and values of each IP version.
+//! Abstracts over the IPv4 and IPv6 key and value types of the flow maps.
 
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
 
@@ -21,7 +21,7 @@ pub(super) struct Direction {
     pub(super) flags: u16,
 }
 
-/// An IP version.
+/// The flow map types of one IP version.
 pub(super) trait Version {
     type Tuple: Pod + Default;
     type Nat: Pod + Default;
@@ -29,9 +29,9 @@ pub(super) trait Version {
 
     fn tuple(from: SocketAddr, to: SocketAddr, protocol: u8) -> Self::Tuple;
     fn parts(tuple: &Self::Tuple) -> (SocketAddr, SocketAddr, u8);
-    /// When a connection with that record began; nothing where it is over.
+    /// The flow's start time; `None` if it is closed.
     fn since(endpoint: &Self::Endpoint) -> Option<u32>;
-    /// The backend, and the last that is known of a connection with that record.
+    /// The flow's backend and timestamp.
     fn server(endpoint: &Self::Endpoint) -> (SocketAddr, u32);
     fn direction(nat: &Self::Nat) -> Direction;
     fn nat(direction: &Direction) -> Self::Nat;
@@ -56,7 +56,7 @@ macro_rules! version {
                         destination_port: to.port(),
                         protocol: protocol.into(),
                     },
-                    // Of no packet.
+                    // Wrong address family: return a key that matches no packet.
                     _ => $tuple::default(),
                 }
             }
@@ -115,7 +115,7 @@ pub(super) fn flow<V: Version>(key: &V::Tuple) -> Flow {
     Flow { client, vip, protocol }
 }
 
-/// The first twelve bytes of a frame, out of words in the host's order.
+/// Decodes the next hop, whose destination and source MAC addresses are stored as three native-endian words.
 pub(super) fn link(direction: &Direction) -> Option<Link> {
     let [a, b, c] = direction.link.map(u32::to_ne_bytes);
     let there = Mac([a[0], a[1], a[2], a[3], b[0], b[1]]);

@@ -1,7 +1,7 @@
-//! The records of connections that hosts tell each other of: what is translated here (`NAT4`, `NAT6`),
-//! what is delivered here (`FLOWS4`, `FLOWS6`), and what is elsewhere (`STRAYS4`, `STRAYS6`).
+//! Accesses the flow maps for replication: NAT flows (`NAT4`, `NAT6`), flows to local backends (`FLOWS4`, `FLOWS6`),
+//! and flows that peers report (`STRAYS4`, `STRAYS6`).
 //!
-//! They are read and written beside the driver, which has no part in them.
+//! These maps are used independently of the driver.
 
 mod flows;
 mod ip_version;
@@ -24,43 +24,38 @@ use super::sys::{self, SysError};
 use crate::config::TransportAddr;
 use crate::view::Mac;
 
-const NAT: &str = "a map of translated flows";
-const FLOWS: &str = "a map of flows";
-const STRAYS: &str = "a map of strays";
+const NAT: &str = "a NAT map";
+const FLOWS: &str = "a flow map";
+const STRAYS: &str = "a stray flow map";
 
-/// What whoever speaks with other hosts needs.
+/// The data plane handles that flow replication needs.
 pub struct Travels {
-    /// The records.
     pub records: Records,
-    /// Keys of translated flows that have changed: `NAT_CHANGES4`, `NAT_CHANGES6`.
+    /// The ring buffers `NAT_CHANGES4` and `NAT_CHANGES6`, which carry the keys of changed NAT flows.
     pub changes: [RingBuf<MapData>; 2],
-    /// Who came to which backend.
+    /// The session affinity state.
     pub sessions: Sessions,
 }
 
-/// The maps.
+/// Descriptors of the flow, NAT and stray maps.
 pub struct Records {
     pub(crate) nat4: OwnedFd,
     pub(crate) flows4: OwnedFd,
     pub(crate) strays4: OwnedFd,
-    pub(crate) ipv6: Arc<OfIpv6>,
+    pub(crate) ipv6: Arc<Ipv6Maps>,
     pub(crate) stats: OwnedFd,
 }
 
-/// The same of IPv6. They have no room before there is such a VIP: larger ones take their place then.
-pub(crate) struct OfIpv6 {
+/// The IPv6 flow maps. They are placeholders until the first IPv6 VIP appears.
+pub(crate) struct Ipv6Maps {
     pub(crate) nat: OwnedFd,
     pub(crate) flows: OwnedFd,
     pub(crate) strays: OwnedFd,
 }
 
-impl OfIpv6 {
-    /// Has whoever uses these go on with others.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
-    pub(crate) fn give_way(&self, others: &Self) -> Result<(), SysError> {
+impl Ipv6Maps {
+    /// Repoints these descriptors at the maps of `others`, for all their users.
+    pub(crate) fn redirect_to(&self, others: &Self) -> Result<(), SysError> {
         sys::replace(&self.nat, others.nat.as_fd(), NAT)?;
         sys::replace(&self.flows, others.flows.as_fd(), FLOWS)?;
         sys::replace(&self.strays, others.strays.as_fd(), STRAYS)
@@ -70,7 +65,6 @@ impl OfIpv6 {
 /// A connection, as its client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Flow {
-    /// The client.
     pub client: SocketAddr,
     /// The VIP and the balanced port.
     pub vip: SocketAddr,
@@ -79,7 +73,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// The frontend that it came to; nothing where no frontend has such a protocol.
+    /// The flow's frontend; `None` unless the protocol is TCP, UDP or SCTP.
     pub fn port(&self) -> Option<TransportAddr> {
         let protocol = match self.protocol {
             6 => Protocol::Tcp,
@@ -91,58 +85,53 @@ impl Flow {
     }
 }
 
-/// A connection that a host has a record of.
+/// A flow with its start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recorded {
-    /// The connection.
     pub flow: Flow,
-    /// Second of `CLOCK` in which it began; 0: not known.
+    /// The `CLOCK` second in which the flow began; 0 if unknown.
     pub since: u32,
 }
 
-/// The next hop of a translated flow's packets.
+/// The next hop of one direction of a NAT flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// The interface they leave through.
+    /// The outgoing ifindex.
     pub interface: u32,
-    /// Where they go.
+    /// The destination MAC address.
     pub there: Mac,
-    /// Their source.
+    /// The source MAC address.
     pub own: Mac,
 }
 
-/// A translated flow, both directions.
+/// Both directions of a NAT flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Translation {
-    /// The connection.
     pub flow: Flow,
-    /// The port of the VIP that it comes from at the backend.
+    /// The source port after NAT. The source address is the VIP.
     pub port: u16,
-    /// The backend.
     pub server: SocketAddr,
     /// Index into `BACKENDS`.
     pub backend: u32,
     /// See [`kube_vip_common::nat`].
     pub state: u16,
-    /// Second of `CLOCK` in which it was last used.
+    /// The `CLOCK` second of the last packet.
     pub seen: u32,
-    /// To the client; nothing while that is unknown.
+    /// The next hop towards the client, if known.
     pub to_client: Option<Link>,
-    /// To the backend; nothing while that is unknown.
+    /// The next hop towards the backend, if known.
     pub to_server: Option<Link>,
 }
 
 /// A key of `NAT4` or `NAT6`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Key {
-    /// Of `NAT4`.
     V4(Tuple4),
-    /// Of `NAT6`.
     V6(Tuple6),
 }
 
 impl Key {
-    /// The direction from one end to the other.
+    /// The key of packets from `from` to `to`.
     pub fn of(from: SocketAddr, to: SocketAddr, protocol: u8) -> Self {
         match from {
             SocketAddr::V4(_) => Self::V4(V4::tuple(from, to, protocol)),
@@ -150,7 +139,7 @@ impl Key {
         }
     }
 
-    /// As the maps have it.
+    /// The raw map key.
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
             Self::V4(tuple) => sys::bytes(tuple),
@@ -158,7 +147,7 @@ impl Key {
         }
     }
 
-    /// Out of a record of `NAT_CHANGES4` or `NAT_CHANGES6`.
+    /// Parses a record from `NAT_CHANGES4` or `NAT_CHANGES6`.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         if bytes.len() >= size_of::<Tuple6>() {
             sys::read(bytes).map(Self::V6)
@@ -168,27 +157,22 @@ impl Key {
     }
 }
 
-/// What became of a connection that another host told of.
+/// The result of storing a flow that a peer reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Put {
-    /// It is written.
     Written,
-    /// Another record stays in its place.
+    /// An existing entry took precedence.
     Kept,
 }
 
 impl Records {
-    /// The second that `CLOCK` has, or will have.
+    /// The current time in `CLOCK` seconds.
     pub fn now() -> u32 {
         clock::seconds()
     }
 
-    /// The translated flow that has a key, where it comes from the VIP itself. Those that come from
-    /// this host's own address end with it.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Looks up a NAT flow by the key of either direction. Flows whose NAT source is the node's address are skipped,
+    /// because they cannot survive a failover.
     pub fn translation(&self, key: &Key) -> Result<Option<Translation>, SysError> {
         match key {
             Key::V4(tuple) => nat::get::<V4>(&self.nat4, tuple),
@@ -196,11 +180,7 @@ impl Records {
         }
     }
 
-    /// All of them, some at a time, as long as they are wanted.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Visits the NAT flows in batches, until `each` returns false.
     pub fn translations(
         &self,
         mut each: impl FnMut(Vec<Translation>) -> bool,
@@ -210,11 +190,7 @@ impl Records {
         nat::all::<V6>(&self.ipv6.nat, &mut wanted, &mut each)
     }
 
-    /// Writes a translated flow; where `keeps`, one of this host's own stays.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Writes a NAT flow. With `keeps`, an existing entry takes precedence.
     pub fn put_translation(&self, to: &Translation, keeps: bool) -> Result<Put, SysError> {
         match to.server.ip() {
             IpAddr::V4(_) => nat::put::<V4>(&self.nat4, to, keeps),
@@ -222,31 +198,19 @@ impl Records {
         }
     }
 
-    /// Has replies of translated connections leave by the links that these clients are on; where a router is before
-    /// one, those to all clients that were reached as it was. Returns how many connections had another link.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Updates the next hop of NAT replies to these clients. If a client's flag marks it as routed, all flows that
+    /// shared its old next hop move too. Returns the number of changed flows.
     pub fn lead_back(&self, ways: &BTreeMap<IpAddr, (Link, bool)>) -> Result<usize, SysError> {
         Ok(nat::lead_back::<V4>(&self.nat4, ways)? + nat::lead_back::<V6>(&self.ipv6.nat, ways)?)
     }
 
-    /// The connections that are delivered here and have not ended.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Visits the open flows to local backends.
     pub fn flows(&self, mut each: impl FnMut(Recorded)) -> Result<(), SysError> {
         flows::live::<V4>(&self.flows4, &mut each)?;
         flows::live::<V6>(&self.ipv6.flows, &mut each)
     }
 
-    /// The backend of a connection that is delivered here, and when it began.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Looks up a flow to a local backend, and returns it with its backend and start time.
     pub fn delivery(&self, key: &Key) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
         match key {
             Key::V4(tuple) => flows::get::<V4>(&self.flows4, tuple),
@@ -254,12 +218,8 @@ impl Records {
         }
     }
 
-    /// Who came to which backend, and when: by connections that are delivered here, or else by those translated here.
-    /// Of some it is not known when; 0 stands for that.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Visits each flow with its backend and timestamp (0 if unknown): flows to local backends if `delivered`,
+    /// otherwise NAT flows.
     pub fn visits(
         &self,
         delivered: bool,
@@ -277,15 +237,10 @@ impl Records {
         }
     }
 
-    /// Writes connections that the host with that index into `NODES` has. Clients use their ports again: a
-    /// record here of an older connection goes. Returns the newer ones that are known here instead: the
-    /// other host's are over.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
-    pub fn put_strays(&self, told: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
-        let of = |v4| told.iter().filter(move |it| it.flow.vip.is_ipv4() == v4);
+    /// Stores the flows reported by the peer at index `node` of `NODES`. Clients reuse ports, so an older local flow
+    /// with the same key is removed. Returns the known flows that are newer than the peer's, and so supersede them.
+    pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
+        let of = |v4| reported.iter().filter(move |it| it.flow.vip.is_ipv4() == v4);
         let mut newer = flows::put_strays::<V4>(&self.flows4, &self.strays4, of(true), node)?;
         newer.extend(flows::put_strays::<V6>(
             &self.ipv6.flows,
@@ -298,24 +253,20 @@ impl Records {
 
     /// As [`put_strays`](Self::put_strays), for a connection that cannot be verified: it displaces no
     /// record.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
     pub fn offer_stray(
         &self,
-        told: &Recorded,
+        reported: &Recorded,
         node: u32,
     ) -> Result<(Put, Option<Recorded>), SysError> {
-        match told.flow.vip.ip() {
-            IpAddr::V4(_) => flows::offer_stray::<V4>(&self.flows4, &self.strays4, told, node),
+        match reported.flow.vip.ip() {
+            IpAddr::V4(_) => flows::offer_stray::<V4>(&self.flows4, &self.strays4, reported, node),
             IpAddr::V6(_) => {
-                flows::offer_stray::<V6>(&self.ipv6.flows, &self.ipv6.strays, told, node)
+                flows::offer_stray::<V6>(&self.ipv6.flows, &self.ipv6.strays, reported, node)
             }
         }
     }
 
-    /// How many changes there was no room to tell of.
+    /// The number of NAT changes lost because the ring buffer was full.
     pub fn untold(&self) -> u64 {
         let count = || {
             let data = MapData::from_fd(self.stats.try_clone().ok()?).ok()?;

@@ -1,4 +1,4 @@
-//! What is translated here: `NAT4`, `NAT6`.
+//! Reads and writes the NAT flows in `NAT4` and `NAT6`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,15 +18,15 @@ pub(super) fn get<V: Version>(
     let Some(nat) = read(key)? else { return Ok(None) };
     let (direction, protocol) = (V::direction(&nat), V::parts(key).2);
     if direction.flags & REPLY == 0 {
-        return whole::<V>(map, key, &direction);
+        return assemble::<V>(map, key, &direction);
     }
     let key = V::tuple(direction.destination, direction.source, protocol);
     let Some(nat) = read(&key)? else { return Ok(None) };
-    whole::<V>(map, &key, &V::direction(&nat))
+    assemble::<V>(map, &key, &V::direction(&nat))
 }
 
-/// A flow by its direction to the backend.
-fn whole<V: Version>(
+/// Assembles both directions of a flow from its client-to-backend entry.
+fn assemble<V: Version>(
     map: &OwnedFd,
     key: &V::Tuple,
     there: &Direction,
@@ -38,7 +38,7 @@ fn whole<V: Version>(
     let back = V::tuple(there.destination, there.source, flow.protocol);
     let back = sys::lookup::<_, V::Nat>(map.as_fd(), NAT, &back)?;
     let back = back.map(|nat| V::direction(&nat));
-    // Another connection has its place by now.
+    // Another connection may have reused the reply entry.
     let back = back.filter(|back| back.destination == flow.client && back.source == flow.vip);
     let Some(back) = back else { return Ok(None) };
     Ok(Some(Translation {
@@ -65,8 +65,8 @@ pub(super) fn all<V: Version>(
         }
         let mut some = Vec::new();
         for (key, nat) in keys.iter().zip(values) {
-            match whole::<V>(map, key, &V::direction(nat)) {
-                Ok(whole) => some.extend(whole),
+            match assemble::<V>(map, key, &V::direction(nat)) {
+                Ok(assemble) => some.extend(assemble),
                 Err(error) => failed = Err(error),
             }
         }
@@ -75,7 +75,7 @@ pub(super) fn all<V: Version>(
     failed
 }
 
-/// A flow that this host knows and, as another one tells, has come further there.
+/// Updates a known flow if a peer reports a later connection state.
 fn follow<V: Version>(
     map: &OwnedFd,
     known: &Translation,
@@ -93,7 +93,7 @@ pub(super) fn lead_back<V: Version>(
     map: &OwnedFd,
     ways: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
-    // Replies whose link is known, and is another than it should be.
+    // Visits the reply entries that have a next hop.
     let replies = |each: &mut dyn FnMut(&V::Tuple, &Direction, Link)| {
         sys::read_batches(map.as_fd(), NAT, |keys: &[V::Tuple], values: &[V::Nat]| {
             for (key, nat) in keys.iter().zip(values) {
@@ -148,7 +148,7 @@ pub(super) fn put<V: Version>(
         if let Some(known) = get::<V>(map, &there_key)? {
             return follow::<V>(map, &known, to);
         }
-        // The port's user first: without it the other direction would lead to somebody else.
+        // Claim the NAT port with the reply entry first, or replies could reach another client.
         let free = sys::insert(map.as_fd(), NAT, &back_key, &back)?;
         let written = free && sys::insert(map.as_fd(), NAT, &there_key, &there)?;
         if free && !written {

@@ -1,4 +1,4 @@
-//! `VIPS` and `FILTER`.
+//! Writes `VIPS`, and the `FILTER` bitmaps that let unrelated packets skip its lookup.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,11 +19,11 @@ use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::sys;
 use crate::plan::{self, DataPlane};
 
-/// All that `VIPS` and `FILTER` follow from, but for what is delivered here.
+/// The inputs of `VIPS` and `FILTER`, apart from local backends.
 #[derive(Clone, PartialEq)]
-pub(super) struct Origin {
+pub(super) struct VipInputs {
     pub(super) vips: CowMap<IpAddr, plan::Vip>,
-    /// By which numbers owners are known; nothing where they cannot be told from others yet.
+    /// The node id of each possible owner; `None` until its next hop is known.
     owners: BTreeMap<Symbol, Option<u32>>,
     unlisted_owners: bool,
     own: Vec<IpAddr>,
@@ -31,19 +31,18 @@ pub(super) struct Origin {
     probe_port: u16,
 }
 
-/// What may be in `VIPS` where the kernel has refused to write many at once. Nothing desired is like it.
-const UNSURE: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
+/// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
+const UNKNOWN_ENTRY: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
 
-/// While `VIPS` has fewer entries, `FILTER` is written whole each time.
-const SMALL: usize = 256;
+/// While `VIPS` has fewer entries than this, every update rebuilds `FILTER`.
+const ALWAYS_REBUILD_BELOW: usize = 256;
 
-/// Otherwise it is once one in so many of its addresses is stale.
-const STALE: usize = 16;
+/// A large `FILTER` is rebuilt when one in this many addresses is stale.
+const STALE_RATIO: usize = 16;
 
 impl Mirror {
-    /// Writes `VIPS`, and before that `FILTER`, without removing anything. `changed` are the addresses that may be planned
-    /// differently, and packets may be delivered to the `served` backends here from now on. Returns how many entries have
-    /// changed, and those that are to go.
+    /// Adds to `FILTER` and then to `VIPS`, removing nothing. `changed` lists the addresses whose plan may differ,
+    /// and `served` the local backends to add. Returns the number of written entries, and the addresses to remove.
     pub(super) fn add_vips(
         &mut self,
         maps: &mut Maps,
@@ -53,7 +52,7 @@ impl Mirror {
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
         let served: Vec<TransportAddr> = served.filter(|it| self.served.insert(*it)).collect();
         let origin = self.origin(desired);
-        let has_same_rest = |it: &Origin| *it == Origin { vips: it.vips.clone(), ..origin.clone() };
+        let has_same_rest = |it: &VipInputs| *it == VipInputs { vips: it.vips.clone(), ..origin.clone() };
         // Programs that yielded to a successor have also marked entries of `VIPS`.
         let has_yielded = self.has_lost_filters(maps);
         let is_whole = has_yielded || !self.vips_from.as_ref().is_some_and(has_same_rest);
@@ -89,21 +88,22 @@ impl Mirror {
         let values: Vec<Vip> = new.values().copied().collect();
         let written = sys::update_batch(maps.vips_fd.as_fd(), "VIPS", &keys, &values);
         if written.is_err() {
-            // Some are there now: whatever is desired next, they are written again or removed.
-            new.values_mut().for_each(|vip| *vip = UNSURE);
+            // The batch may be partly applied, so the next update must rewrite or remove all its entries.
+            new.values_mut().for_each(|vip| *vip = UNKNOWN_ENTRY);
         }
         self.vips.extend(new);
         self.vips_from = Some(origin);
         Ok(written.map(|()| (keys.len(), unwanted))?)
     }
 
-    /// Whether programs that nobody minded for long have emptied `FILTER`.
+    /// Whether the programs have cleared `FILTER` because they considered the agent dead.
     fn has_lost_filters(&self, maps: &Maps) -> bool {
         let filter = maps.filter.get(&filter::ADDRESSES, 0);
         !self.vips.is_empty() && filter.is_ok_and(|filter| filter == Filter::EMPTY)
     }
 
-    /// Removes what is ours no more. A stale bit in `FILTER` costs a foreign packet one look-up, so it may wait for others.
+    /// Removes addresses from `VIPS`. A stale bit in `FILTER` costs only one lookup, so rebuilding it may be
+    /// deferred.
     pub(super) fn remove_vips(
         &mut self,
         maps: &mut Maps,
@@ -115,15 +115,15 @@ impl Mirror {
             ignore_missing(removed).map_err(map_error("VIPS"))?;
             self.vips.remove(address);
         }
-        if self.vips.len() < SMALL || self.stale_bits > self.vips.len() / STALE {
+        if self.vips.len() < ALWAYS_REBUILD_BELOW || self.stale_bits > self.vips.len() / STALE_RATIO {
             self.write_filters(maps, &self.vips.iter(), desired)?;
             self.stale_bits = 0;
         }
         Ok(())
     }
 
-    fn origin(&self, desired: &DataPlane) -> Origin {
-        Origin {
+    fn origin(&self, desired: &DataPlane) -> VipInputs {
+        VipInputs {
             vips: desired.vips.clone(),
             owners: self.owners(desired),
             unlisted_owners: desired.unlisted_owners,
@@ -133,7 +133,7 @@ impl Mirror {
         }
     }
 
-    /// The number of each host that may own something, where the way to it is known.
+    /// The node id of each host; `None` until its next hop is known.
     fn owners(&self, desired: &DataPlane) -> BTreeMap<Symbol, Option<u32>> {
         let number = |name: &String| self.node_id(desired, name);
         let hosts = desired.nodes.keys();
@@ -141,11 +141,10 @@ impl Mirror {
         known.collect()
     }
 
-    /// The entry that `VIPS` should have for an address: it is a desired one, this host's own, or one that packets are
-    /// delivered to here.
-    fn vip_of(&self, address: IpAddr, desired: &DataPlane, origin: &Origin) -> Option<Vip> {
+    /// The desired `VIPS` entry for a VIP, a node address or a local backend's address; `None` for any other address.
+    fn vip_of(&self, address: IpAddr, desired: &DataPlane, origin: &VipInputs) -> Option<Vip> {
         let planned = desired.vips.get(&address).map(|vip| {
-            // A routed VIP that the kernel has is left to the kernel, as the Go program leaves it.
+            // As in Go kube-vip, the kernel handles a routed VIP that is configured locally.
             let mut flags = if vip.host_address || vip.routed && vip.held { 0 } else { VIRTUAL };
             flags |= if vip.routed { ROUTED } else { 0 };
             flags |= if vip.held { HELD } else { 0 };
@@ -155,7 +154,7 @@ impl Mirror {
             let owner = match vip.owner {
                 _ if vip.host_address => 0,
                 _ if vip.routed || vip.has_virtual_mac && vip.grant.is_none() => ANYONE,
-                // Until its Ethernet address is known, nobody else's can be told from it.
+                // Accept any peer until the owner's MAC address is known.
                 Some(owner) => origin.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
                 None if desired.unlisted_owners => ANYONE,
                 None => 0,
@@ -170,7 +169,7 @@ impl Mirror {
         planned.or(plain).map(|vip| Vip { flags: vip.flags | more, ..vip })
     }
 
-    /// `FILTER`, for these entries of `VIPS`, what is desired, and what the maps have of before.
+    /// Rebuilds `FILTER` from `vips`, the desired state, and the frontends and backends still in the maps.
     fn write_filters<'a>(
         &self,
         maps: &mut Maps,
@@ -202,7 +201,7 @@ impl Mirror {
     }
 }
 
-/// Adds the bits of desired addresses and of backends here.
+/// Sets the filter bits of new VIPs and local backends.
 fn extend_filters(
     maps: &mut Maps,
     vips: &[IpAddr],
@@ -225,27 +224,27 @@ fn bit((address, port, _): &TransportAddr) -> Bit {
     Bit::of_ip(*address).with_port(*port)
 }
 
-/// Where segments are refused: the closed port on this host's first address of each family.
+/// The closed port on each node address, to which segments are redirected to be reset.
 pub(super) fn closed_ports(desired: &DataPlane, port: u16) -> impl Iterator<Item = TransportAddr> {
     let local = desired.nodes.values().find(|node| node.local && port != 0);
     let addresses = local.map(|node| node.addresses.as_slice()).unwrap_or_default();
     addresses.iter().map(move |ip| (*ip, port, Protocol::Tcp))
 }
 
-/// This host's own addresses that translated connections come from.
+/// The node addresses used as NAT sources.
 fn nat_sources(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
     let local = desired.nodes.values().filter(|node| node.local && !desired.nat_ports.is_empty());
     local.flat_map(|node| node.addresses.iter().copied())
 }
 
-/// The addresses that other agents know this host by; none where there are no others.
+/// The node addresses that peers use; empty if there are no peers.
 fn own_addresses(desired: &DataPlane) -> impl Iterator<Item = IpAddr> {
     let others = desired.nodes.values().any(|node| !node.local);
     let local = desired.nodes.values().filter(move |node| node.local && others);
     local.flat_map(|node| node.addresses.iter().copied())
 }
 
-/// Whether the way to a host, or that it is this one, is known.
+/// Whether a node is local or has a known next hop.
 fn is_reached(desired: &DataPlane, node: &str) -> bool {
     let node = desired.nodes.get(node);
     node.is_some_and(|it| it.local || it.hop(true).or(it.hop(false)).is_some())

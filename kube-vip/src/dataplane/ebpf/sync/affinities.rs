@@ -1,4 +1,4 @@
-//! `AFFINITIES`.
+//! Writes `AFFINITIES`, which overrides the Maglev table for clients with session affinity.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,41 +19,41 @@ use crate::config::TransportAddr;
 use crate::dataplane::ebpf::affinity::{Entries, Session, Sessions};
 use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::sys;
-use crate::dataplane::ebpf::tables::Recipe;
+use crate::dataplane::ebpf::tables::TableSpec;
 
-const WHAT: &str = "AFFINITIES";
+const MAP_NAME: &str = "AFFINITIES";
 
-/// Clients of a frontend, by its number, and what the map has of them.
+/// The written entries, by frontend and frontend id, then by client.
 type Written = BTreeMap<(TransportAddr, u32), BTreeMap<IpAddr, Affinity>>;
 
-/// What the map has, and what it should have.
+/// The desired and written state of `AFFINITIES`.
 #[derive(Default)]
 pub(super) struct Affinities {
     sessions: Sessions,
     written: Written,
-    /// The programs look at the map.
+    /// The programs must consult the map, because it has entries.
     in_use: bool,
 }
 
 impl Affinities {
-    /// A flag of `SETTINGS`.
+    /// The `SETTINGS` flag that enables affinity lookups, or 0.
     pub(super) fn flag(&self) -> u32 {
         if self.in_use { HAS_AFFINITIES } else { 0 }
     }
 }
 
 impl Mirror {
-    /// Who came to which backend, where clients stay with theirs.
+    /// A handle to the session affinity state.
     pub fn sessions(&self) -> Sessions {
         self.affinities.sessions.clone()
     }
 
-    /// Takes up what an earlier agent has left, once its ports are known.
+    /// Restores a previous agent's sessions. Its frontends must be recovered first.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
         let ports: BTreeMap<u32, TransportAddr> =
             self.ports.iter().map(|(port, it)| (it.id, *port)).collect();
         let mut all = Vec::new();
-        sys::read_batches(maps.affinities.as_fd(), WHAT, |clients: &[Client], to: &[Affinity]| {
+        sys::read_batches(maps.affinities.as_fd(), MAP_NAME, |clients: &[Client], to: &[Affinity]| {
             all.extend(clients.iter().copied().zip(to.iter().copied()));
         })?;
         for (client, affinity) in all {
@@ -61,7 +61,7 @@ impl Mirror {
             let Backend { address, port: at, protocol, .. } = backend;
             let port = ports.get(&client.frontend);
             let Some(port) = port.filter(|port| port.2 == protocol_of(protocol.into())) else {
-                sys::remove(maps.affinities.as_fd(), WHAT, &client)?;
+                sys::remove(maps.affinities.as_fd(), MAP_NAME, &client)?;
                 continue;
             };
             let (client, id) = (client.address.to_ip(), client.frontend);
@@ -78,13 +78,13 @@ impl Mirror {
         Ok(())
     }
 
-    /// Gives entries to clients that the tables to come would lead elsewhere. What is not to stay is for
-    /// [`let_clients_go`](Self::let_clients_go), once these are in place.
-    pub(super) fn keep_clients(
+    /// Adds entries for the clients that the new tables would move. Pass the result to
+    /// [`remove_affinities`](Self::remove_affinities) once the tables are installed.
+    pub(super) fn add_affinities(
         &mut self,
         maps: &mut Maps,
         delta: &Delta,
-        recipes: &[(TransportAddr, Arc<Recipe>)],
+        recipes: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Result<Vec<Entries>, SyncError> {
         delta.gone.iter().for_each(|port| self.affinities.sessions.forget(port));
         for ((port, frontend), (_, recipe)) in delta.changed.iter().zip(recipes) {
@@ -99,7 +99,7 @@ impl Mirror {
         if self.affinities.sessions.are_due()
             && let Err(error) = self.affinities.sessions.look()
         {
-            warn!("clients who came just now may lose their backends: {error}");
+            warn!(%error, "failed to scan the flow maps; recent clients may lose session affinity");
         }
         let due = self.affinities.sessions.due();
         let result = due.iter().try_for_each(|entries| self.add_entries(maps, entries));
@@ -124,7 +124,7 @@ impl Mirror {
         let new: Vec<(IpAddr, Affinity)> = new.map(|(client, it)| (*client, *it)).collect();
         let keys: Vec<_> = new.iter().map(|(client, _)| key(*client, id)).collect();
         let values: Vec<_> = new.iter().map(|(_, affinity)| *affinity).collect();
-        sys::update_batch(maps.affinities.as_fd(), WHAT, &keys, &values)?;
+        sys::update_batch(maps.affinities.as_fd(), MAP_NAME, &keys, &values)?;
         known.extend(new);
         if !std::mem::replace(&mut self.affinities.in_use, true) {
             let mut settings = maps.settings.get(&0, 0).map_err(map_error("SETTINGS"))?;
@@ -134,8 +134,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Takes out who is led to its backend by its own slot, or has none any more.
-    pub(super) fn let_clients_go(
+    /// Removes the entries of clients whose slot now selects their backend, or whose session has ended.
+    pub(super) fn remove_affinities(
         &mut self,
         maps: &Maps,
         due: Vec<Entries>,
@@ -148,7 +148,7 @@ impl Mirror {
                     |client: &IpAddr| current == Some(*id) && by_client.contains_key(client);
                 let gone: Vec<_> = known.keys().filter(|client| !stays(client)).copied().collect();
                 for client in gone {
-                    sys::remove(maps.affinities.as_fd(), WHAT, &key(client, *id))?;
+                    sys::remove(maps.affinities.as_fd(), MAP_NAME, &key(client, *id))?;
                     known.remove(&client);
                 }
             }

@@ -1,34 +1,34 @@
-//! How many balanced ports use each backend, and how.
+//! Counts the frontends that reference each backend.
 
 use std::sync::Arc;
 
 use super::Mirror;
 use crate::config::TransportAddr;
-use crate::dataplane::ebpf::tables::{Entry, Recipe};
+use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 
-/// Of one backend.
+/// The reference counts of one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Uses {
-    /// Ports in whose table it is.
+pub(super) struct RefCounts {
+    /// The frontends that include the backend.
     all: u32,
-    /// Of these, ports for which it is down.
+    /// The frontends for which it is down.
     down: u32,
-    /// Of these, ports that give it new flows, or would if it were up.
+    /// The frontends that send it new flows, or would if it were up.
     serving: u32,
 }
 
-impl Uses {
-    /// Nobody uses it.
+impl RefCounts {
+    /// Whether no frontend references the backend.
     pub(super) const fn is_free(self) -> bool {
         self.all == 0
     }
 
-    /// Ports may look at it in different ways: one that takes it for up is enough.
+    /// Whether the backend is down for all its frontends, whose health checks may differ.
     pub(super) const fn is_down(self) -> bool {
         self.down > 0 && self.down == self.all
     }
 
-    /// It takes new flows.
+    /// Whether the backend accepts new flows.
     pub(super) const fn serves(self) -> bool {
         self.serving > 0
     }
@@ -46,21 +46,20 @@ impl Uses {
     }
 }
 
-/// A backend that may be used in another way than before.
+/// A backend whose reference counts may have changed.
 pub(super) struct Touched {
     pub(super) server: TransportAddr,
-    /// In `BACKENDS`; nothing where it is there no more.
+    /// The index into `BACKENDS`; `None` if it was removed.
     pub(super) id: Option<u32>,
-    /// From now on.
-    pub(super) uses: Uses,
+    /// The new counts.
+    pub(super) uses: RefCounts,
 }
 
 impl Mirror {
-    /// Follows a change of these ports' tables. The backends that may be used in another way now, and those that are
-    /// to be looked at `besides`.
+    /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `besides`.
     pub(super) fn count_uses(
         &mut self,
-        changed: &[(TransportAddr, Arc<Recipe>)],
+        changed: &[(TransportAddr, Arc<TableSpec>)],
         gone: &[TransportAddr],
         besides: Vec<TransportAddr>,
     ) -> Vec<Touched> {
@@ -70,7 +69,7 @@ impl Mirror {
             for entry in recipe.entries() {
                 let place = entry.backend as usize;
                 if self.uses.len() <= place {
-                    self.uses.resize(place + 1, Uses::default());
+                    self.uses.resize(place + 1, RefCounts::default());
                 }
                 self.uses[place].add(&entry);
                 touched.push((entry.address, entry.port, port.2));
@@ -84,7 +83,7 @@ impl Mirror {
                 touched.push((entry.address, entry.port, *protocol));
             }
         }
-        // There may be a hundred thousand: a set would put each in its place by itself.
+        // With up to 100,000 backends, sorting once is faster than inserting into a set.
         touched.sort_unstable();
         touched.dedup();
         let look_up = |server: TransportAddr| {

@@ -1,4 +1,4 @@
-//! `BACKENDS`.
+//! Allocates backend ids and writes `BACKENDS`.
 
 use std::borrow::Cow;
 use std::os::fd::AsFd as _;
@@ -11,30 +11,30 @@ use super::backend_refs::Touched;
 use super::{Mirror, SyncError, server};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::maps::Maps;
-use crate::dataplane::ebpf::tables::{Entry, Recipe};
+use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::dataplane::ebpf::{counters, sys};
 use crate::plan::{self, DataPlane, Frontend, Way};
 
 impl Mirror {
-    /// Gives every usable backend of these a number and returns the tables that should be.
+    /// Adds the reachable backends of the changed frontends, and returns each frontend's table inputs.
     pub(super) fn add_backends(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         changed: &[(TransportAddr, Arc<Frontend>)],
-    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
+    ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
         let mut new = Vec::new();
         let recipes = self.number_backends(desired, changed, &mut new).and_then(|recipes| {
             let ids: Vec<u32> = new.iter().map(|(_, id, _)| *id).collect();
             let values: Vec<Backend> = new.iter().map(|(.., value)| *value).collect();
-            for id in ids.iter().filter(|id| self.backends.was_anothers(**id)) {
+            for id in ids.iter().filter(|id| self.backends.take_reused(**id)) {
                 counters::clear(&mut maps.backend_stats, *id);
             }
             sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?;
             Ok(recipes)
         });
         if recipes.is_err() {
-            // A number that was not written must not be taken for known the next time.
+            // Release the unwritten ids, so that the next attempt writes them.
             for (server, ..) in &new {
                 self.backends.release(server);
             }
@@ -47,7 +47,7 @@ impl Mirror {
         desired: &DataPlane,
         changed: &[(TransportAddr, Arc<Frontend>)],
         new: &mut Vec<(TransportAddr, u32, Backend)>,
-    ) -> Result<Vec<(TransportAddr, Arc<Recipe>)>, SyncError> {
+    ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
         let mut recipes = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
             let backends = frontend.served_by();
@@ -74,14 +74,13 @@ impl Mirror {
                 entries.push(Entry { address, port, weight, is_down, backend: id, node });
             }
             let known = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
-            let recipe = Recipe::new(frontend.size, frontend.seed, &entries, known);
+            let recipe = TableSpec::new(frontend.size, frontend.seed, &entries, known);
             recipes.push((*port, reuse(self.counted.get(port), recipe)));
         }
         Ok(recipes)
     }
 
-    /// Says which of these backends are down; after the tables, so that UDP flows to them find another
-    /// one.
+    /// Updates the backends' `DOWN` flags. Call this after swapping the tables, so that UDP flows find a new backend.
     pub(super) fn mark_down(&mut self, maps: &Maps, touched: &[Touched]) -> Result<(), SyncError> {
         let (mut ids, mut values, mut changed) = (Vec::new(), Vec::new(), Vec::new());
         for Touched { server, id, uses } in touched {
@@ -103,7 +102,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Gives the numbers of those back that nobody uses any more.
+    /// Releases the ids of unreferenced backends.
     pub(super) fn release_backends(
         &mut self,
         maps: &mut Maps,
@@ -130,7 +129,7 @@ fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     }
 }
 
-/// The name of the node that packets to a backend go to, if they get there.
+/// The name of the node through which a backend is reached; `None` if it is unreachable.
 pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
     match &backend.way {
         Way::Here | Way::Peer => backend.node.as_deref().map(Cow::Borrowed),
@@ -140,7 +139,7 @@ pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
     }
 }
 
-/// Those that are delivered to this host's kernel.
+/// The backends whose packets are passed to this host's network stack.
 pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Vec<TransportAddr> {
     let mut here = Vec::new();
     for (port, frontend) in frontends {

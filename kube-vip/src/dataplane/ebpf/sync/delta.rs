@@ -1,4 +1,4 @@
-//! Which balanced ports are others than the maps have.
+//! Computes which frontends differ between the plan and the maps.
 
 use std::sync::Arc;
 
@@ -6,19 +6,20 @@ use super::Mirror;
 use crate::config::TransportAddr;
 use crate::plan::{DataPlane, Frontend};
 
-/// What is to be done of `FRONTENDS` and all that hangs on it.
+/// Pending changes to `FRONTENDS` and the maps that depend on it.
 #[derive(Default)]
 pub(super) struct Delta {
-    /// New, or not as they were.
+    /// Added or modified frontends.
     pub(super) changed: Vec<(TransportAddr, Arc<Frontend>)>,
-    /// Desired no more.
+    /// Removed frontends.
     pub(super) gone: Vec<TransportAddr>,
-    /// One of them is or was not for everybody.
+    /// An affected frontend has or had source ranges.
     pub(super) restricted: bool,
 }
 
 impl Mirror {
-    /// Compares with the last plan. Unless that is `sure` to be in the maps, they may have ports that it has not.
+    /// Compares `desired` with the last plan. Unless that was fully applied (`sure`), also looks for stale frontends
+    /// in the maps.
     pub(super) fn delta(&self, desired: &DataPlane, sure: bool) -> Delta {
         let mut delta = Delta::default();
         for change in self.frontends_from.changes(&desired.frontends) {

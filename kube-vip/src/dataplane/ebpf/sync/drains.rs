@@ -1,4 +1,4 @@
-//! Backends here that take no new flows: after a time those they still have are ended too.
+//! Ends the flows of draining local backends after `drainTimeout`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,19 +16,19 @@ use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::sys::{self, SysError};
 use crate::plan::DataPlane;
 
-/// Since when backends that were ever here have been without new flows; nothing once their flows have been ended.
+/// When each local backend began to drain; `None` once its flows have been ended.
 #[derive(Debug, Default)]
 pub(super) struct Drains(BTreeMap<TransportAddr, Option<Instant>>);
 
-/// The backends that flows are known of: an earlier agent may have removed them.
+/// Lists the backends that have flows, including those that a previous agent removed.
 pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
     let ([v4, _], [v6, _]) = (&maps.flows4, &maps.flows6);
     let mut here = BTreeSet::new();
-    sys::read_batches(v4.fd().as_fd(), WHAT, |keys: &[Tuple4], values: &[Endpoint4]| {
+    sys::read_batches(v4.fd().as_fd(), MAP_NAME, |keys: &[Tuple4], values: &[Endpoint4]| {
         let pairs = keys.iter().zip(values);
         here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
     })?;
-    sys::read_batches(v6.fd().as_fd(), WHAT, |keys: &[Tuple6], values: &[Endpoint6]| {
+    sys::read_batches(v6.fd().as_fd(), MAP_NAME, |keys: &[Tuple6], values: &[Endpoint6]| {
         let pairs = keys.iter().zip(values);
         here.extend(pairs.map(|(key, at)| server(key.protocol, at.address.into(), at.port)));
     })?;
@@ -36,7 +36,7 @@ pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> 
 }
 
 impl Drains {
-    /// Notes which of these take no new flows, where they were ever here.
+    /// Starts or cancels the drain timers of the local backends in `touched`.
     pub(super) fn note(&mut self, here: &BTreeSet<TransportAddr>, touched: &[Touched]) {
         let now = Instant::now();
         for Touched { server, uses, .. } in touched {
@@ -48,8 +48,7 @@ impl Drains {
         }
     }
 
-    /// Ends the flows of those that have been draining for longer than is allowed: the next segment
-    /// of such a connection finds no record and is refused.
+    /// Deletes the flows of backends whose drain has timed out, so that their next segment is reset.
     pub(super) fn end(&mut self, maps: &Maps, desired: &DataPlane) -> Result<(), SysError> {
         let Some(limit) = desired.drain_timeout else {
             return Ok(());
@@ -76,7 +75,7 @@ impl Drains {
     }
 }
 
-const WHAT: &str = "a map of flows";
+const MAP_NAME: &str = "a flow map";
 
 fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
     (address, port, protocol_of(protocol as u16))
@@ -87,9 +86,9 @@ fn forget<K: Pod + Default, V: Pod + Default>(
     ended: impl Fn(&K, &V) -> bool,
 ) -> Result<(), SysError> {
     let mut gone = Vec::new();
-    sys::read_batches(map.fd().as_fd(), WHAT, |keys: &[K], values: &[V]| {
+    sys::read_batches(map.fd().as_fd(), MAP_NAME, |keys: &[K], values: &[V]| {
         let pairs = keys.iter().zip(values).filter(|(key, value)| ended(key, value));
         gone.extend(pairs.map(|(key, _)| *key));
     })?;
-    gone.iter().try_for_each(|key| sys::remove(map.fd().as_fd(), WHAT, key))
+    gone.iter().try_for_each(|key| sys::remove(map.fd().as_fd(), MAP_NAME, key))
 }

@@ -1,4 +1,4 @@
-//! `TABLES` and `TABLES_SIZED`, `FRONTENDS` and the shorter way to them.
+//! Writes the Maglev tables (`TABLES`, `TABLES_SIZED`), `FRONTENDS` and the frontend cache.
 
 use std::array::from_fn;
 use std::collections::BTreeSet;
@@ -18,48 +18,48 @@ use kube_vip_common::table::{Line, TableSize, USUAL_LINES};
 use super::delta::Delta;
 use super::{Mirror, SyncError, ignore_missing, map_error};
 use crate::config::TransportAddr;
-use crate::dataplane::ebpf::history::{Before, Words};
+use crate::dataplane::ebpf::history::{PreviousTable, Words};
 use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::sys::{self, Length};
-use crate::dataplane::ebpf::tables::Recipe;
+use crate::dataplane::ebpf::tables::TableSpec;
 use crate::dataplane::ebpf::{clock, counters};
 
-/// So many tables are put in place with one call, which takes as long for one. Each is an open file until then.
-const TOGETHER: usize = 512;
+/// Tables installed per system call. A batch takes as long as a single update, but needs a descriptor per table.
+const BATCH_SIZE: usize = 512;
 
-/// So many are worth a thread.
-const WORTH_A_THREAD: usize = 32;
+/// The smallest number of tables that justifies a thread.
+const MIN_TABLES_PER_THREAD: usize = 32;
 
-/// A table that a frontend is to have.
+/// A filled table map that is not installed yet.
 struct Filled {
-    /// The frontend's number.
+    /// The frontend id.
     id: u32,
-    recipe: Arc<Recipe>,
+    recipe: Arc<TableSpec>,
     table: OwnedFd,
-    /// Another one is pinned in its place until it is in use.
+    /// The table has a temporary pin, which must replace the old one after installation.
     succeeds: bool,
 }
 
 /// A map of tables, and its name.
 type Outer<'a> = (BorrowedFd<'a>, &'static str);
 
-/// What histories depend on besides tables.
+/// The inputs of slot histories, other than the tables.
 struct HistoryInputs {
-    /// Hosts that they may name.
+    /// The hosts that may remain in a history.
     kept: Hosts,
-    /// Next hops of translated packets.
+    /// The nodes that are NAT next hops.
     hops: Hosts,
-    /// No history names any other host.
+    /// No existing history names a host outside `kept`.
     all_kept: bool,
 }
 
 impl Mirror {
-    /// Fills new tables and puts them in place. Each carries the histories of its slots, which follow from the table
-    /// it replaces; hosts that are not `kept` are left out.
+    /// Builds and installs new tables. Each inherits the slot histories of its predecessor, without the hosts outside
+    /// `kept`.
     pub(super) fn swap_tables(
         &mut self,
         maps: &Maps,
-        mut recipes: Vec<(TransportAddr, Arc<Recipe>)>,
+        mut recipes: Vec<(TransportAddr, Arc<TableSpec>)>,
         kept: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
         let known = HistoryInputs {
@@ -88,18 +88,18 @@ impl Mirror {
         Ok(count)
     }
 
-    /// Makes tables and adds those to `placed` that are in use. The kernel takes a while to put some in place, in which
-    /// the next are made.
+    /// Builds and installs tables, and appends them to `placed`. Installing is slow, so the next batch is built
+    /// meanwhile.
     fn replace_tables(
         &self,
         maps: &Maps,
-        recipes: &[(u32, &Arc<Recipe>)],
+        recipes: &[(u32, &Arc<TableSpec>)],
         known: &HistoryInputs,
-        placed: &mut Vec<(u32, Arc<Recipe>)>,
+        placed: &mut Vec<(u32, Arc<TableSpec>)>,
     ) -> Result<(), SyncError> {
         thread::scope(|scope| {
             let mut under_way: Option<ScopedJoinHandle<'_, _>> = None;
-            let mut parts = recipes.chunks(TOGETHER).peekable();
+            let mut parts = recipes.chunks(BATCH_SIZE).peekable();
             while let Some(some) = parts.next() {
                 let filled = self.fill_all(maps, some, known);
                 if let Some(before) = under_way.take() {
@@ -117,12 +117,12 @@ impl Mirror {
         })
     }
 
-    /// Has frontends use these tables.
+    /// Installs tables in the outer maps.
     fn place(
         &self,
         maps: &Maps,
         filled: Vec<Filled>,
-    ) -> Result<Vec<(u32, Arc<Recipe>)>, SyncError> {
+    ) -> Result<Vec<(u32, Arc<TableSpec>)>, SyncError> {
         for usual in [true, false] {
             let (map, name) = outer(maps, usual);
             let tables = filled.iter().filter(|it| it.recipe.size.is_usual() == usual);
@@ -135,25 +135,24 @@ impl Mirror {
         Ok(filled.into_iter().map(|it| (it.id, it.recipe)).collect())
     }
 
-    /// New tables in place of those that are not as they should be. Many are divided among this host's processors:
-    /// clients wait for them when an agent starts.
+    /// Builds replacements for outdated tables. Large batches use all CPUs, because clients wait for them at startup.
     fn fill_all(
         &self,
         maps: &Maps,
-        recipes: &[(u32, &Arc<Recipe>)],
+        recipes: &[(u32, &Arc<TableSpec>)],
         known: &HistoryInputs,
     ) -> Result<Vec<Filled>, SyncError> {
         let outer = [true, false].map(|usual| outer(maps, usual));
-        let fill = |some: &[(u32, &Arc<Recipe>)]| -> Result<Vec<Filled>, SyncError> {
+        let fill = |some: &[(u32, &Arc<TableSpec>)]| -> Result<Vec<Filled>, SyncError> {
             let filled = some.iter().map(|(id, recipe)| self.fill(outer, *id, recipe, known));
             filled.filter_map(Result::transpose).collect()
         };
-        if recipes.len() <= WORTH_A_THREAD {
+        if recipes.len() <= MIN_TABLES_PER_THREAD {
             return fill(recipes);
         }
         let processors = available_parallelism().map_or(1, usize::from);
         thread::scope(|scope| {
-            let each = recipes.len().div_ceil(processors).max(WORTH_A_THREAD);
+            let each = recipes.len().div_ceil(processors).max(MIN_TABLES_PER_THREAD);
             let parts = recipes.chunks(each);
             let parts: Vec<_> = parts.map(|some| scope.spawn(move || fill(some))).collect();
             let mut filled = Vec::with_capacity(recipes.len());
@@ -164,12 +163,12 @@ impl Mirror {
         })
     }
 
-    /// A new table in place of a frontend's, if that is not as it should be.
+    /// Builds a frontend's new table; `None` if the current one is up to date.
     fn fill(
         &self,
         outer: [Outer<'_>; 2],
         id: u32,
-        recipe: &Arc<Recipe>,
+        recipe: &Arc<TableSpec>,
         HistoryInputs { kept, hops, all_kept }: &HistoryInputs,
     ) -> Result<Option<Filled>, SyncError> {
         let same = self.recipes.get(&id).is_some_and(|known| known == recipe);
@@ -182,12 +181,12 @@ impl Mirror {
         }
         let mut new = recipe.table();
         let before = before.unwrap_or_else(|| match recipe.without_this_host() {
-            Some(others) => Before::of(&others.table().slots),
-            None => Before::of(&new.slots),
+            Some(others) => PreviousTable::of(&others.table().slots),
+            None => PreviousTable::of(&new.slots),
         });
         let pasts = before.follow(&mut new.slots, kept, hops);
         let lines = new.lines(&pasts, clock::seconds());
-        // Of a usual table the rest stays empty.
+        // Default-size tables have a fixed length, and their unused lines stay empty.
         let (entries, length) = match recipe.size.is_usual() {
             true => (USUAL_LINES, Length::One),
             false => (lines.len() as u32, Length::Any),
@@ -200,8 +199,8 @@ impl Mirror {
         Ok(Some(Filled { id, recipe: Arc::clone(recipe), table, succeeds }))
     }
 
-    /// Adds the tables of all ports that have not changed.
-    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<Recipe>)>) {
+    /// Appends the table inputs of all unchanged frontends.
+    fn add_others(&self, recipes: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
         let changed: BTreeSet<TransportAddr> = recipes.iter().map(|(port, _)| *port).collect();
         let others = self.ports.iter().filter(|(port, _)| !changed.contains(port));
         let known =
@@ -209,13 +208,13 @@ impl Mirror {
         recipes.extend(known);
     }
 
-    /// The frontend's table in the kernel, this agent's or an earlier one's.
+    /// Reads the frontend's current table from the kernel.
     fn table_before(
         &self,
         [usual, sized]: [Outer<'_>; 2],
         id: u32,
         size: TableSize,
-    ) -> Result<Option<Before>, SyncError> {
+    ) -> Result<Option<PreviousTable>, SyncError> {
         if !self.recipes.contains_key(&id) && !self.leftover_tables.contains(&id) {
             return Ok(None);
         }
@@ -225,14 +224,14 @@ impl Mirror {
         };
         let opened = self.table_pins.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
         let Ok(table) = opened else {
-            // Not pinned, and not for us to open: the last host of each slot is still known.
-            return Ok(self.recipes.get(&id).map(|recipe| Before::of(&recipe.table().slots)));
+            // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
+            return Ok(self.recipes.get(&id).map(|recipe| PreviousTable::of(&recipe.table().slots)));
         };
         let mut lines = Vec::new();
         sys::read_batches(table.as_fd(), "a table", |_: &[u32], some: &[Words]| {
             lines.extend_from_slice(some);
         })?;
-        Ok(Before::read(&lines, size.slots()))
+        Ok(PreviousTable::read(&lines, size.slots()))
     }
 
     pub(super) fn switch_frontends(
@@ -258,7 +257,7 @@ impl Mirror {
             if before == Some(value) {
                 continue;
             }
-            if before.is_none_or(|before| before.id != id) && self.frontends.was_anothers(id) {
+            if before.is_none_or(|before| before.id != id) && self.frontends.take_reused(id) {
                 counters::clear(&mut maps.frontend_stats, id);
             }
             keys.push(key(port));
@@ -278,19 +277,19 @@ impl Mirror {
             let size = self.ports.remove(port).map(|it| it.slots);
             old.extend(size.and_then(TableSize::from_slots).map(|size| (*port, size)));
         }
-        self.switch_places(maps, &keys, gone)?;
+        self.update_cache(maps, &keys, gone)?;
         for identity in old {
             if let Some(id) = self.frontends.release(&identity) {
                 self.recipes.remove(&id);
                 self.leftover_tables.remove(&id);
-                // The slot keeps the old table until its number is used again: removing it would
-                // wait for a grace period each.
+                // The outer map keeps the old table until the id is reused, because each removal waits for an RCU
+                // grace period.
             }
         }
         Ok(keys.len() + gone.len())
     }
 
-    pub(super) fn switch_places(
+    pub(super) fn update_cache(
         &mut self,
         maps: &Maps,
         changed: &[FrontendKey],
@@ -310,7 +309,7 @@ fn joined<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The map that tables of the usual size are in, or the others.
+/// The outer map for default-size tables if `usual`, otherwise that for other sizes.
 fn outer(maps: &Maps, usual: bool) -> Outer<'_> {
     let (map, name) =
         if usual { (&maps.tables, "TABLES") } else { (&maps.tables_sized, "TABLES_SIZED") };

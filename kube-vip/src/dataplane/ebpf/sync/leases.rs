@@ -1,4 +1,4 @@
-//! Places in `LEASES`, which only the fence writes.
+//! Allocates indices in `LEASES`. Only the fence writes that map.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,30 +6,30 @@ use std::net::IpAddr;
 use super::{Mirror, SyncError};
 use crate::plan::{DataPlane, Grant};
 
-/// No place, of an address that no lease is about.
+/// The lease index of an address that has no lease.
 pub(super) const NO_LEASE: u32 = u32::MAX;
 
-/// A lease's place, its VIP, and its grant where this host holds it.
+/// A lease's index, its VIP, and its grant if this host holds it.
 pub(crate) type Placed = (u32, IpAddr, Option<Grant>);
 
 impl Mirror {
-    /// Gives every lease a place; each with that and its grant.
+    /// Allocates a lease index for every VIP.
     ///
     /// # Errors
     ///
-    /// There is no place left.
+    /// `LEASES` is full.
     pub fn number_leases(&mut self, desired: &DataPlane) -> Result<Vec<Placed>, SyncError> {
         let all: Vec<IpAddr> = desired.vips.keys().copied().collect();
         self.number_leases_of(&all, desired)
     }
 
-    /// The same for some addresses.
+    /// Allocates lease indices for the given VIPs.
     pub(crate) fn number_leases_of(
         &mut self,
         addresses: &[IpAddr],
         desired: &DataPlane,
     ) -> Result<Vec<Placed>, SyncError> {
-        // What an earlier agent had goes on where its programs look for it.
+        // Keep a previous agent's indices, which the running programs still use.
         for (vip, index) in std::mem::take(&mut self.leftover_leases) {
             if desired.has_lease(&vip) && self.leases.get(&vip).is_none() {
                 self.leases.adopt(vip, index);
@@ -44,16 +44,16 @@ impl Mirror {
             .collect()
     }
 
-    /// The addresses that may be planned differently than the maps have them, in order.
+    /// The sorted addresses whose plan may differ from the maps.
     pub(crate) fn changed_vips(&self, desired: &DataPlane) -> Vec<IpAddr> {
-        if let Some(origin) = self.vips_from.as_ref().filter(|_| self.is_sure) {
+        if let Some(origin) = self.vips_from.as_ref().filter(|_| self.is_synced) {
             return origin.vips.changes(&desired.vips).map(|it| *it.key).collect();
         }
         let all = self.leases.iter().map(|(vip, _)| vip).chain(desired.vips.keys());
         all.copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Those of these addresses whose lease is there no more, with its place.
+    /// The given addresses that no longer have a lease, with their old indices.
     pub(crate) fn lost_leases(
         &self,
         addresses: &[IpAddr],

@@ -1,4 +1,4 @@
-//! Makes the maps say what is desired: what is new first, then the switch, then what is old goes.
+//! Synchronises the eBPF maps with the desired state: adds new entries, switches over, then removes old ones.
 //!
 //! Writes are ordered so that no packet meets a gap: nodes and backends; filters with old and new addresses; VIPs;
 //! tables; source ranges; frontends; last, the removal of what is unused, and its filter bits. Tables are read back
@@ -37,20 +37,20 @@ use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
 use tracing::{info, warn};
 
-use self::addresses::{Origin, closed_ports};
+use self::addresses::{VipInputs, closed_ports};
 use self::affinities::Affinities;
-use self::backend_refs::Uses;
+use self::backend_refs::RefCounts;
 use self::backends::local_backends;
 use self::delta::Delta;
 use self::drains::Drains;
 use self::frontends::{port, protocol_of};
-use super::frontend_cache::Places;
+use super::frontend_cache::FrontendCache;
 use super::ids::{Full, Ids};
 use super::maps::Maps;
 use super::snapshot::Balanced;
-use super::sys::{Pattern, SysError, network_namespace};
+use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
-use super::tables::Recipe;
+use super::tables::TableSpec;
 use crate::config::{Limits, LocalClients, TransportAddr};
 use crate::host::memory::pack;
 use crate::plan::{self, DataPlane};
@@ -58,87 +58,85 @@ use crate::plan::{self, DataPlane};
 /// A map could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
-    /// By aya.
-    #[error("writing {map}")]
+    /// An aya map operation failed.
+    #[error("failed to write the eBPF map {map}")]
     Map {
-        /// Which map.
         map: &'static str,
-        /// What the kernel said.
         source: MapError,
     },
-    /// By a system call of our own.
+    /// A direct `bpf` system call failed.
     #[error(transparent)]
     Sys(#[from] SysError),
-    /// It has no room.
+    /// The map is full.
     #[error(transparent)]
     Full(#[from] Full),
 }
 
-/// After so many changes it is worth the time to pack what is kept of them.
-pub(crate) const MANY: usize = 100;
+/// An update with more changes than this is followed by compacting the in-memory state.
+pub(crate) const COMPACTION_THRESHOLD: usize = 100;
 
-/// The backend there, for that protocol.
+/// Builds a backend's key from its protocol and socket address.
 pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
     (address.ip(), address.port(), protocol)
 }
 
-/// What the maps hold, as far as it has been written.
+/// Writes the maps, and tracks their contents in order to write only changes.
 pub struct Mirror {
     nodes: Ids<String>,
     node_values: BTreeMap<u32, Node>,
-    /// Hosts that an earlier agent numbered, not met again yet.
+    /// A previous agent's nodes that have not been matched to the plan yet.
     leftover_nodes: BTreeMap<u32, Node>,
     peers: BTreeMap<MacAddress, u32>,
     peer_ips: BTreeMap<IpAddr, u32>,
     backends: Ids<TransportAddr>,
-    /// By number of each.
-    uses: Vec<Uses>,
-    /// What these follow from.
-    counted: BTreeMap<TransportAddr, Arc<Recipe>>,
-    /// Those that the maps say are down.
+    /// Reference counts, by backend id.
+    uses: Vec<RefCounts>,
+    /// The tables that `uses` currently counts.
+    counted: BTreeMap<TransportAddr, Arc<TableSpec>>,
+    /// The backends flagged `DOWN` in the map.
     down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
     frontends: Ids<(TransportAddr, TableSize)>,
-    /// `FRONTENDS`.
+    /// The contents of `FRONTENDS`.
     ports: BTreeMap<TransportAddr, Frontend>,
-    /// What these and all that hangs on them were made from; empty where somebody else wrote them, or where that failed.
+    /// The last applied frontends; empty after a restart or a failed update.
     frontends_from: CowMap<TransportAddr, Arc<plan::Frontend>>,
-    /// The same with their tables, for others to read.
+    /// The applied frontends with their tables, for snapshots.
     balanced: CowMap<TransportAddr, Balanced>,
-    /// Those with a backend on a host that is not known yet.
+    /// The frontends with a backend on a node that is not known yet.
     partial: BTreeSet<TransportAddr>,
-    /// All of `ports` and `backends` is as the last call left it.
-    is_sure: bool,
-    /// Who may use those that are not for everybody.
+    /// The last update completed, so the next can be incremental.
+    is_synced: bool,
+    /// The contents of `SOURCE_RANGES`.
     sources: BTreeSet<source_ranges::Range>,
-    places: Places,
-    recipes: BTreeMap<u32, Arc<Recipe>>,
+    places: FrontendCache,
+    recipes: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
     remembered: BTreeSet<u32>,
     /// Frontends whose table is an earlier agent's.
     leftover_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
-    /// What these follow from, once they have been written.
-    vips_from: Option<Origin>,
-    /// So many addresses have gone since `FILTER` was written whole, and have left their bits there.
+    /// The inputs from which `vips` was last written.
+    vips_from: Option<VipInputs>,
+    /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
     stale_bits: usize,
     leases: Ids<IpAddr>,
-    /// Of addresses in an earlier agent's maps.
+    /// The lease indices found in a previous agent's maps.
     leftover_leases: BTreeMap<IpAddr, u32>,
-    /// Where packets are or were delivered on this host: connections to a backend that was removed
-    /// go on until they end, so their replies are still looked for.
+    /// Current and former local backends. Connections to a removed backend continue, so its replies must still be
+    /// rewritten.
     served: BTreeSet<TransportAddr>,
     drains: Drains,
     affinities: Affinities,
     table_pins: TablePins,
-    pattern: Pattern,
+    pattern: MapTemplate,
     /// As in [`Settings::namespace`].
     namespace: u64,
-    /// Told of each part of what takes long.
+    /// Called after each batch of tables.
     progress: Box<dyn Fn() + Send + Sync>,
 }
 
-/// What a reconcile changed.
+/// The number of entries that a reconciliation changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Tables computed and swapped.
@@ -150,7 +148,7 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Says in the log what has changed, if anything has.
+    /// Logs the counts, unless all are zero.
     pub(crate) fn tell(self) {
         let Self { tables, frontends, vips } = self;
         if self != Self::default() {
@@ -164,11 +162,11 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
 }
 
 impl Mirror {
-    /// Maps that hold nothing yet.
+    /// Creates the state for empty maps.
     ///
     /// # Errors
     ///
-    /// The kernel does not tell the types of `TABLE`.
+    /// Querying the `TABLE` map failed.
     pub fn new(maps: &Maps, limits: &Limits) -> Result<Self, SyncError> {
         Ok(Self {
             nodes: Ids::new(u32::from(THIS_NODE) + 1, 256),
@@ -176,7 +174,7 @@ impl Mirror {
             leftover_nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
             peer_ips: BTreeMap::new(),
-            // 0 is nobody.
+            // Id 0 means no backend.
             backends: Ids::new(1, limits.backends),
             uses: Vec::new(),
             counted: BTreeMap::new(),
@@ -186,9 +184,9 @@ impl Mirror {
             frontends_from: CowMap::new(),
             balanced: CowMap::new(),
             partial: BTreeSet::new(),
-            is_sure: false,
+            is_synced: false,
             sources: BTreeSet::new(),
-            places: Places::default(),
+            places: FrontendCache::default(),
             recipes: BTreeMap::new(),
             remembered: BTreeSet::new(),
             leftover_tables: BTreeSet::new(),
@@ -201,13 +199,13 @@ impl Mirror {
             drains: Drains::default(),
             affinities: Affinities::default(),
             table_pins: TablePins::default(),
-            pattern: Pattern::of(maps.table.fd().as_fd(), "TABLE")?,
+            pattern: MapTemplate::of(maps.table.fd().as_fd(), "TABLE")?,
             namespace: network_namespace().unwrap_or(0),
             progress: Box::new(|| {}),
         })
     }
 
-    /// Has this called whenever a part of something long is done.
+    /// Sets a callback that runs after each batch of tables.
     pub(crate) fn set_progress(&mut self, progress: impl Fn() + Send + Sync + 'static) {
         self.progress = Box::new(progress);
     }
@@ -217,11 +215,11 @@ impl Mirror {
         self.table_pins = pins;
     }
 
-    /// Takes up what an earlier agent left in the maps, so that connections keep their numbers.
+    /// Reads a previous agent's state from the maps, so that the ids in existing flows stay valid.
     pub fn recover(&mut self, maps: &Maps) {
-        self.backends.grow_old();
-        self.frontends.grow_old();
-        self.places = Places::unknown();
+        self.backends.mark_inherited();
+        self.frontends.mark_inherited();
+        self.places = FrontendCache::unknown();
         for (key, frontend) in maps.frontends.iter().filter_map(Result::ok) {
             if let Some(size) = TableSize::from_slots(frontend.slots) {
                 let port = port(&key);
@@ -253,14 +251,16 @@ impl Mirror {
         }
         match drains::recover(maps) {
             Ok(servers) => self.served.extend(servers),
-            Err(error) => warn!("connections to backends that were removed may end: {error}"),
+            Err(error) => {
+                warn!(%error, "failed to read the flow maps; connections to removed backends may break");
+            }
         }
         if let Err(error) = self.recover_affinities(maps) {
-            warn!("clients may lose the backends they stayed with: {error}");
+            warn!(%error, "failed to restore session affinity; clients may switch backends");
         }
         for id in u32::from(THIS_NODE) + 1..maps.nodes.len() {
             match maps.nodes.get(&id, 0) {
-                // What nobody has written yet is all zeros, which is not the default.
+                // An unwritten entry is all zeros, whereas the default has `EMPTY` Pod ranges.
                 Ok(node)
                     if Node { pods4: Range4::EMPTY, pods6: Range6::EMPTY, ..node }
                         != Node::default() =>
@@ -286,21 +286,21 @@ impl Mirror {
             .collect();
     }
 
-    /// The number of a frontend, for its counters.
+    /// A frontend's index into `FRONTEND_STATS`.
     pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
         self.ports.get(port).map(|it| it.id)
     }
 
-    /// The number of a backend, for its counters.
+    /// A backend's index into `BACKEND_STATS`.
     pub fn backend_id(&self, backend: &TransportAddr) -> Option<u32> {
         self.backends.get(backend)
     }
 
-    /// Brings the maps to what is desired. `closed` is the port that refuses (0: none).
+    /// Updates the maps to match `desired`. `closed` is the port used for TCP resets, or 0.
     ///
     /// # Errors
     ///
-    /// The first map that could not be written; what was written stays, and works.
+    /// A write failed. Earlier writes remain, and the maps stay usable.
     pub fn apply(
         &mut self,
         maps: &mut Maps,
@@ -308,9 +308,9 @@ impl Mirror {
         closed: u16,
     ) -> Result<Changes, SyncError> {
         let addresses = self.changed_vips(desired);
-        let sure = std::mem::replace(&mut self.is_sure, false);
+        let sure = std::mem::replace(&mut self.is_synced, false);
         if !sure {
-            // Half of a change may be in the maps: everything is looked at.
+            // The maps may hold a partial update, so resynchronise everything.
             (self.frontends_from, self.balanced) = Default::default();
             self.uses.clear();
             self.counted.clear();
@@ -318,14 +318,14 @@ impl Mirror {
         }
         let changes = self.change(maps, desired, &addresses, closed, sure)?;
         self.frontends_from = desired.frontends.clone();
-        self.is_sure = true;
-        if changes.frontends > MANY {
+        self.is_synced = true;
+        if changes.frontends > COMPACTION_THRESHOLD {
             self.pack();
         }
         Ok(changes)
     }
 
-    /// Gives back the memory that maps have to spare after thousands of entries.
+    /// Releases spare memory after a bulk update.
     fn pack(&mut self) {
         self.backends.pack();
         self.frontends.pack();
@@ -339,17 +339,17 @@ impl Mirror {
         self.uses.shrink_to_fit();
     }
 
-    /// Has the next [`apply`](Self::apply) look at everything.
-    pub(crate) fn distrust(&mut self) {
-        self.is_sure = false;
+    /// Makes the next [`apply`](Self::apply) a full resynchronisation.
+    pub(crate) fn force_resync(&mut self) {
+        self.is_synced = false;
     }
 
-    /// Has the next [`apply`](Self::apply) write `FILTER` whole.
+    /// Makes the next [`apply`](Self::apply) rebuild `FILTER`.
     pub(crate) fn audit(&mut self) {
         self.stale_bits = usize::MAX;
     }
 
-    /// `addresses` are those that may be planned differently.
+    /// Writes the changes. `addresses` lists the VIPs whose plan may differ.
     fn change(
         &mut self,
         maps: &mut Maps,
@@ -370,7 +370,7 @@ impl Mirror {
         let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
         let changes = self.change_ports(maps, desired, &delta, &recipes, sure)?;
         self.note_balanced(&delta);
-        // From here on only what nothing points to any more.
+        // The remaining steps only remove unreferenced entries.
         self.remove_vips(maps, desired, &unwanted)?;
         self.release_nodes(maps, desired)?;
         for (vip, _) in self.lost_leases(addresses, desired) {
@@ -379,16 +379,16 @@ impl Mirror {
         Ok(Changes { vips: vips + unwanted.len(), ..changes })
     }
 
-    /// Balanced ports, their tables by these recipes, and what is left of their backends.
+    /// Updates the frontends and their tables, then releases unused backends.
     fn change_ports(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         delta: &Delta,
-        recipes: &[(TransportAddr, Arc<Recipe>)],
+        recipes: &[(TransportAddr, Arc<TableSpec>)],
         sure: bool,
     ) -> Result<Changes, SyncError> {
-        let clients = self.keep_clients(maps, delta, recipes)?;
+        let clients = self.add_affinities(maps, delta, recipes)?;
         let stopped = desired.stopped.iter().filter_map(|name| self.node_id(desired, name));
         let kept = &self.kept_nodes(desired) - &stopped.collect();
         let tables = self.swap_tables(maps, recipes.to_vec(), &kept)?;
@@ -401,7 +401,7 @@ impl Mirror {
         let ranges_change = !sure || delta.restricted;
         let sources = ranges_change.then(|| self.add_sources(maps, desired)).transpose()?;
         let frontends = self.switch_frontends(maps, delta)?;
-        self.let_clients_go(maps, clients)?;
+        self.remove_affinities(maps, clients)?;
         if let Some(sources) = sources {
             self.remove_sources(maps, sources)?;
         }
@@ -417,7 +417,7 @@ impl Mirror {
         let mut flags = LIMITS_ERRORS | if desired.logging { LOG } else { 0 };
         flags |= if desired.clients.whose == LocalClients::All { ALL_CLIENTS } else { 0 };
         flags |= if desired.clients.leaves_udp { LEAVES_UDP } else { 0 };
-        // What comes to a host that has just lost its VIPs is as good as to the next one.
+        // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
         flags |= if owns || desired.replicates { TRANSLATES } else { 0 };
         flags |= if desired.replicates { REPLICATES } else { 0 };
         flags |= self.affinities.flag();
@@ -442,7 +442,7 @@ impl Mirror {
     }
 }
 
-/// Removing what is not there is no error.
+/// Treats the removal of a missing key as success.
 fn ignore_missing(result: Result<(), MapError>) -> Result<(), MapError> {
     match result {
         Err(MapError::SyscallError(error))

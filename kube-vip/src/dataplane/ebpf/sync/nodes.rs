@@ -1,4 +1,4 @@
-//! `NODES`, and by which addresses they are known: `PEERS` and `PEER_IPS`.
+//! Writes `NODES`, and its indexes by MAC address (`PEERS`) and IP address (`PEER_IPS`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ impl Mirror {
         }
     }
 
-    /// Which host a frame from an Ethernet address is from.
+    /// Maps source MAC addresses to node ids.
     fn senders(&self, desired: &DataPlane) -> BTreeMap<MacAddress, u32> {
         let known = desired.senders.iter();
         let known = known
@@ -44,7 +44,7 @@ impl Mirror {
             MacAddress::new(mac.unwrap_or_default().0)
         };
         self.adopt_nodes(desired);
-        // All hosts have the same names for each other.
+        // Ranks follow name order, on which all hosts agree.
         for (rank, (name, node)) in (0..).zip(&desired.nodes) {
             let id = if node.local {
                 u32::from(THIS_NODE)
@@ -85,7 +85,7 @@ impl Mirror {
         self.add_hops(maps, desired, source)
     }
 
-    /// Whether that number is no host's, but a next hop's of translated packets.
+    /// Whether a node id denotes a NAT next hop instead of a host.
     pub(super) fn is_hop(&self, id: u32) -> bool {
         self.node_values.get(&id).is_some_and(|node| node.hop4.way == NAT)
     }
@@ -98,7 +98,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Detours are nodes too: those peers once more, by another way.
+    /// Adds a `NODES` entry for each detour, which is an alternative path to a peer.
     fn add_detours(
         &mut self,
         maps: &mut Maps,
@@ -120,7 +120,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Next hops of translated packets are nodes too, but no peers.
+    /// Adds a `NODES` entry for each NAT next hop.
     fn add_hops(
         &mut self,
         maps: &mut Maps,
@@ -141,8 +141,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Gives the hosts that an earlier agent numbered their numbers back. Those that are not met
-    /// again keep theirs until nothing names it any more.
+    /// Restores the node ids of a previous agent. Unmatched ids stay reserved until nothing references them.
     fn adopt_nodes(&mut self, desired: &DataPlane) {
         let (hops, hosts): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(&mut self.leftover_nodes)
@@ -154,14 +153,14 @@ impl Mirror {
                 !node.local && (old.v4, old.v6) == (first(node, true), first(node, false))
             };
             let met = desired.nodes.iter().find(|(_, node)| same(node));
-            let name = met.and_then(|(name, node)| self.same_way(desired, (name, node), &old));
-            // No id in a file has a line's end in it.
+            let name = met.and_then(|(name, node)| self.matching_path(desired, (name, node), &old));
+            // This placeholder cannot collide with a host id, which never contains a newline.
             self.nodes.adopt(name.unwrap_or_else(|| format!("\n{id}")), id);
         }
     }
 
-    /// The name of the way to a host that had these values: it is there once more for each detour.
-    fn same_way(
+    /// The name of the path, direct or detour, that best matches a host's old entry.
+    fn matching_path(
         &self,
         desired: &DataPlane,
         (name, node): (&String, &plan::Node),
@@ -176,7 +175,7 @@ impl Mirror {
         same.or(free.first()).map(|(name, _)| (*name).clone())
     }
 
-    /// The numbers of the hosts that stay.
+    /// The ids of all desired nodes and detours.
     pub(super) fn kept_nodes(&self, desired: &DataPlane) -> BTreeSet<u32> {
         let names = desired.nodes.keys().chain(desired.detours.keys());
         names.filter_map(|name| self.node_id(desired, name)).collect()
@@ -219,13 +218,13 @@ impl Mirror {
     }
 }
 
-/// The first of its addresses of a family.
+/// The node's first IPv4 or IPv6 address.
 fn first(node: &plan::Node, v4: bool) -> Address {
     let mut family = node.addresses.iter().filter(|ip| ip.is_ipv4() == v4);
     family.next().copied().map(Address::from).unwrap_or_default()
 }
 
-/// The ranges of its Pods, in a node with nothing else.
+/// A `Node` with only the Pod CIDRs set.
 fn pods(node: &plan::Node) -> Node {
     let mut value = Node::default();
     for net in &node.pods {
@@ -263,13 +262,13 @@ fn way(hop: &NextHop) -> u32 {
     }
 }
 
-/// The IP addresses that another host's frames out of tunnels, and its probes, come from.
+/// The source addresses of a peer's tunnel packets and probes.
 fn addresses(node: &plan::Node) -> impl Iterator<Item = IpAddr> {
     node.addresses.iter().filter(|_| !node.local).copied()
 }
 
-/// The Ethernet addresses that frames of a host come from: its own where it is on a link with this
-/// one, and the one that stands for it when its frames come out of a tunnel.
+/// The source MAC addresses of a host's frames: its real one if it is on-link, and the synthetic one that
+/// decapsulated frames get.
 fn macs(node: &plan::Node, id: u32) -> impl Iterator<Item = MacAddress> {
     let hops = [node.hop4.as_ref(), node.hop6.as_ref()].into_iter().flatten();
     let links = hops.filter(|hop| hop.through == Through::Link);

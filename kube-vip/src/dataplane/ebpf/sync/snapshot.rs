@@ -1,4 +1,4 @@
-//! What the maps say, in one piece: see [`World`].
+//! Builds a [`World`] from the synchronised state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::plan::{DataPlane, NextHop};
 use crate::view::Mac;
 
 impl Mirror {
-    /// What the maps say once `desired` has been applied, by this configuration.
+    /// A snapshot of the maps. `desired` must have been applied.
     pub fn world(&self, desired: &DataPlane, config: &Config) -> World {
         let uplinks = desired.uplinks.iter().map(|(name, it)| (name.clone(), (it.index, it.mac)));
         let uplinks: BTreeMap<_, _> = uplinks.collect();
@@ -54,7 +54,7 @@ impl Mirror {
         world
     }
 
-    /// Notes what the maps say now of the ports that have changed.
+    /// Updates the snapshot entries of the changed frontends.
     pub(super) fn note_balanced(&mut self, delta: &Delta) {
         for (port, frontend) in &delta.changed {
             let recipe = self.ports.get(port).and_then(|it| self.recipes.get(&it.id));
@@ -70,7 +70,7 @@ impl Mirror {
     }
 }
 
-/// This host's address on the interface of a next hop.
+/// The MAC address of a next hop's outgoing interface.
 fn source(desired: &DataPlane, hop: &NextHop) -> Option<Mac> {
     let uplink = desired.uplinks.values().find(|uplink| uplink.index == hop.interface);
     Some(uplink?.mac)

@@ -1,4 +1,4 @@
-//! `SOURCE_RANGES`: written before a frontend says that it is not for everybody, and removed after.
+//! Writes `SOURCE_RANGES`. Ranges are added before a frontend is restricted, and removed after it stops using them.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use super::{Mirror, SyncError, ignore_missing, map_error};
 use crate::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
-/// An element: how many bits of its key count, and the key.
+/// An LPM trie key: prefix length and data.
 pub(super) type Range = (u32, Source);
 
 const NAME: &str = "SOURCE_RANGES";
 
 impl Mirror {
-    /// Writes what is new; all that should be there.
+    /// Adds the missing ranges, and returns all desired ones.
     pub(super) fn add_sources(
         &mut self,
         maps: &mut Maps,
@@ -37,7 +37,7 @@ impl Mirror {
         Ok(wanted)
     }
 
-    /// Removes all others, which no frontend asks for any more.
+    /// Removes the ranges that are not in `wanted`.
     pub(super) fn remove_sources(
         &mut self,
         maps: &mut Maps,
@@ -52,7 +52,7 @@ impl Mirror {
     }
 }
 
-/// What an earlier agent has written.
+/// Reads the ranges that a previous agent wrote.
 pub(super) fn recover(maps: &Maps) -> BTreeSet<Range> {
     let keys = maps.source_ranges.keys().filter_map(Result::ok);
     keys.map(|key| (key.prefix_len(), key.data())).collect()

@@ -1,48 +1,34 @@
-//! Maps whose keys and values are bytes to us: another version knows what they mean.
+//! Untyped access to maps, whose layout may be that of another version.
 
 use std::ffi::c_long;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
-use super::elements::{Batch, ELEMENTS, NO_EXIST, NOT_SUPPORTED, Update};
+use super::elements::{Batch, BATCH_SIZE, NO_EXIST, NOT_SUPPORTED, Update};
 use super::{
     ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, map_info, number, owned, pinned,
 };
 
-/// A map, and how long its keys and values are.
-pub(crate) struct Bytes {
+/// A map whose keys and values are raw bytes.
+pub(crate) struct RawMap {
     map: OwnedFd,
     what: &'static str,
-    /// What the kernel says of it.
     pub info: MapInfo,
 }
 
-impl Bytes {
-    /// The map that is pinned there.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+impl RawMap {
+    /// Opens a pinned map.
     pub(crate) fn pinned(path: &Path, what: &'static str) -> Result<Self, SysError> {
         let error = |source| SysError { call: "BPF_OBJ_GET", what, source };
         Self::of(pinned(path).map_err(error)?, what)
     }
 
-    /// The map with that descriptor.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
     pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
         Ok(Self { info: map_info(map.as_fd(), what)?, map, what })
     }
 
-    /// A new array with one element of that length.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Creates an array with one element of `length` bytes.
     pub(crate) fn single(name: &'static str, length: usize) -> Result<Self, SysError> {
         let mut map_name = [0; 16];
         map_name[..name.len()].copy_from_slice(name.as_bytes());
@@ -59,17 +45,15 @@ impl Bytes {
         Ok(Self { info: map_info(map.as_fd(), name)?, map, what: name })
     }
 
-    /// The map itself.
     pub(crate) fn map(&self) -> &OwnedFd {
         &self.map
     }
 
-    /// Whether it has all its elements from the start.
     pub(crate) fn is_array(&self) -> bool {
         self.info.kind == ARRAY
     }
 
-    /// Bytes of a key, and of a value.
+    /// The key and value sizes in bytes.
     fn sizes(&self) -> (usize, usize) {
         (self.info.key_size as usize, self.info.value_size as usize)
     }
@@ -79,12 +63,8 @@ impl Bytes {
         move |source| SysError { call, what, source }
     }
 
-    /// Reads the whole map, some elements at a time: their keys, one behind the other, and their
-    /// values. What changes meanwhile may be missed or seen twice.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer, or what became of the elements.
+    /// Reads the map in batches, passing packed keys and values to `each`. Entries that change concurrently may be
+    /// missed or seen twice.
     pub(crate) fn read(
         &self,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
@@ -93,9 +73,9 @@ impl Bytes {
             return self.read_singly(each);
         }
         let (key, value) = self.sizes();
-        let elements = ELEMENTS.min(self.info.max_entries as usize);
+        let elements = BATCH_SIZE.min(self.info.max_entries as usize);
         let (mut keys, mut values) = (vec![0_u8; key * elements], vec![0_u8; value * elements]);
-        // As in `read_batches`; a hash has the number of a bucket here, whatever its keys are.
+        // The cursor is an array index or a hash bucket, so it is a `u32` for any key type.
         let (mut from, mut next) = (0_u32, 0_u32);
         let mut first = true;
         loop {
@@ -123,7 +103,7 @@ impl Bytes {
         }
     }
 
-    /// The same where there are no batches: tries have them since Linux 5.13.
+    /// Reads one entry at a time, because LPM tries lack batch operations before Linux 5.13.
     fn read_singly(
         &self,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
@@ -149,11 +129,11 @@ impl Bytes {
         }
     }
 
-    /// Writes elements, whatever is there.
+    /// Inserts or overwrites packed entries.
     ///
     /// # Errors
     ///
-    /// The kernel's answer; elements before the refused one are written.
+    /// The kernel rejected an entry. The preceding entries are written.
     pub(crate) fn write(&self, keys: &[u8], values: &[u8]) -> Result<(), SysError> {
         let (key, value) = self.sizes();
         let count = keys.len() / key;
@@ -185,18 +165,14 @@ impl Bytes {
         }
     }
 
-    /// One call about one element; `value` has room for one, or is 0 where none is needed.
+    /// Runs a command on one entry. `value` is the address of a value-sized buffer, or 0 if the command needs none.
     fn element(&self, call: c_long, key: &[u8], value: u64, flags: u64) -> io::Result<c_long> {
         assert_eq!(key.len(), self.sizes().0, "a whole key");
         let (map_fd, key) = (number(self.map.as_fd()), key.as_ptr() as u64);
         bpf(call, &mut Update { map_fd, pad: 0, key, value, flags })
     }
 
-    /// Writes an element where there is none; false where there is one.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Inserts an entry; returns false if the key exists.
     pub(crate) fn insert(&self, key: &[u8], value: &[u8]) -> Result<bool, SysError> {
         assert_eq!(value.len(), self.sizes().1, "a whole value");
         match self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, NO_EXIST) {
@@ -206,11 +182,6 @@ impl Bytes {
         }
     }
 
-    /// The value of an element; nothing where there is none.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, SysError> {
         let mut value = vec![0_u8; self.sizes().1];
         match self.element(command::MAP_LOOKUP_ELEM, key, value.as_mut_ptr() as u64, 0) {
@@ -220,11 +191,7 @@ impl Bytes {
         }
     }
 
-    /// Removes an element, if it is there.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+    /// Removes an entry. A missing key is not an error.
     pub(crate) fn remove(&self, key: &[u8]) -> Result<(), SysError> {
         match self.element(command::MAP_DELETE_ELEM, key, 0, 0) {
             Err(source) if source.raw_os_error() != Some(libc::ENOENT) => {

@@ -1,4 +1,4 @@
-//! Elements of maps, one or many in a call: aya copies them, or has no calls for many.
+//! Single and batch operations on map entries. aya copies entries, and lacks batch operations.
 
 use std::os::fd::BorrowedFd;
 
@@ -6,14 +6,14 @@ use aya::Pod;
 
 use super::{SysError, bpf, command, number};
 
-/// `ENOTSUPP`, which the kernel answers and libc does not name (include/linux/errno.h).
+/// `ENOTSUPP`, which the kernel returns but libc does not define (include/linux/errno.h).
 pub(super) const NOT_SUPPORTED: i32 = 524;
 
-/// `BPF_NOEXIST`: only where there is no such element.
+/// `BPF_NOEXIST`: fail if the key exists.
 pub(super) const NO_EXIST: u64 = 1;
 
-/// Elements that are read in one call: more than any bucket of a hash has.
-pub(super) const ELEMENTS: usize = 4096;
+/// Entries read per call. This must exceed the size of any hash bucket.
+pub(super) const BATCH_SIZE: usize = 4096;
 
 /// `union bpf_attr` for `BPF_MAP_LOOKUP_ELEM`, `BPF_MAP_UPDATE_ELEM`, `BPF_MAP_DELETE_ELEM` and, with the
 /// next key in the place of the value, `BPF_MAP_GET_NEXT_KEY`.
@@ -26,7 +26,7 @@ pub(super) struct Update {
     pub(super) flags: u64,
 }
 
-/// … for `BPF_MAP_*_BATCH`.
+/// `union bpf_attr` for `BPF_MAP_*_BATCH`.
 #[repr(C)]
 pub(super) struct Batch {
     pub(super) in_batch: u64,
@@ -39,13 +39,13 @@ pub(super) struct Batch {
     pub(super) flags: u64,
 }
 
-/// Writes many elements in one call, or one by one where the kernel has no batches for that kind.
+/// Writes entries in one call, or one by one if the map type lacks batch operations.
 ///
 /// Minimum kernel for one call: 5.6 for hashes and arrays, 5.19 for arrays of maps.
 ///
 /// # Errors
 ///
-/// The kernel's answer; elements before the refused one are written.
+/// The kernel rejected an entry. The preceding entries are written.
 pub(crate) fn update_batch<K: Pod, V: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -75,11 +75,7 @@ pub(crate) fn update_batch<K: Pod, V: Pod>(
     }
 }
 
-/// Writes an element, whatever is there.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// Inserts or overwrites an entry.
 pub(crate) fn update<K: Pod, V: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -100,11 +96,6 @@ pub(crate) fn update<K: Pod, V: Pod>(
     })
 }
 
-/// The value of an element; nothing where there is none.
-///
-/// # Errors
-///
-/// The kernel's answer.
 pub(crate) fn lookup<K: Pod, V: Pod + Default>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -125,11 +116,7 @@ pub(crate) fn lookup<K: Pod, V: Pod + Default>(
     }
 }
 
-/// Writes an element where there is none; false where there is one.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// Inserts an entry; returns false if the key exists.
 pub(crate) fn insert<K: Pod, V: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -150,20 +137,16 @@ pub(crate) fn insert<K: Pod, V: Pod>(
     }
 }
 
-/// Reads a whole map, some elements at a time. What changes meanwhile may be missed or seen twice.
+/// Reads a map in batches. Entries that change concurrently may be missed or seen twice.
 ///
 /// Minimum kernel: 5.6.
-///
-/// # Errors
-///
-/// The kernel's answer.
 pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
     what: &'static str,
     mut each: impl FnMut(&[K], &[V]),
 ) -> Result<(), SysError> {
-    let (mut keys, mut values) = (vec![K::default(); ELEMENTS], vec![V::default(); ELEMENTS]);
-    // Where to go on: a key of an array, the number of a bucket of a hash.
+    let (mut keys, mut values) = (vec![K::default(); BATCH_SIZE], vec![V::default(); BATCH_SIZE]);
+    // The cursor is an array index or a hash bucket.
     let (mut from, mut next) = (0u32, 0u32);
     let mut first = true;
     loop {
@@ -172,7 +155,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             out_batch: std::ptr::from_mut(&mut next) as u64,
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
-            count: ELEMENTS as u32,
+            count: BATCH_SIZE as u32,
             map_fd: number(map),
             elem_flags: 0,
             flags: 0,
@@ -183,7 +166,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             Err(end) if end.raw_os_error() == Some(libc::ENOENT) => true,
             Err(source) => return Err(SysError { call: "BPF_MAP_LOOKUP_BATCH", what, source }),
         };
-        let count = (attr.count as usize).min(ELEMENTS);
+        let count = (attr.count as usize).min(BATCH_SIZE);
         each(&keys[..count], &values[..count]);
         if last {
             return Ok(());
@@ -192,11 +175,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     }
 }
 
-/// Removes an element, if it is there.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// Removes an entry. A missing key is not an error.
 pub(crate) fn remove<K: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,

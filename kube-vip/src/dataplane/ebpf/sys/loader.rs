@@ -1,17 +1,16 @@
-//! aya's loader, without the types of the whole kernel.
+//! Creates aya's loader without parsing the kernel's BTF.
 
 use std::{io, thread};
 
 use aya::EbpfLoader;
 
-/// A loader that relocates nothing by the kernel's types, which none of our programs asks for.
+/// Returns a loader without kernel BTF, since our programs need no CO-RE relocations.
 ///
-/// aya reads them before anybody can tell it so: a tenth of a second and tens of megabytes at the start
-/// of each agent. A thread that can open no file spares that; where the kernel knows no seccomp, or refuses,
-/// they are read and thrown away.
+/// aya's constructor always parses it, which costs 100 ms and tens of megabytes. So the constructor runs in a thread
+/// that seccomp prevents from opening files. If seccomp is unavailable, the BTF is parsed and discarded.
 pub(crate) fn loader() -> EbpfLoader<'static> {
     let begin = || {
-        let _ = open_nothing();
+        let _ = deny_openat();
         EbpfLoader::new()
     };
     let made = thread::Builder::new().name("loader".to_owned()).spawn(begin);
@@ -21,9 +20,9 @@ pub(crate) fn loader() -> EbpfLoader<'static> {
     loader
 }
 
-/// Has every `openat` of this thread fail from now on.
-fn open_nothing() -> io::Result<()> {
-    /// `struct seccomp_data` begins with the number of the call (include/uapi/linux/seccomp.h).
+/// Makes every later `openat` in this thread fail.
+fn deny_openat() -> io::Result<()> {
+    /// The offset of the system call number in `struct seccomp_data` (include/uapi/linux/seccomp.h).
     const NUMBER: u32 = 0;
     let step = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
     let refused = libc::SECCOMP_RET_ERRNO | libc::ENOENT as u32;
@@ -37,7 +36,7 @@ fn open_nothing() -> io::Result<()> {
         step(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    // SAFETY: numbers, and a filter that lives until the kernel has copied it.
+    // SAFETY: the only pointer is to the filter, which outlives the call that copies it.
     let results = unsafe {
         [
             libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0),
@@ -54,7 +53,7 @@ mod tests {
     #[test]
     fn only_the_thread_that_asks_for_it_can_open_nothing() {
         let opened = thread::spawn(|| {
-            open_nothing().unwrap();
+            deny_openat().unwrap();
             std::fs::read("/proc/version").map_err(|error| error.kind())
         });
         assert_eq!(opened.join().unwrap(), Err(io::ErrorKind::NotFound));

@@ -1,5 +1,4 @@
-//! The parts of the `bpf` system call that aya has no function for: batches, maps made with the types
-//! of another map, and another program for a cgroup's link.
+//! Wraps the `bpf` commands that aya lacks: batch operations, creating maps with another map's BTF, and link updates.
 
 mod bytes;
 mod elements;
@@ -17,12 +16,12 @@ use aya::Pod;
 
 pub use crate::host::poll::poll;
 
-pub(crate) use self::bytes::Bytes;
+pub(crate) use self::bytes::RawMap;
 pub(crate) use self::elements::{insert, lookup, read_batches, remove, update, update_batch};
 pub(crate) use self::loader::loader;
 
-/// Commands (`enum bpf_cmd`, include/uapi/linux/bpf.h), as wide as the arguments of a system call: on 32 bits a wider
-/// one shifts all that follow.
+/// `enum bpf_cmd` (include/uapi/linux/bpf.h). The values must be `c_long`: on 32-bit targets a wider type would shift
+/// the following system call arguments.
 mod command {
     use std::ffi::c_long;
 
@@ -49,15 +48,14 @@ const TRIE: u32 = 11;
 /// `BPF_F_INNER_MAP`: arrays of different lengths fit into one outer map. Minimum kernel: 5.10.
 const INNER_MAP: u32 = 0x1000;
 
-/// A failed call, with its name and what it was about.
+/// A failed system call on an eBPF object.
 #[derive(Debug, thiserror::Error)]
-#[error("{call} on {what}")]
+#[error("{call} failed on {what}")]
 pub struct SysError {
-    /// The command.
+    /// The name of the `bpf` command or system call.
     pub call: &'static str,
-    /// The map.
+    /// The name or description of the object.
     pub what: &'static str,
-    /// The kernel's answer.
     pub source: io::Error,
 }
 
@@ -79,7 +77,7 @@ struct MapCreate {
     btf_value_type_id: u32,
 }
 
-/// … for `BPF_OBJ_GET_INFO_BY_FD`.
+/// `union bpf_attr` for `BPF_OBJ_GET_INFO_BY_FD`.
 #[repr(C)]
 struct GetInfo {
     fd: u32,
@@ -87,7 +85,7 @@ struct GetInfo {
     info: u64,
 }
 
-/// … for `BPF_MAP_GET_FD_BY_ID` and `BPF_BTF_GET_FD_BY_ID`.
+/// `union bpf_attr` for `BPF_MAP_GET_FD_BY_ID` and `BPF_BTF_GET_FD_BY_ID`.
 #[repr(C)]
 struct GetById {
     id: u32,
@@ -95,7 +93,7 @@ struct GetById {
     open_flags: u32,
 }
 
-/// … for `BPF_OBJ_PIN` and `BPF_OBJ_GET`.
+/// `union bpf_attr` for `BPF_OBJ_PIN` and `BPF_OBJ_GET`.
 #[repr(C)]
 struct GetPinned {
     path: u64,
@@ -103,7 +101,7 @@ struct GetPinned {
     flags: u32,
 }
 
-/// … for `BPF_LINK_UPDATE`.
+/// `union bpf_attr` for `BPF_LINK_UPDATE`.
 #[repr(C)]
 struct LinkUpdate {
     link_fd: u32,
@@ -120,57 +118,48 @@ pub(crate) struct MapInfo {
     pub kind: u32,
     /// Unique while the map exists.
     pub id: u32,
-    /// Bytes of a key.
     pub key_size: u32,
-    /// Bytes of a value.
     pub value_size: u32,
-    /// Most elements.
     pub max_entries: u32,
-    /// Flags it was made with.
     pub flags: u32,
-    /// Its name.
     pub name: [u8; 16],
     ifindex: u32,
     vmlinux_value_type_id: u32,
     netns_dev: u64,
     netns_inode: u64,
     btf_id: u32,
-    /// The type of its keys in the types it was made with; 0 where there are none.
+    /// The BTF type id of the key; 0 without BTF.
     pub btf_key_type_id: u32,
-    /// The same of its values.
+    /// The BTF type id of the value; 0 without BTF.
     pub btf_value_type_id: u32,
 }
 
 impl MapInfo {
-    /// What must be equal for one map to take another's place.
+    /// The properties that must match for a pinned map to be reused.
     pub(crate) fn shape(&self) -> impl PartialEq + use<> {
         (self.kind, self.key_size, self.value_size, self.max_entries, self.flags, self.name)
     }
 }
 
 fn bpf<T>(command: c_long, attr: &mut T) -> io::Result<c_long> {
-    // SAFETY: `attr` is the union's variant for this command, as long as it says; the kernel takes
-    // the rest of the union as zeros. Pointers in it are valid for the call, by the callers below.
+    // SAFETY: `attr` is this command's variant of `bpf_attr`, passed with its size; the kernel zero-fills the rest.
+    // Callers keep the pointers in it valid for the call.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attr), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 fn owned(fd: c_long) -> OwnedFd {
-    // SAFETY: a new descriptor from the kernel, that nobody else has.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd as i32) }
 }
 
-/// A descriptor as the kernel takes it.
+/// A descriptor as the `u32` that `bpf_attr` uses.
 pub(crate) fn number(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd().cast_unsigned()
 }
 
-/// What the kernel says of a map.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// Queries a map's metadata.
 pub(crate) fn map_info(map: BorrowedFd<'_>, what: &'static str) -> Result<MapInfo, SysError> {
     let mut info = MapInfo::default();
     let mut attr = GetInfo {
@@ -186,13 +175,9 @@ pub(crate) fn map_info(map: BorrowedFd<'_>, what: &'static str) -> Result<MapInf
     Ok(info)
 }
 
-/// The kernel's number of a program, unique while it exists.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// The kernel's id of a program, unique while it is loaded.
 pub(crate) fn program_id(program: BorrowedFd<'_>) -> Result<u32, SysError> {
-    // Its type and number, with which `struct bpf_prog_info` begins.
+    // `struct bpf_prog_info` begins with the type and the id.
     let mut info = [0_u32; 2];
     let mut attr = GetInfo {
         fd: number(program),
@@ -207,42 +192,37 @@ pub(crate) fn program_id(program: BorrowedFd<'_>) -> Result<u32, SysError> {
     Ok(info[1])
 }
 
-/// The types that a map shows to bpftool, to make others that show the same.
-pub(crate) struct Pattern {
+/// A template for creating maps with the same BTF, so that bpftool can decode them.
+pub(crate) struct MapTemplate {
     btf: Option<OwnedFd>,
     info: MapInfo,
 }
 
-/// How long the arrays in an outer map are.
+/// Whether the inner arrays of an outer map may differ in length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Length {
-    /// All the same.
+    /// All arrays have the same length.
     One,
-    /// Each as it comes.
+    /// Lengths may vary (`BPF_F_INNER_MAP`).
     Any,
 }
 
-impl Pattern {
-    /// The types of that map.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's answer.
+impl MapTemplate {
+    /// Creates a template from an existing map.
     pub(crate) fn of(map: BorrowedFd<'_>, what: &'static str) -> Result<Self, SysError> {
         let info = map_info(map, what)?;
-        // Without types the maps work just as well.
+        // BTF is optional; it only helps debugging.
         let btf = if info.btf_id == 0 { None } else { types_by_id(info.btf_id) };
         Ok(Self { btf, info })
     }
 
-    /// A new array of the same type with `entries` elements, for an outer map: one whose arrays are
-    /// all as long as this, or of any length.
+    /// Creates an inner array with `entries` elements.
     ///
-    /// Minimum kernel: 5.10 for any length.
+    /// Minimum kernel: 5.10 for [`Length::Any`].
     ///
     /// # Errors
     ///
-    /// The kernel's answer; `E2BIG` or `ENOMEM` where it is too large.
+    /// `E2BIG` or `ENOMEM` if the array is too large.
     pub(crate) fn create(&self, entries: u32, length: Length) -> Result<OwnedFd, SysError> {
         let mut attr = MapCreate {
             map_type: ARRAY,
@@ -266,8 +246,8 @@ impl Pattern {
     }
 }
 
-/// Types by their number, for who may do everything (`CAP_SYS_ADMIN`), or has them open: this process has those
-/// of the object that it has loaded.
+/// Opens a BTF object by id. Without `CAP_SYS_ADMIN`, duplicates the descriptor that this process has from loading
+/// the programs.
 fn types_by_id(id: u32) -> Option<OwnedFd> {
     let mut attr = GetById { id, next_id: 0, open_flags: 0 };
     if let Ok(types) = bpf(command::BTF_GET_FD_BY_ID, &mut attr) {
@@ -279,16 +259,12 @@ fn types_by_id(id: u32) -> Option<OwnedFd> {
     };
     let open = fs::read_dir("/proc/self/fdinfo").ok()?.flatten().find(is_it)?;
     let number = open.file_name().to_str()?.parse().ok()?;
-    // SAFETY: no memory is touched; a number that is closed meanwhile is refused.
+    // SAFETY: the call takes no pointers, and fails if the descriptor has been closed.
     let copy = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
     (copy >= 0).then(|| owned(copy.into()))
 }
 
-/// The number of the map at a place of an array of maps; nothing where there is none.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// The id of the inner map at an index of an array of maps, if any.
 pub(crate) fn inner_id(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -297,37 +273,33 @@ pub(crate) fn inner_id(
     lookup(map, what, &key)
 }
 
-/// The map with that number, for who may do everything (`CAP_SYS_ADMIN`).
+/// Opens a map by id. Needs `CAP_SYS_ADMIN`.
 pub(crate) fn map_by_id(id: u32) -> io::Result<OwnedFd> {
     let mut attr = GetById { id, next_id: 0, open_flags: 0 };
     bpf(command::MAP_GET_FD_BY_ID, &mut attr).map(owned)
 }
 
-/// What is pinned there.
+/// Opens a pinned map, program or link.
 pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: 0, flags: 0 };
     bpf(command::OBJ_GET, &mut attr).map(owned)
 }
 
-/// Pins a map or a program where nothing is yet.
+/// Pins a map or program. The path must not exist.
 pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = GetPinned { path: path.as_ptr() as u64, fd: number(object), flags: 0 };
     bpf(command::OBJ_PIN, &mut attr).map(drop)
 }
 
-/// Has a descriptor lead to another map from now on, whoever may be using it.
-///
-/// # Errors
-///
-/// The kernel's answer.
+/// Atomically repoints `old` at the map of `new`, even while other threads use it.
 pub(crate) fn replace(
     old: &OwnedFd,
     new: BorrowedFd<'_>,
     what: &'static str,
 ) -> Result<(), SysError> {
-    // SAFETY: both are open, and stay so; a map is no memory of this process.
+    // SAFETY: both descriptors are open and remain so, and no process memory is affected.
     let result = unsafe { libc::dup3(new.as_raw_fd(), old.as_raw_fd(), libc::O_CLOEXEC) };
     if result < 0 {
         return Err(SysError { call: "dup3", what, source: io::Error::last_os_error() });
@@ -335,13 +307,13 @@ pub(crate) fn replace(
     Ok(())
 }
 
-/// Puts a program in the place of the one that a pinned link attaches; there is no moment without.
+/// Atomically replaces the program of a pinned link.
 ///
 /// Minimum kernel: 5.7.
 ///
 /// # Errors
 ///
-/// Nothing is pinned there, or what it was attached to is gone (`ENOLINK`).
+/// The pin does not exist, or the link's target is gone (`ENOLINK`).
 pub(crate) fn update_link(pin: &Path, program: BorrowedFd<'_>) -> Result<(), SysError> {
     let error = |call| move |source| SysError { call, what: "a link", source };
     let link = pinned(pin).map_err(error("BPF_OBJ_GET"))?;
@@ -387,14 +359,14 @@ pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> 
     Ok(ids)
 }
 
-/// The kernel's number of the calling thread's network namespace, as `bpf_get_netns_cookie` gives it.
+/// The cookie of the calling thread's network namespace, as `bpf_get_netns_cookie` returns it.
 ///
-/// Minimum kernel: 5.14. On older ones there is none.
+/// `None` before Linux 5.14.
 pub(crate) fn network_namespace() -> Option<u64> {
     let socket = UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).ok()?;
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes, which the number has.
+    // SAFETY: the kernel writes at most `length` bytes, the size of `cookie`.
     let result = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -407,24 +379,23 @@ pub(crate) fn network_namespace() -> Option<u64> {
     (result == 0).then_some(cookie)
 }
 
-/// A value out of bytes, where they are enough.
+/// Reads a value from bytes; `None` if there are too few.
 pub(crate) fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
     if bytes.len() < size_of::<T>() {
         return None;
     }
-    // SAFETY: long enough by the check above; any bytes are a value of a `Pod`; read unaligned.
+    // SAFETY: the length is checked above, any bit pattern is a valid `Pod`, and the read is unaligned.
     Some(unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
 }
 
-/// The bytes of a value.
 pub(crate) fn bytes<T: Pod>(value: &T) -> &[u8] {
-    // SAFETY: as long as the value, which is plain data without gaps, as every `Pod`.
+    // SAFETY: the slice covers exactly the value, and a `Pod` has no padding.
     unsafe { std::slice::from_raw_parts(std::ptr::from_ref(value).cast(), size_of::<T>()) }
 }
 
-/// A line of a table as numbers.
+/// Reinterprets a table line as raw words.
 #[cfg(test)]
 pub(crate) fn words(line: &kube_vip_common::table::Line) -> super::history::Words {
-    // SAFETY: of the same size; every view of a line is plain numbers that fill it.
+    // SAFETY: the sizes are equal, and every variant of the union fills it with integers.
     unsafe { std::mem::transmute(*line) }
 }

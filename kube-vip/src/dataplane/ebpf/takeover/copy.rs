@@ -1,4 +1,4 @@
-//! Copies the records of one map into another, round by round, while programs write to either.
+//! Copies entries between maps in incremental rounds, while programs may write to both.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -10,26 +10,26 @@ use super::TakeoverError;
 use crate::dataplane::ebpf::layout::{Conversion, Layout};
 use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::pins::{Leftover, Pins};
-use crate::dataplane::ebpf::sys::{self, Bytes, SysError};
+use crate::dataplane::ebpf::sys::{self, RawMap, SysError};
 use crate::dataplane::ebpf::table_pins::TablePins;
 
-/// A map and the one that its records go to.
+/// An incremental copy from an old map to a new one.
 pub(super) struct Transfer {
-    from: Bytes,
-    to: Bytes,
+    from: RawMap,
+    to: RawMap,
     conversion: Conversion,
     hasher: RandomState,
-    /// What was written: hash of the key → hash of the value, and the round it was last seen in.
+    /// The copied entries: key hash to value hash and the last round in which the entry was seen.
     written: HashMap<u64, (u64, u32)>,
     round: u32,
 }
 
 impl Transfer {
-    /// Nothing where one of the two has no such map.
+    /// Returns `None` if the old layout lacks the map.
     ///
     /// # Errors
     ///
-    /// Its records cannot be converted.
+    /// The map cannot be opened, or the layouts are incompatible.
     pub(super) fn new(
         (old, old_layout): (&Leftover, &Layout),
         (new, new_layout): (&Pins, &Layout),
@@ -37,26 +37,26 @@ impl Transfer {
     ) -> Result<Option<Self>, TakeoverError> {
         let Some(known) = old_layout.0.get(name) else { return Ok(None) };
         let known_here = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
-        let from = Bytes::pinned(&old.map(name), name)?;
-        let to = Bytes::pinned(&new.maps().join(name), name)?;
-        let sizes = |map: &Bytes| [map.info.key_size, map.info.value_size].map(|it| it as usize);
+        let from = RawMap::pinned(&old.map(name), name)?;
+        let to = RawMap::pinned(&new.maps().join(name), name)?;
+        let sizes = |map: &RawMap| [map.info.key_size, map.info.value_size].map(|it| it as usize);
         let conversion = Conversion::new((known, sizes(&from)), (known_here, sizes(&to)))
-            .map_err(|why| TakeoverError::Misfit { map: name, why })?;
+            .map_err(|why| TakeoverError::Conversion { map: name, why })?;
         let (hasher, written) = (RandomState::new(), HashMap::new());
         Ok(Some(Self { from, to, conversion, hasher, written, round: 0 }))
     }
 
-    /// How many records were copied and are there still.
+    /// The number of copied entries that still exist.
     pub(super) fn records(&self) -> usize {
         self.written.len()
     }
 
-    /// Copies what has changed since the last round, and removes what is gone. What programs have
-    /// written to the new map meanwhile stays.
+    /// Applies the changes and removals since the last round. Entries that the new programs have written take
+    /// precedence.
     ///
     /// # Errors
     ///
-    /// The kernel's answer, `E2BIG` where there are more records than room.
+    /// A map operation failed, with `E2BIG` if the new map is too small.
     pub(super) fn round(&mut self) -> Result<(), SysError> {
         self.round += 1;
         let Self { from, to, conversion, hasher, written, round } = self;
@@ -65,7 +65,7 @@ impl Transfer {
             let (keys, values) = (conversion.keys(keys), conversion.values(values));
             let (mut new_keys, mut new_values) = (Vec::new(), Vec::new());
             for (key, value) in keys.chunks(key).zip(values.chunks(value)) {
-                // All there is in an array that nobody has written.
+                // Skip unused array elements.
                 if from.is_array() && value.iter().all(|byte| *byte == 0) {
                     continue;
                 }
@@ -115,12 +115,12 @@ impl Transfer {
     }
 }
 
-/// Puts the old tables into the new maps as they are: nobody writes to a table that is in place.
+/// Inserts the old Maglev tables into the new outer maps. Installed tables are immutable, so they need no copy.
 ///
 /// # Errors
 ///
-/// They have another form, or one cannot be opened.
-pub(super) fn hand_tables(
+/// The table layout has changed, or a table cannot be opened.
+pub(super) fn reuse_tables(
     (old, old_layout): (&Leftover, &Layout),
     (new, new_layout): (&Pins, &Layout),
     maps: &Maps,
@@ -129,7 +129,7 @@ pub(super) fn hand_tables(
     if form(old_layout) != form(new_layout) {
         return Err(TakeoverError::Tables);
     }
-    let outer = |name| Bytes::pinned(&old.map(name), name);
+    let outer = |name| RawMap::pinned(&old.map(name), name);
     let (usual, sized) = (outer("TABLES")?, outer("TABLES_SIZED")?);
     let (from, to) = (old.tables(), TablePins::beside(new));
     for (_, frontend) in maps.frontends.iter().filter_map(Result::ok) {

@@ -1,20 +1,18 @@
-//! Takes over from a data plane with other maps, an earlier or later version's or one of other sizes,
-//! while packets come: no moment is without programs, and no connection without its records.
+//! Migrates from a data plane with a different map layout or size, without interrupting traffic or losing flows.
 //!
 //! ```text
-//! 1  new programs with new maps; all records are copied
-//! 2  what has changed since is copied
-//! 3  the new egress program, ahead of the old one: a reply is rewritten by whichever knows it
-//! 4  the links of XDP, of TC ingress and of cgroups lead to the new programs
-//! 5  what has changed since is copied, for the last time
-//! 6  the old egress program goes
-//! 7  the new pins take the place of the old ones
+//! 1  load the new programs with new maps, and copy all entries
+//! 2  copy the changes
+//! 3  attach the new egress program ahead of the old one; whichever knows a flow rewrites its replies
+//! 4  switch the XDP, TC ingress and cgroup links to the new programs
+//! 5  copy the final changes
+//! 6  detach the old egress program
+//! 7  replace the old pins with the new ones
 //! ```
 //!
-//! Between 4 and 5 there are connections that only the old maps know: those that began since 2. The
-//! programs are told that records may be missing ([`TAKES_OVER`]). Up to 4 whoever is interrupted
-//! leaves the old data plane as it was; from then on both are left, and the next agent takes over from
-//! both.
+//! Between steps 4 and 5, flows that began after step 2 exist only in the old maps, so [`TAKES_OVER`] warns the
+//! programs that entries may be missing. An interruption before step 4 leaves the old data plane intact. A later one
+//! leaves both, and the next agent takes over from both.
 
 mod copy;
 mod second_egress;
@@ -27,19 +25,19 @@ use kube_vip_common::client::PROGRAMS;
 use kube_vip_common::settings::TAKES_OVER;
 use tracing::{info, warn};
 
-use self::copy::{Transfer, hand_tables};
-use self::second_egress::{Ahead, filters};
+use self::copy::{Transfer, reuse_tables};
+use self::second_egress::{SecondEgress, filters};
 use super::attach::chain;
-use super::kernel::show_others;
-use super::layout::{Layout, Misfit};
+use super::kernel::publish_xdp_program;
+use super::layout::{Layout, ConversionError};
 use super::object::{Direction, Hook, LoadError, Object, layout_of};
-use super::pins::{ARRIVING, Leftover, Pins, TCX_INGRESS};
-use super::sys::{self, Bytes, SysError, update_link};
+use super::pins::{XDP_HOOKS, Leftover, Pins, TCX_INGRESS};
+use super::sys::{self, RawMap, SysError, update_link};
 use super::xdp_chain::PROGRAM;
 use crate::config::Limits;
 
-/// What only agents write. None runs.
-const SETTLED: [&str; 17] = [
+/// The maps that only agents write. The old agent has exited, so one copy suffices.
+const CONFIG_MAPS: [&str; 17] = [
     "SETTINGS",
     "CLOCK",
     "NODES",
@@ -59,9 +57,8 @@ const SETTLED: [&str; 17] = [
     "FILTER",
 ];
 
-/// What programs write too. `FRONTEND_IDS` and `FRONTEND_LIST` are only a shorter way to `FRONTENDS`,
-/// and counters begin anew.
-const MOVING: [&str; 13] = [
+/// The maps that programs write, which are copied repeatedly. The frontend cache and the counters are not copied.
+const STATE_MAPS: [&str; 13] = [
     "HALF4", "HALF6", "FLOWS4", "FLOWS6", "REVERSE4", "REVERSE6", "NAT4", "NAT6", "STRAYS4",
     "STRAYS6", "CLIENTS", "FRAGS", "RATES",
 ];
@@ -72,70 +69,58 @@ const LAYOUT: &str = "LAYOUT";
 /// Why a data plane cannot be taken over.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TakeoverError {
-    /// It is of a version before there were any.
-    #[error("it does not say what its maps consist of")]
+    /// The old version predates layout descriptions.
+    #[error("the previous agent pinned no map layout")]
     Unknown,
-    /// The kernel keeps no types of maps.
-    #[error("the types of {0} are not known")]
+    /// The kernel has no BTF for the map.
+    #[error("no BTF found for map {0}")]
     Untyped(&'static str),
-    /// Something would be lost.
-    #[error("{map} cannot be converted: {why}")]
-    Misfit {
-        /// Which map.
+    #[error("failed to convert map {map}: {why}")]
+    Conversion {
         map: &'static str,
-        /// What does not go.
-        why: Misfit,
+        why: ConversionError,
     },
-    /// Tables are handed on as they are.
-    #[error("its tables have another form")]
+    /// Maglev tables are reused, so their layout must match.
+    #[error("the Maglev table layout has changed")]
     Tables,
-    /// An agent ended while it put it in place.
+    /// The previous agent exited while installing the table.
     #[error("the table of frontend {0} is not pinned")]
     Table(u32),
-    /// A call failed.
     #[error(transparent)]
     Sys(#[from] SysError),
-    /// The programs cannot be loaded.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The egress program cannot be attached.
-    #[error("no second program on egress: {0:#}")]
+    #[error("failed to attach the new egress program: {0:#}")]
     Egress(anyhow::Error),
-    /// bpffs refuses.
-    #[error("pinning")]
+    #[error("failed to update the bpffs pins")]
     Pins(#[from] std::io::Error),
 }
 
-/// What the maps there consist of, by the agent that made them; nothing where it has not said so.
+/// Reads the map layout that a previous agent pinned, if any.
 pub(crate) fn read_layout(left: &Leftover) -> Option<Layout> {
-    let text = Bytes::pinned(&left.map(LAYOUT), LAYOUT).ok()?.get(&0_u32.to_ne_bytes()).ok()??;
+    let text = RawMap::pinned(&left.map(LAYOUT), LAYOUT).ok()?.get(&0_u32.to_ne_bytes()).ok()??;
     Layout::read(std::str::from_utf8(&text).ok()?)
 }
 
-/// What maps consist of that this agent has just made and pinned.
+/// Derives the layout of the maps that this agent has just pinned.
 pub(crate) fn pinned_layout(pins: &Pins) -> Layout {
-    layout_of(|name| Some(Bytes::pinned(&pins.maps().join(name), "a map").ok()?.info))
+    layout_of(|name| Some(RawMap::pinned(&pins.maps().join(name), "a map").ok()?.info))
 }
 
-/// Leaves beside the maps what they consist of.
-///
-/// # Errors
-///
-/// The kernel's answer.
-pub(crate) fn leave_layout(pins: &Pins, layout: &Layout) -> Result<(), SysError> {
+/// Pins the layout description next to the maps.
+pub(crate) fn pin_layout(pins: &Pins, layout: &Layout) -> Result<(), SysError> {
     let text = layout.to_string();
-    let map = Bytes::single(LAYOUT, text.len().max(1))?;
+    let map = RawMap::single(LAYOUT, text.len().max(1))?;
     map.write(&0_u32.to_ne_bytes(), text.as_bytes())?;
     let error = |source| SysError { call: "BPF_OBJ_PIN", what: LAYOUT, source };
     sys::pin(&pins.maps().join(LAYOUT), map.map().as_fd()).map_err(error)
 }
 
-/// Takes over from what is `left`, and puts the new data plane where `pins` says. `tag` tells this
-/// instance's filters from another's.
+/// Migrates the data planes in `left` to a new one at `pins`. `tag` identifies this instance's clsact filters.
 ///
 /// # Errors
 ///
-/// It does not go. What is left is as it was, and what was begun has to be removed.
+/// On failure the old data plane is unchanged, and the caller must remove the partial new one.
 pub(crate) fn take_over(
     pins: &Pins,
     left: &[Leftover],
@@ -150,7 +135,7 @@ pub(crate) fn take_over(
     let mut object = Object::load_for(hook, limits, Some(next.maps()))?;
     // The verifier must not run between the copies.
     let has_xdp = left.iter().any(|it| it.map(PROGRAM).exists())
-        || ARRIVING.iter().any(|it| !links(left, it).is_empty());
+        || XDP_HOOKS.iter().any(|it| !links(left, it).is_empty());
     if has_xdp {
         object.xdp()?;
     }
@@ -160,57 +145,59 @@ pub(crate) fn take_over(
         object.tc()?;
     }
     let layout = pinned_layout(&next);
-    leave_layout(&next, &layout)?;
+    pin_layout(&next, &layout)?;
 
     let mut moving = Vec::new();
     for old in left.iter().zip(&known) {
-        for name in SETTLED {
+        for name in CONFIG_MAPS {
             Transfer::new(old, (&next, &layout), name)?.iter_mut().try_for_each(Transfer::round)?;
         }
-        for name in MOVING {
+        for name in STATE_MAPS {
             moving.extend(Transfer::new(old, (&next, &layout), name)?);
         }
-        hand_tables(old, (&next, &layout), &object.maps)?;
+        reuse_tables(old, (&next, &layout), &object.maps)?;
     }
     round(&mut moving)?;
-    tell(&mut object, true)?;
+    set_takeover_flag(&mut object, true)?;
     let sockets = load_sockets(&mut object, left);
     round(&mut moving)?;
-    // Not before: what the old XDP program waits for to see in a reply, the old one here must note.
-    let ahead = Ahead::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
+    // Attach as late as possible: the old balancer depends on the old egress program recording replies.
+    let ahead = SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
 
     next.go_live()?;
-    // No way back from here: what fails is left out.
+    // There is no rollback from here on, so failures are only logged.
     let live = Instant::now();
     let places: Vec<_> = left.iter().map(|left| left.place().clone()).collect();
-    show_others(&mut object, &places, &next);
+    publish_xdp_program(&mut object, &places, &next);
     if has_xdp && let Ok(program) = object.xdp()?.fd() {
-        ARRIVING.iter().for_each(|hook| lead(left, hook, program.as_fd()));
+        XDP_HOOKS.iter().for_each(|hook| switch_links(left, hook, program.as_fd()));
     }
     if has_tc && let Ok(program) = object.tc()?.fd() {
-        lead(left, TCX_INGRESS, program.as_fd());
+        switch_links(left, TCX_INGRESS, program.as_fd());
     }
     for filters in ingress_filters {
         // Dropping the link would detach the program.
-        note(filters.install(object.tc()?).map(std::mem::forget));
+        log_failure(filters.install(object.tc()?).map(std::mem::forget));
     }
     for name in PROGRAMS.into_iter().filter(|_| sockets) {
         if let Ok(Ok(program)) = object.socket(name).map(|program| program.fd()) {
-            lead(left, name, program.as_fd());
+            switch_links(left, name, program.as_fd());
         }
     }
-    note(round(&mut moving));
-    // A processor may still have been at a packet with the old program.
-    note(round(&mut moving));
+    log_failure(round(&mut moving));
+    // Another CPU may still have been running the old program.
+    log_failure(round(&mut moving));
     let missing = live.elapsed();
     let program = object.egress()?;
-    ahead.into_iter().for_each(|one| note(one.make_way(program)));
-    note(tell(&mut object, false));
-    note(pins.put_in_place(&next, left));
+    ahead.into_iter().for_each(|one| log_failure(one.replace_old(program)));
+    log_failure(set_takeover_flag(&mut object, false));
+    log_failure(pins.put_in_place(&next, left));
     let records: usize = moving.iter().map(Transfer::records).sum();
     info!(
-        "took over {records} records of connections in {:?}, the last within {missing:?}",
-        began.elapsed()
+        records,
+        elapsed = ?began.elapsed(),
+        switchover = ?missing,
+        "took over the flow tables"
     );
     Ok(object)
 }
@@ -220,9 +207,10 @@ fn round(moving: &mut [Transfer]) -> Result<(), SysError> {
     moving.iter_mut().try_for_each(Transfer::round)
 }
 
-fn note<E: Into<anyhow::Error>>(result: Result<(), E>) {
+fn log_failure<E: Into<anyhow::Error>>(result: Result<(), E>) {
     if let Err(error) = result {
-        warn!("taking over what an earlier agent left: {:#}", error.into());
+        let error = format!("{:#}", error.into());
+        warn!(%error, "a step of the data plane takeover failed");
     }
 }
 
@@ -231,12 +219,11 @@ fn links(left: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
     left.iter().flat_map(|left| left.links(hook)).collect()
 }
 
-/// Has the links at a hook lead to another program. One that does not is removed: then the program is
-/// attached anew.
-fn lead(left: &[Leftover], hook: &str, program: BorrowedFd<'_>) {
+/// Switches the links at a hook to `program`. A link that fails is removed, and attached again later.
+fn switch_links(left: &[Leftover], hook: &str, program: BorrowedFd<'_>) {
     for (_, pin) in links(left, hook) {
         if let Err(error) = update_link(&pin, program) {
-            warn!("{}: {}", pin.display(), chain(&error));
+            warn!(path = %pin.display(), error = %chain(&error), "failed to update a pinned link");
             remove(&pin);
         }
     }
@@ -244,12 +231,12 @@ fn lead(left: &[Leftover], hook: &str, program: BorrowedFd<'_>) {
 
 fn remove(pin: &Path) {
     if let Err(error) = std::fs::remove_file(pin) {
-        warn!("{} stays behind: {error}", pin.display());
+        warn!(path = %pin.display(), %error, "failed to remove a pinned link");
     }
 }
 
-/// Tells the programs whether records may be missing.
-fn tell(object: &mut Object, missing: bool) -> Result<(), LoadError> {
+/// Sets or clears the flag that warns the programs of missing flow entries.
+fn set_takeover_flag(object: &mut Object, missing: bool) -> Result<(), LoadError> {
     let error = |source| LoadError::Map { name: "SETTINGS", source };
     let settings = &mut object.maps.settings;
     let mut now = settings.get(&0, 0).map_err(error)?;
@@ -257,8 +244,8 @@ fn tell(object: &mut Object, missing: bool) -> Result<(), LoadError> {
     settings.set(0, now, 0).map_err(error)
 }
 
-/// Loads the programs for sockets where there are old ones: the verifier takes its time, which is not
-/// to pass later. Whether they can take over.
+/// Loads the socket programs if old ones are attached, so that the verifier does not delay the switchover. Returns
+/// whether all were loaded.
 fn load_sockets(object: &mut Object, left: &[Leftover]) -> bool {
     let wanted = PROGRAMS.into_iter().any(|name| !links(left, name).is_empty());
     wanted && PROGRAMS.into_iter().all(|name| object.socket(name).is_ok())

@@ -1,6 +1,5 @@
-//! A second egress program on an interface, for as long as both know replies of their own. Whoever does
-//! not know a packet leaves it to the next (`TCX_NEXT`, `TC_ACT_UNSPEC`), and a packet that the first
-//! has rewritten comes from a VIP, which the other does not look for.
+//! Runs the old and new egress programs together during a takeover. Each passes unknown packets on (`TCX_NEXT`,
+//! `TC_ACT_UNSPEC`). No reply is rewritten twice, because its source is then a VIP, which the second program ignores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,16 +12,16 @@ use crate::dataplane::ebpf::attach::{Filters, Order, attach_first};
 use crate::dataplane::ebpf::object::Direction;
 use crate::dataplane::ebpf::pins::{Leftover, Pins, TCX_EGRESS, interface_name};
 
-/// The program ahead of the old one.
-pub(super) enum Ahead {
-    /// At TCX, where the kernel takes no program twice: this one stays, and the old one's links go.
+/// The new egress program, attached ahead of the old one.
+pub(super) enum SecondEgress {
+    /// TCX rejects a program that is already attached, so the new link stays and the `old` links are removed.
     Tcx { old: Vec<PathBuf> },
     /// At a clsact qdisc. Dropping the link detaches the program.
     Clsact { _link: SchedClassifierLink, old: Filters },
 }
 
-impl Ahead {
-    /// Wherever there is an old one.
+impl SecondEgress {
+    /// Attaches `program` on every interface that has an old egress program.
     pub(super) fn all(
         program: &mut SchedClassifier,
         left: &[Leftover],
@@ -30,7 +29,7 @@ impl Ahead {
         tag: u32,
     ) -> Result<Vec<Self>> {
         let mut all = Vec::new();
-        // An interrupted takeover has left two.
+        // After an interrupted takeover, an interface has two links.
         let mut links = BTreeMap::<u32, Vec<PathBuf>>::new();
         for (index, pin) in super::links(left, TCX_EGRESS) {
             links.entry(index as u32).or_default().push(pin);
@@ -48,8 +47,8 @@ impl Ahead {
         Ok(all)
     }
 
-    /// Ends it: the old program goes, and the new one stays in its place.
-    pub(super) fn make_way(self, program: &mut SchedClassifier) -> Result<()> {
+    /// Detaches the old program, leaving only the new one.
+    pub(super) fn replace_old(self, program: &mut SchedClassifier) -> Result<()> {
         match &self {
             Self::Tcx { old } => old.iter().try_for_each(std::fs::remove_file)?,
             // Dropping the link would detach the program.
