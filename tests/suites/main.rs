@@ -1,4 +1,4 @@
-//! The lab tests: one suite per promise, in one program, so that the machine always has two to run.
+//! Lab test suites, grouped by feature. They share one binary so that tests of different suites run in parallel.
 
 mod balancing;
 mod bgp;
@@ -22,7 +22,7 @@ mod upnp;
 mod wireguard;
 mod without_bpf;
 
-/// Not a test: the servers of a host, as a process of their own.
+/// Helper process that runs a host's servers.
 #[test]
 #[ignore = "a process of another test"]
 fn servers() -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! `mirror_dest_interface`.
+//! Traffic mirroring with `mirror_dest_interface`.
 
 use std::net::Ipv4Addr;
 use std::thread::sleep;

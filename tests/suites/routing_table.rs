@@ -11,7 +11,7 @@ use crate::bgp::{Node, PATIENCE, explain};
 
 const BY_TABLE: [(&str, &str); 2] = [("bgp_enable", "false"), ("vip_routingtable", "true")];
 
-/// BIRD on a node, as the manual has it.
+/// Starts BIRD on a node with the documented configuration.
 fn bird(node: &Host) -> Result<Router> {
     let config = r#"
         protocol kernel { kernel table 198; learn; ipv4 { import all; }; }
@@ -24,7 +24,7 @@ fn bird(node: &Host) -> Result<Router> {
     Router::bird(node, config)
 }
 
-/// The addresses that a table has routes of kube-vip's to.
+/// Destinations of kube-vip's routes in a table.
 fn routes(node: &Host, table: &str) -> Result<Vec<IpAddr>> {
     let text = node.shell(&format!(
         "for v in 4 6; do ip -$v route show table {table} proto 248 2>/dev/null; done; true"
@@ -40,7 +40,7 @@ fn expect_routes(node: &Host, table: &str, expected: &[IpAddr]) -> Result<()> {
     })
 }
 
-/// `ip monitor`, once it listens.
+/// Starts `ip monitor` and waits until it receives events.
 fn monitor(node: &Host) -> Result<Process> {
     let mut command = node.command("ip");
     command.args(["monitor", "route", "address"]);
@@ -104,7 +104,7 @@ fn a_removed_route_comes_back_a_right_one_is_never_touched_and_a_stale_one_goes(
         only.agent.wait_ready()?;
         let began = Instant::now();
         expect_routes(node, "198", &all[1..])?;
-        // Five seconds for the API server and three of grace, but no resync of ten before them.
+        // Allow 5 s for the API server and a 3 s grace period, but not an additional 10 s resync.
         ensure!(began.elapsed() < Duration::from_secs(13), "gone after {:?}", began.elapsed());
         only.agent.process().kill()?;
         only.agent.restart_with("vip_cleanroutingtable", "true")?;

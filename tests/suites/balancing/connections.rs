@@ -29,7 +29,7 @@ fn ten_thousand_tcp_connections_on_ipv6_spread_over_all_backends() -> Result<()>
     ten_thousand(VIPS[1])
 }
 
-/// A connection to each of the nodes, through the virtual address.
+/// Opens one connection to each node through the VIP.
 fn one_to_each(cluster: &Cluster, vip: IpAddr) -> Result<Vec<(String, Connection)>> {
     let mut found = Vec::<(String, Connection)>::new();
     for _ in 0..200 {
@@ -65,7 +65,7 @@ fn idle_connections_stay_with_their_backend() -> Result<()> {
         for vip in VIPS {
             let mut report = cluster.client.connect(Burst::new((vip, 80), 2000).hold())?;
             report.expect_all(2000)?;
-            // Others come and go in between.
+            // Open and close other connections while the held ones are idle.
             cluster.client.connect(Burst::new((vip, 80), 2000))?.expect_all(2000)?;
             for (who, connection) in &mut report.held {
                 let now = connection.who()?;
@@ -83,7 +83,7 @@ fn datagrams_are_answered_from_the_address_they_were_sent_to() -> Result<()> {
     };
     Cluster::run(3, balancers, |cluster| {
         for vip in VIPS {
-            // Sockets of the client are connected: an answer from elsewhere would not arrive.
+            // The client's sockets are connected, so they drop replies from any other address.
             let report = cluster.client.send(Burst::new((vip, 53), 3000))?;
             println!("{report}");
             report.expect_all(3000)?;

@@ -1,5 +1,4 @@
-//! Under attack: floods of first packets from random sources take nothing from who is there already,
-//! and honest clients still get in.
+//! SYN and UDP floods from random sources neither break established connections nor block legitimate clients.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,11 +12,11 @@ use lab::{
     VIPS, backends, brief_or,
 };
 
-/// Connections that are there before, and how often each asks something.
+/// Number of connections opened before the flood. Each sends a request every `PAUSE`.
 const ESTABLISHED: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a flood lasts. Flow tables are smaller in a brief run, so a shorter one presses them as hard.
+/// Flood duration. A brief run has smaller flow tables, so a shorter flood fills them equally.
 fn window() -> Duration {
     Duration::from_secs(brief_or(2, 5))
 }
@@ -29,12 +28,12 @@ fn both(lab: &Lab) -> Vec<Balancer> {
     ]
 }
 
-/// One flood at a time: what the lab can take is measured.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Serializes the flood tests, because they measure the lab's capacity.
+static FLOOD_LOCK: Mutex<()> = Mutex::new(());
 
-/// Three nodes, an honest client c1, and c2, which floods and is the router to everywhere.
+/// Runs a test with three nodes, legitimate client c1, and c2 as flood source and default gateway.
 fn cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = FLOOD_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let lab = Lab::new(&Topology::bridge(3, 2)?)?;
     let router = lab.host("c2");
     for node in lab.nodes() {
@@ -45,7 +44,7 @@ fn cluster(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     Cluster::start(lab, &balancers)?.explain(test)
 }
 
-/// Who floods what.
+/// Target and protocol of a flood.
 #[derive(Clone, Copy)]
 struct Attack {
     vip: IpAddr,
@@ -77,7 +76,7 @@ fn arrived(host: &Host) -> Result<u64> {
     text.trim().parse().with_context(|| format!("{text:?} is no number"))
 }
 
-/// Packets a second that get to the owner while somebody sends as fast as can be.
+/// Packets per second that reach the owner during an unthrottled flood.
 fn saturation(cluster: &Cluster, attack: Attack) -> Result<u64> {
     let flood = attack.begin(cluster, None)?;
     thread::sleep(Duration::from_millis(300));
@@ -88,7 +87,7 @@ fn saturation(cluster: &Cluster, attack: Attack) -> Result<u64> {
     Ok(rate as u64)
 }
 
-/// Connections that ask again and again while `during` runs; how many answers a second they got.
+/// Sends requests on all connections while `during` runs, and measures replies per second.
 fn asking<T>(
     connections: &mut [Connection],
     during: impl FnOnce() -> Result<T>,
@@ -99,7 +98,7 @@ fn asking<T>(
         while !stop.load(Ordering::Relaxed) {
             connection.echo("still there")?;
             answers.fetch_add(1, Ordering::Relaxed);
-            // What was late is not made up for.
+            // Skip missed intervals instead of catching up.
             due = Instant::now().max(due + PAUSE);
             thread::sleep(due.saturating_duration_since(Instant::now()));
         }
@@ -151,9 +150,9 @@ fn a_flood_at_half_of_saturation_is_not_noticed() -> Result<()> {
                 if rate >= 0.9 * usual {
                     break;
                 }
-                // SYNs take 0 to 20 % on two cores, it is not known why: only a greater loss shows for sure.
+                // SYN floods cost 0 to 20 % on two cores for unknown reasons, so only a larger loss is significant.
                 println!("{}: {rate:.0} of {usual:.0}, once more", attack.name());
-                // Where its own core is free the sender gets further than hosts can follow beside others.
+                // A sender on an idle core can outpace hosts that share theirs; use the lower measurement.
                 most = most.min(saturation(cluster, attack)?);
                 (usual, rate, sent) = measure(&mut connections, most)?;
             }
@@ -190,21 +189,21 @@ fn a_flood_at_full_speed_costs_no_established_connection() -> Result<()> {
             connections.iter_mut().try_for_each(|connection| connection.echo("still there"))?;
             let grown = anonymous(cluster)?.saturating_sub(memory);
             println!(
-                "{}: {sent} in {window:?}, well again after {recovered:?}, agents grew by {grown} bytes",
+                "{}: {sent} in {window:?}, recovered after {recovered:?}, agents grew by {grown} bytes",
                 attack.name()
             );
-            ensure!(recovered < Duration::from_secs(1), "well again only after {recovered:?}");
+            ensure!(recovered < Duration::from_secs(1), "recovered only after {recovered:?}");
             ensure!(grown < 4 << 20, "the agents grew by {grown} bytes");
         }
         Ok(())
     })
 }
 
-/// How long it takes until new connections open at once again.
+/// Time until new connections succeed without retransmission.
 fn recovered(cluster: &Cluster, vip: IpAddr) -> Result<Duration> {
     let begin = Instant::now();
     loop {
-        // Less than the time after which a SYN is sent again.
+        // Shorter than the SYN retransmission timeout.
         let burst = Burst::new((vip, 80), 20).patience(Duration::from_millis(500));
         let opened = cluster.client.connect(burst)?;
         let so_far = begin.elapsed();
@@ -215,7 +214,7 @@ fn recovered(cluster: &Cluster, vip: IpAddr) -> Result<Duration> {
     }
 }
 
-/// Bytes of memory of all agents; the kernel's maps have a size that does not change.
+/// Anonymous memory of all agents, in bytes. eBPF maps have a fixed size and are not counted.
 fn anonymous(cluster: &mut Cluster) -> Result<u64> {
     cluster.agents.all().iter_mut().map(|agent| agent.process().anonymous()).sum()
 }

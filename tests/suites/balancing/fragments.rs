@@ -1,4 +1,4 @@
-//! Packets that are not the usual ones: fragments, none at all in them, too big for the way.
+//! Fragments, empty datagrams, ICMP errors and path MTU discovery.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn ask(host: &Host, target: SocketAddr, content: &[u8]) -> Result<Vec<u8>> {
     })
 }
 
-/// A datagram that comes back, of that length.
+/// Builds an echo request with a payload of `length` bytes.
 fn datagram(length: usize, seed: usize) -> Vec<u8> {
     let content = (0..length - 5).map(|n| ((n * 31 + seed) % 251) as u8);
     b"echo ".iter().copied().chain(content).collect()
@@ -68,7 +68,7 @@ fn large_datagrams_arrive_in_fragments_both_ways() -> Result<()> {
 fn fragments_arrive_on_hosts_that_track_connections() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     for node in lab.nodes() {
-        // Tracking puts fragments together, on their way in and out.
+        // Conntrack reassembles fragments on ingress and egress.
         node.feed(
             &["nft", "-f", "-"],
             "table inet track {\n\
@@ -103,18 +103,18 @@ fn datagrams_without_content_are_datagrams() -> Result<()> {
     })
 }
 
-/// Where the routed lab has its virtual addresses: on the nodes' segment.
+/// VIPs on the nodes' segment of the routed lab.
 fn vips() -> [IpAddr; 2] {
     ["10.77.1.100", "fd77:0:0:1::100"].map(|ip| ip.parse().expect("an address"))
 }
 
-const FITS: &str = "1300";
+const PATH_MTU: &str = "1300";
 
-/// What is for the client has less room at the router than the client's own link says.
+/// Lowers the MTU of the router's route to the client below the client's link MTU.
 fn narrow(lab: &Lab) -> Result<()> {
     let (core, client) = (lab.host("core"), lab.host("c1"));
     for address in [format!("{}/32", client.v4()), format!("{}/128", client.v6())] {
-        core.run(&["ip", "route", "add", &address, "dev", "eth1", "mtu", FITS])?;
+        core.run(&["ip", "route", "add", &address, "dev", "eth1", "mtu", PATH_MTU])?;
     }
     Ok(())
 }
@@ -136,7 +136,7 @@ fn backends_learn_what_fits_the_way_to_the_client() -> Result<()> {
                     connection.upload(1_000_000)?;
                     let client = cluster.host("c1").address_like(vip).to_string();
                     let route = cluster.host(&who.host).run(&["ip", "route", "get", &client])?;
-                    ensure!(route.contains(&format!("mtu {FITS}")), "{}: {route}", who.host);
+                    ensure!(route.contains(&format!("mtu {PATH_MTU}")), "{}: {route}", who.host);
                 }
                 if reached.len() == NODES.len() {
                     break;
@@ -150,12 +150,12 @@ fn backends_learn_what_fits_the_way_to_the_client() -> Result<()> {
 
 fn hears_that_nobody_listens(client: &Host) -> Result<()> {
     for vip in VIPS {
-        // The kernel sends six such messages in a row, then one a second.
+        // The kernel limits ICMP errors to a burst of six, then one per second.
         for _ in 0..5 {
             let error = ask(client, (vip, 53).into(), b"who").err();
-            let error = error.context("nobody listens, and somebody answers")?;
+            let error = error.context("unexpected reply from a closed port")?;
             let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-            // From the address that the socket is connected to, or it would not be told.
+            // The socket only sees an ICMP error that refers to the address it is connected to.
             ensure!(kind == Some(std::io::ErrorKind::ConnectionRefused), "{error:#}");
         }
     }
@@ -192,9 +192,9 @@ fn a_host_without_agent_learns_what_fits_the_way_to_the_client() -> Result<()> {
             let mut connection = Connection::open(cluster.host("c1"), (vip, 80).into())?;
             connection.download(5_000_000)?;
             connection.upload(1_000_000)?;
-            // To the server the owner is the client, and the way to it is what it learns about.
+            // With SNAT the server's peer is the VIP, so it caches the path MTU for that address.
             let route = cluster.host("x1").run(&["ip", "route", "get", &vip.to_string()])?;
-            ensure!(route.contains(&format!("mtu {FITS}")), "{route}");
+            ensure!(route.contains(&format!("mtu {PATH_MTU}")), "{route}");
         }
         Ok(())
     })

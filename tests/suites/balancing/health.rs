@@ -1,4 +1,4 @@
-//! Backends that stop, hang, refuse or lie, and what agents do about it.
+//! Health checks of backends that stop, hang, refuse connections or present a bad certificate.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,17 +10,17 @@ use lab::{
 };
 use serde_json::Value;
 
-/// Where the servers of the HTTP checks are, beside those that serve.
+/// Port of the HTTP health endpoints.
 const WEB_PORT: u16 = 8081;
 
-/// A check that is quick, and patient with a busy machine.
-const QUICK: &str = "period: 300ms, timeout: 300ms, fall: 3, rise: 2";
+/// Fast check timing that still tolerates a loaded machine.
+const FAST_CHECK: &str = "period: 300ms, timeout: 300ms, fall: 3, rise: 2";
 
-/// The same where each look is a handshake of TLS: several hosts that make them share two processors here.
-const UNHURRIED: &str = "period: 1s, timeout: 1s, fall: 3, rise: 2";
+/// Slower timing for HTTPS checks: the TLS handshakes of all hosts share two CPUs.
+const SLOW_CHECK: &str = "period: 1s, timeout: 1s, fall: 3, rise: 2";
 
 fn balancer(lab: &Lab, check: &str) -> Balancer {
-    let pace = if check.starts_with("type: https") { UNHURRIED } else { QUICK };
+    let pace = if check.starts_with("type: https") { SLOW_CHECK } else { FAST_CHECK };
     Balancer::new("web", Transport::Tcp, 80, backends(lab.nodes(), BACKEND_PORT))
         .with(&format!("healthCheck: {{{check}, {pace}}}"))
 }
@@ -36,7 +36,7 @@ fn of(status: &Value, node: &str) -> Vec<Value> {
     all.filter(|backend| backend["node"] == node).cloned().collect()
 }
 
-/// Waits until every agent says that about the backends of a host.
+/// Waits until every agent reports the backends of `node` as up or down.
 fn all_say(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
     let state = if up { "ready" } else { "not ready" };
     let mut seen = Vec::new();
@@ -51,7 +51,7 @@ fn all_say(cluster: &mut Cluster, node: &str, up: bool) -> Result<Vec<Value>> {
     Ok(seen)
 }
 
-/// Every agent gives this as the error of the backends of a host.
+/// Asserts that every agent reports `error` for the backends of `node`.
 fn because(statuses: &[Value], node: &str, error: &str) -> Result<()> {
     for backend in statuses.iter().flat_map(|status| of(status, node)) {
         let health = &backend["health"];
@@ -62,7 +62,7 @@ fn because(statuses: &[Value], node: &str, error: &str) -> Result<()> {
 }
 
 fn served_by(cluster: &Cluster, nodes: &[&str]) -> Result<()> {
-    // For a moment after a change hosts have different tables, and a connection that meets both is reset.
+    // Tables differ between hosts briefly after a change, which can reset a new connection.
     std::thread::sleep(Duration::from_secs(1));
     for vip in VIPS {
         let report = cluster.client.connect(Burst::new((vip, 80), 600))?;
@@ -101,7 +101,7 @@ fn a_server_that_stops_is_left_out_until_it_is_back() -> Result<()> {
     )
 }
 
-/// Not a test: a server that the next one freezes.
+/// Helper process: the server that the next test freezes.
 #[test]
 #[ignore = "runs forever; a test starts it in a host and kills it"]
 fn a_server_in_a_process_of_its_own() -> Result<()> {
@@ -132,8 +132,7 @@ fn server_process(host: &Host) -> Result<Process> {
     Ok(process)
 }
 
-/// A hung server's kernel goes on taking connections, so only a question that it must answer
-/// finds out.
+/// The kernel still accepts connections for a hung server, so only an HTTP check detects the hang.
 #[test]
 fn a_server_that_hangs_is_found_by_an_http_check_and_not_by_connecting() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
@@ -232,10 +231,10 @@ fn https_asks_for_a_certificate_that_is_believed_and_a_good_status() -> Result<(
         let _honest = Web::with_tls(&n3, &on(&n3, WEB_PORT), &ours)?;
         all_say(cluster, "n3", true)?;
         served_by(cluster, &["n1", "n3"])?;
-        // Whoever is believed is looked up again when the file has changed.
+        // The CA file is reloaded when it changes.
         std::fs::write(&file, other.pem())?;
         for agent in cluster.agents.all() {
-            agent.wait_until("n1 is not believed any more", |status| {
+            agent.wait_until("n1's certificate to be rejected", |status| {
                 of(status, "n1").iter().all(|one| {
                     let error = one["health"]["error"].as_str();
                     error.is_some_and(|error| error.contains("invalid peer certificate"))
@@ -312,7 +311,7 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
     )
 }
 
-/// UDP has no checks unless told: here it is the host itself that is gone.
+/// UDP backends have no health check by default, so this relies on detecting the failed host.
 #[test]
 fn a_host_that_is_gone_is_out_soon() -> Result<()> {
     let balancers = |lab: &Lab| {
@@ -349,7 +348,7 @@ fn a_host_that_is_gone_is_out_soon() -> Result<()> {
     })
 }
 
-/// Where frontend and backend are the same address and port, looks at a backend are for that one.
+/// A health check reaches its own backend even if a frontend has the same address and port.
 #[test]
 fn looks_at_backends_are_not_balanced_themselves() -> Result<()> {
     let own = |lab: &Lab| {
@@ -358,14 +357,14 @@ fn looks_at_backends_are_not_balanced_themselves() -> Result<()> {
         vec![balancer]
     };
     Cluster::run(2, own, |cluster| {
-        // The agents' own sockets, too, are not led elsewhere.
+        // The cgroup hooks are active, and must not redirect the agents' own sockets.
         for agent in cluster.agents.all() {
             let status = agent.status()?;
             ensure!(status["clients"]["way"] == "led", "{}", status["clients"]);
         }
         drop(cluster.servers.remove(1));
         all_say(cluster, "n2", false)?;
-        // And stays so: a look that was balanced would meet n1's server now and then.
+        // The backend must stay down: a load-balanced check would sometimes reach n1's server.
         for _ in 0..20 {
             std::thread::sleep(Duration::from_millis(100));
             for agent in cluster.agents.all() {

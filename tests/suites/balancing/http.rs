@@ -1,4 +1,4 @@
-//! `type: http`: the agent that owns the VIP passes requests on.
+//! `type: http`: the VIP's owner acts as a reverse proxy.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,19 +13,19 @@ use lab::{
 };
 use serde_json::Value;
 
-/// What backends listen on, and what clients connect to.
-const SITE: u16 = 8081;
+/// Backend port.
+const SITE_PORT: u16 = 8081;
 const PORT: u16 = 8000;
-/// The same of the hosts' own addresses.
-const OWN: u16 = 8001;
+/// Frontend port on the hosts' own addresses.
+const HOST_PORT: u16 = 8001;
 
-const GENEROUS: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn adapt(config: &mut Config) {
     let mut text = String::from("loadBalancers:\n");
     for (name, port, on_vip, rest) in [
         ("app", PORT, true, "allDown: refuse, healthCheck: {period: 500ms, fall: 2}, "),
-        ("own", OWN, false, ""),
+        ("own", HOST_PORT, false, ""),
     ] {
         let _ = writeln!(
             text,
@@ -34,7 +34,7 @@ fn adapt(config: &mut Config) {
         let mut hosts: Vec<_> = std::iter::once(&config.local).chain(&config.remotes).collect();
         hosts.sort_by(|a, b| a.id.cmp(&b.id));
         for host in hosts {
-            let _ = writeln!(text, "    {{url: 'http://{}:{SITE}'}},", host.addresses[0]);
+            let _ = writeln!(text, "    {{url: 'http://{}:{SITE_PORT}'}},", host.addresses[0]);
         }
         text.push_str("  ]}\n");
     }
@@ -49,7 +49,7 @@ fn adapt_and_elect(config: &mut Config) {
 /// Three nodes with a site on each.
 fn start(adapt: fn(&mut Config)) -> Result<(Cluster, BTreeMap<String, Site>)> {
     let lab = Lab::bridge(3, 1)?;
-    let sites = lab.nodes().map(|node| Ok((node.name().to_owned(), Site::start(node, SITE)?)));
+    let sites = lab.nodes().map(|node| Ok((node.name().to_owned(), Site::start(node, SITE_PORT)?)));
     let sites = sites.collect::<Result<_>>()?;
     let cluster = Cluster::start_as(lab, &[], Setup { adapt, ..Setup::default() })?;
     Ok((cluster, sites))
@@ -59,7 +59,7 @@ fn url(address: IpAddr, port: u16, path: &str) -> String {
     format!("http://{}{path}", SocketAddr::new(address, port))
 }
 
-/// What `/who` says; each line is an answer.
+/// Runs curl against `/who` and parses one JSON response per line.
 fn ask(host: &Host, arguments: &[&str]) -> Result<Vec<Value>> {
     let said = host.run(&[&["curl", "-sS", "--fail", "-m", "20"], arguments].concat())?;
     let lines =
@@ -71,7 +71,7 @@ fn status_of(host: &Host, url: &str) -> Result<String> {
     host.run(&["curl", "-sS", "-m", "10", "-w", " %{http_code}", url])
 }
 
-/// Sends bytes as they are and reads until the other end is done, or nothing comes for a while.
+/// Sends raw bytes and reads until EOF or a timeout.
 fn raw(host: &Host, text: &str) -> Result<String> {
     let text = text.to_owned();
     host.in_net(move || {
@@ -143,19 +143,19 @@ fn requests_go_to_all_backends_in_turn_and_say_who_asked() -> Result<()> {
         let is = |name: &str, value: &str| headers.get(name).is_some_and(|it| it == value);
         ensure!(is("x-forwarded-for", &format!("192.0.2.1, {}", client.v4())));
         ensure!(is("x-forwarded-host", "shop.example") && is("x-forwarded-proto", "http"));
-        ensure!(is("host", &format!("{backend}:{SITE}")) && is("x-end", "2"));
+        ensure!(is("host", &format!("{backend}:{SITE_PORT}")) && is("x-end", "2"));
         for gone in ["connection", "x-hop", "keep-alive", "te", "expect", "transfer-encoding"] {
             ensure!(!headers.contains_key(gone), "{gone} was passed on");
         }
         let head = client.run(&["curl", "-sS", "-I", &target])?.to_lowercase();
         ensure!(head.starts_with("http/1.1 200") && head.contains("x-through: all"), "{head}");
         ensure!(!head.contains("x-between"), "{head}");
-        // From hosts that do not own it too, and at the hosts' own addresses.
+        // The proxy is also reachable from standby hosts, and at each host's own addresses.
         for node in ["n1", "n2", "n3"] {
             let node = cluster.host(node);
             ensure!(ask(node, &[&target])?.len() == 1);
-            ensure!(ask(client, &[&url(node.v4().into(), OWN, "/who")])?.len() == 1);
-            ensure!(ask(client, &["-g", &url(node.v6().into(), OWN, "/who")])?.len() == 1);
+            ensure!(ask(client, &[&url(node.v4().into(), HOST_PORT, "/who")])?.len() == 1);
+            ensure!(ask(client, &["-g", &url(node.v6().into(), HOST_PORT, "/who")])?.len() == 1);
         }
         ensure!(ask(client, &[&url(cluster.host("n2").v4().into(), PORT, "/who")]).is_err());
         let status = cluster.agents.on("n1").status()?;
@@ -194,7 +194,7 @@ fn a_backend_that_is_gone_gets_nothing_and_without_any_clients_are_told() -> Res
         let client = &cluster.host("c1").clone();
         let many = url(VIPS[0], PORT, "/who?[1-200]");
         ask(client, &[&many])?;
-        // Some connections to it rest at this moment.
+        // The proxy still has idle pooled connections to n2.
         drop(sites.remove("n2"));
         let answers = ask(client, &[&many])?;
         ensure!(answers.len() == 200, "{} of 200 were answered", answers.len());
@@ -207,15 +207,15 @@ fn a_backend_that_is_gone_gets_nothing_and_without_any_clients_are_told() -> Res
         let told = status_of(client, &one)?;
         println!("{told}");
         ensure!(told.ends_with(" 502") && told.contains("app: no backend takes connections"));
-        eventually(GENEROUS, "503", || {
+        eventually(SETTLE_TIMEOUT, "503", || {
             let told = status_of(client, &one)?;
             ensure!(told.ends_with(" 503") && told.contains("app: no backend is there"), "{told}");
             Ok(())
         })?;
         let notices = cluster.agents.on("n1").status()?["notices"].to_string();
         ensure!(notices.contains("no backend is there, clients get 503"), "{notices}");
-        let _site = Site::start(cluster.host("n3"), SITE)?;
-        eventually(GENEROUS, "n3 to serve again", || {
+        let _site = Site::start(cluster.host("n3"), SITE_PORT)?;
+        eventually(SETTLE_TIMEOUT, "n3 to serve again", || {
             let answers = ask(cluster.host("c1"), &[&one])?;
             ensure!(answers[0]["host"] == "n3", "{}", answers[0]);
             Ok(())
@@ -234,7 +234,7 @@ fn the_new_owner_listens_and_the_old_one_does_not() -> Result<()> {
             let next =
                 ["n1", "n2", "n3"].into_iter().find(|name| *name != old).context("another")?;
             cluster.agents.on(&old).cli(&["move", &VIPS[0].to_string(), next])?;
-            eventually(GENEROUS, "the new owner to answer", || {
+            eventually(SETTLE_TIMEOUT, "the new owner to answer", || {
                 let listens = |name: &str| {
                     let line = format!("ss -Hltn src {}:{PORT}", VIPS[0]);
                     Ok::<_, anyhow::Error>(!cluster.host(name).shell(&line)?.trim().is_empty())
@@ -246,7 +246,7 @@ fn the_new_owner_listens_and_the_old_one_does_not() -> Result<()> {
         }
         let lost = cluster.lab.node_at(owner(cluster.host("c1"), VIPS[0])?)?.to_owned();
         cluster.agents.on(&lost).process().kill()?;
-        eventually(GENEROUS, "another owner to answer", || {
+        eventually(SETTLE_TIMEOUT, "another owner to answer", || {
             ensure!(cluster.lab.node_at(owner(cluster.host("c1"), VIPS[0])?)? != lost);
             ask(cluster.host("c1"), &["-m", "2", &one]).map(drop)
         })
@@ -259,7 +259,7 @@ fn a_changed_protocol_passes_both_ways() -> Result<()> {
     cluster.explain(|cluster| {
         cluster.host("c1").in_net(|| {
             let mut stream = TcpStream::connect(SocketAddr::new(VIPS[0], PORT))?;
-            stream.set_read_timeout(Some(GENEROUS))?;
+            stream.set_read_timeout(Some(SETTLE_TIMEOUT))?;
             stream.write_all(
                 b"GET /socket HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n",
             )?;
@@ -294,12 +294,12 @@ fn what_two_readers_could_read_differently_is_refused() -> Result<()> {
             ("a tunnel", "CONNECT 10.77.0.12:22 HTTP/1.1\r\nHost: x\r\n\r\n"),
             ("no request", "hello\r\n\r\n"),
             (
-                "a chunk that is none",
+                "invalid chunk size",
                 "POST /length HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
             ),
-            ("a host that is none", "GET /who HTTP/1.1\r\nHost: a b/@c\r\n\r\n"),
+            ("invalid Host", "GET /who HTTP/1.1\r\nHost: a b/@c\r\n\r\n"),
             (
-                "a length that is none",
+                "invalid Content-Length",
                 "POST /who HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n",
             ),
         ] {
@@ -333,7 +333,7 @@ fn early_hints_reach_the_client() -> Result<()> {
     const ANSWERS: &[u8] = b"HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\n\
                              HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     let lab = Lab::bridge(1, 1)?;
-    let address = SocketAddr::from((lab.host("n1").v4(), SITE));
+    let address = SocketAddr::from((lab.host("n1").v4(), SITE_PORT));
     let listener = lab.host("n1").in_net(move || Ok(TcpListener::bind(address)?))?;
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -341,7 +341,7 @@ fn early_hints_reach_the_client() -> Result<()> {
         }
     });
     Cluster::start_as(lab, &[], Setup { adapt, ..Setup::default() })?.explain(|cluster| {
-        eventually(GENEROUS, "both answers", || {
+        eventually(SETTLE_TIMEOUT, "both answers", || {
             let said = raw(cluster.host("c1"), "GET / HTTP/1.1\r\nHost: x\r\n\r\n")?;
             ensure!(said.starts_with("HTTP/1.1 103") && said.contains("</a.css>"), "{said}");
             ensure!(said.contains("HTTP/1.1 200"), "{said}");

@@ -1,4 +1,4 @@
-//! Processes on the hosts themselves reach the virtual addresses, and see them as their peers.
+//! Local processes reach the VIPs, and their sockets report the VIP as the peer address.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -25,7 +25,7 @@ fn both(lab: &Lab) -> Vec<Balancer> {
     ]
 }
 
-/// The virtual addresses, and the IPv4 one as an IPv6 socket names it.
+/// The VIPs, plus the IPv4 VIP in IPv4-mapped IPv6 form.
 fn names() -> [IpAddr; 3] {
     let IpAddr::V4(v4) = VIPS[0] else { unreachable!("the first is IPv4") };
     [VIPS[0], VIPS[1], v4.to_ipv6_mapped().into()]
@@ -34,7 +34,7 @@ fn names() -> [IpAddr; 3] {
 /// Answers by host, and errors by kind.
 type Visits = BTreeMap<String, usize>;
 
-/// Reads what a visitor says; an error when a socket showed another peer than `target`.
+/// Parses a line of `visitor` output. Fails if the socket's peer was not `target`.
 fn read(line: &str, target: SocketAddr) -> Result<String> {
     match line.split(' ').collect::<Vec<_>>()[..] {
         ["ok", host, peer] => {
@@ -47,7 +47,7 @@ fn read(line: &str, target: SocketAddr) -> Result<String> {
     }
 }
 
-/// Visits from a process of the host; `through` enters another namespace first.
+/// Runs `visitor` on the host; `through` is a command prefix that enters another namespace.
 fn visit_through(
     host: &Host,
     through: &[&str],
@@ -104,7 +104,7 @@ fn every_host_reaches_every_backend_and_sees_the_virtual_address() -> Result<()>
             let clients = &status["clients"];
             ensure!(clients["way"] == "led" && clients["reason"].is_null(), "{clients}");
             ensure!(clients["cgroup"] == "/sys/fs/cgroup", "{clients}");
-            // Connected UDP sockets also send by name, the others three times.
+            // Hook calls per visit: one for TCP, two for connected UDP, three for unconnected UDP.
             let expected = (COUNT * 3 * (1 + 2 + 3)) as u64;
             let found = counter(&status, "client_balanced");
             ensure!(found == expected, "{node} led {found} calls, not {expected}");
@@ -128,7 +128,7 @@ fn a_host_with_client_affinity_stays_with_the_backend_that_the_owner_chooses_too
     let lab = Lab::bridge(3, 1)?;
     let balancers = both(&lab);
     let adapt = |config: &mut Config| {
-        // Both are the last keys of the last balancer, as the file is written.
+        // `extra` is appended to the last load balancer in the file, so put the TCP one last.
         config.balancers.reverse();
         config.extra = "  sessionAffinity: ClientIP\n".to_owned();
     };
@@ -184,9 +184,8 @@ fn other_network_namespaces_are_led_only_when_asked_for() -> Result<()> {
         let pod = |cluster: &Cluster, kind, port, count| {
             visit_through(cluster.host("n1"), &POD, kind, (VIPS[0], port).into(), count)
         };
-        // The Pod meets an address of its host's kernel, where nobody listens. Few, because the
-        // kernel sends few ICMP messages to one address; and nobody tells a socket that is not
-        // connected.
+        // Without redirection the Pod reaches a closed port on its host. Send few requests because ICMP is
+        // rate-limited, and skip unconnected sockets, which receive no ICMP errors.
         for (kind, port) in KINDS.into_iter().filter(|(kind, _)| *kind != "sendto") {
             let visits = pod(cluster, kind, port, 3)?;
             let refused = Visits::from([("ConnectionRefused".to_owned(), 3)]);
@@ -227,7 +226,7 @@ impl Held {
         Ok(Self { child, lines, target, count })
     }
 
-    /// Which host answers on each of them.
+    /// Reads the backend host of each connection.
     fn hosts(&mut self) -> Result<Vec<String>> {
         let hosts = (0..self.count).map(|_| {
             let line = self.lines.next().context("the visitor has ended")??;
@@ -288,10 +287,10 @@ fn hooks_outlive_a_killed_agent_are_taken_over_and_go_with_sigterm() -> Result<(
                 expect_even(&visit(&host, kind, (VIPS[1], port), 60)?).context("killed")?;
             }
             ensure!(held.ask()? == first, "the agent's death moved a connection");
-            // Hooks lead nobody once the agent has been gone for `clock::SILENCE`, which all of this may take.
+            // Restart now: the hooks stop redirecting after a timeout without an agent, which this test could exceed.
             cluster.agents.on(node).restart()?;
             cluster.agents.on(node).wait_ready()?;
-            // Visits go on while the next agent takes over.
+            // Keep connecting while the next agent takes over.
             let visits = thread::scope(|scope| {
                 let visits = scope.spawn(|| visit(&host, "tcp", (VIPS[0], 80), 6000));
                 let agent = cluster.agents.on(node);
@@ -321,7 +320,7 @@ fn without_a_ready_backend_a_process_is_refused_at_once() -> Result<()> {
     let balancers = |lab: &Lab| {
         let mut all = both(lab);
         for balancer in &mut all {
-            // An IPv6 client of a virtual address has backends of its own family or none.
+            // Leave the IPv6 VIP without backends: it only uses those of its own family.
             balancer.backends.retain(SocketAddr::is_ipv4);
         }
         all
@@ -350,7 +349,7 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
         for (keys, reason) in [
             ("localClients: none\n", "localClients: none"),
             ("cgroupRoot: /proc\n", "cgroupRoot: /proc is not a directory of cgroup2"),
-            // A host of the lab sees what a container sees.
+            // Like a container, a lab host sees only its own cgroup subtree.
             ("", "/sys/fs/cgroup is only the part of the cgroup hierarchy that"),
         ] {
             let agent = cluster.agents.on("n2");
@@ -364,12 +363,12 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
             let table = agent.cli(&["status"])?;
             ensure!(table.contains("\nclients on this host: through the owner ("), "{table}");
             ensure!(attached(&host)?.is_empty(), "{:?}", attached(&host)?);
-            // As any client of the network; the backend on its own host is another matter.
+            // Traffic now goes through the owner, like an external client's. The local backend is not tested here.
             let visits = visit(&host, "tcp", (VIPS[0], 80), 8)?;
             ensure!(visits.contains_key("n1") || visits.contains_key("n3"), "{visits:?}");
-            // And back.
+            // Restore the configuration.
             agent.rewrite_with(&config)?;
-            agent.wait_until("led again", |status| status["clients"]["way"] == "led")?;
+            agent.wait_until("redirection to resume", |status| status["clients"]["way"] == "led")?;
             ensure!(attached(&host)? == PROGRAMS, "{:?}", attached(&host)?);
             expect_even(&visit(&host, "tcp", (VIPS[0], 80), 60)?)?;
         }
@@ -377,7 +376,7 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
     })
 }
 
-/// In a container without the host's cgroups the kernel itself has the address, and nobody listens there.
+/// In a container without the host's cgroups, connections would otherwise hit a closed port on the local VIP.
 #[test]
 fn an_owner_whose_sockets_no_program_leads_reaches_its_own_address_all_the_same() -> Result<()> {
     Cluster::run(3, both, |cluster| {
@@ -387,7 +386,7 @@ fn an_owner_whose_sockets_no_program_leads_reaches_its_own_address_all_the_same(
         let unseen = config.replace("cgroupRoot: /sys/fs/cgroup\n", "");
         let agent = cluster.agents.on("n1");
         agent.rewrite_with(&unseen)?;
-        agent.wait_until("nobody led", |status| status["clients"]["way"] == "owner")?;
+        agent.wait_until("redirection to stop", |status| status["clients"]["way"] == "owner")?;
         let here = Visits::from([("n1".to_owned(), 20)]);
         for name in names() {
             for (kind, port) in KINDS.into_iter().filter(|(kind, _)| *kind != "sendto") {
@@ -398,14 +397,14 @@ fn an_owner_whose_sockets_no_program_leads_reaches_its_own_address_all_the_same(
         let pod = ["nsenter", "--net=/run/netns/pod"];
         let visits = visit_through(&host, &pod, "tcp", (VIPS[0], 80).into(), 20)?;
         ensure!(visits == here, "from a Pod of the owner: {visits:?}");
-        // Clients from outside come to all hosts as before.
+        // External clients still reach all hosts.
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), 120))?;
         report.expect_all(120)?;
         report.expect_even(&NODES, 0.5)?;
 
         let agent = cluster.agents.on("n1");
         agent.rewrite_with(&config)?;
-        agent.wait_until("led again", |status| status["clients"]["way"] == "led")?;
+        agent.wait_until("redirection to resume", |status| status["clients"]["way"] == "led")?;
         let tables = host.run(&["nft", "list", "tables"])?;
         ensure!(!tables.contains("kube-vip"), "{tables}");
         expect_even(&visit(&host, "tcp", (VIPS[0], 80), 60)?)

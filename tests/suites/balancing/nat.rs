@@ -1,5 +1,4 @@
-//! Hosts without agent serve too, and clients on a backend's own host are served: the owner
-//! translates addresses.
+//! NAT to backends on hosts without an agent, and for clients on a backend's own host.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -23,7 +22,7 @@ fn both(name: &str, backends: Vec<SocketAddr>) -> Vec<Balancer> {
     vec![tcp, Balancer::new(&format!("{name}-udp"), Transport::Udp, 53, backends)]
 }
 
-/// A cluster in which x1 serves alone.
+/// Runs a test with x1 as the only backend.
 fn plain(nodes: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     plain_as(nodes, Setup::default(), test)
 }
@@ -91,7 +90,7 @@ fn plain_hosts_and_peers_share_what_comes() -> Result<()> {
 fn a_process_on_the_backends_own_host_is_a_client_too() -> Result<()> {
     let lab = lab(2)?;
     let balancers = both("web", backends([lab.host("n1"), lab.host("n2")], BACKEND_PORT));
-    // Its packets are to reach the owner, as those of a container's would.
+    // Disable socket redirection so that packets go to the owner, as a container's would.
     let setup = Setup { adapt: |config| config.local_clients = "none", ..Setup::default() };
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         let client = Client::start(cluster.host("n2"))?;
@@ -135,7 +134,7 @@ fn exhausted_ports_are_told_and_disturb_nobody() -> Result<()> {
         let status = agent.status()?;
         let count = status["counters"]["nat_ports_exhausted"].as_u64().unwrap_or(0);
         ensure!(count > 0, "not counted: {}", status["counters"]);
-        eventually(Duration::from_secs(5), "the log tells", || {
+        eventually(Duration::from_secs(5), "the warning in the log", || {
             ensure!(agent.log().contains("no free port for another translated connection"));
             Ok(())
         })?;
@@ -178,8 +177,8 @@ fn connections_stay_translated_when_their_host_gets_an_agent() -> Result<()> {
     let lab = Lab::native(3, 1)?;
     let balancers = web(&lab);
     Cluster::start(lab, &balancers)?.explain(|cluster| {
-        // The host's servers go on without it.
-        ensure!(cluster.agents.on("n2").stop()?.success(), "it ended badly");
+        // The host's servers keep running without the agent.
+        ensure!(cluster.agents.on("n2").stop()?.success(), "the agent exited with an error");
         let translated = |(who, _): &(Who, Connection)| VIPS.contains(&who.client.ip());
         let mut open = Vec::new();
         for vip in VIPS {
@@ -187,7 +186,7 @@ fn connections_stay_translated_when_their_host_gets_an_agent() -> Result<()> {
                 let report = cluster.client.connect(Burst::new((vip, 80), 300).hold())?;
                 report.expect_all(300)?;
                 let to_n2 = || report.held.iter().filter(|(who, _)| who.host == "n2");
-                ensure!(to_n2().count() > 0 && to_n2().all(translated), "none is");
+                ensure!(to_n2().count() > 0 && to_n2().all(translated), "expected NAT for all connections to n2");
                 Ok(report.held)
             })?);
         }
@@ -211,7 +210,7 @@ fn connections_stay_translated_when_their_host_gets_an_agent() -> Result<()> {
 const CONNECTIONS: u16 = 15_000;
 const PROCESSES: usize = 4;
 
-/// Not a test: one of the processes below.
+/// Helper process: a client or server of the test below.
 #[test]
 #[ignore = "a process of another test"]
 fn one_of_many() -> Result<()> {
@@ -236,7 +235,7 @@ fn serve(at: SocketAddr, client: IpAddr) -> Result<()> {
     thread::spawn(move || listener.incoming().try_for_each(|stream| sender.send(stream)));
     Worker::wait()?;
     let open = accepted.try_iter().collect::<Result<Vec<TcpStream>, _>>()?;
-    // Numbers come in the clients' order, which is not that of the connections here.
+    // Poll all connections, because clients do not send in accept order.
     open.iter().try_for_each(|stream| stream.set_nonblocking(true))?;
     let mut waiting: Vec<&TcpStream> = open.iter().collect();
     let began = Instant::now();
@@ -267,7 +266,7 @@ fn call(from: IpAddr, to: SocketAddr) -> Result<()> {
     let mut open = Vec::new();
     for n in 0..CONNECTIONS {
         let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
-        // The same ports on each address: most need another one on the way.
+        // All client addresses use the same ports, so NAT must remap most of them.
         let from = SocketAddr::new(from, 10_000 + n);
         socket.bind(&from.into()).with_context(|| format!("binding {from}"))?;
         let opened = socket.connect_timeout(&to.into(), Duration::from_secs(90));
@@ -276,8 +275,7 @@ fn call(from: IpAddr, to: SocketAddr) -> Result<()> {
     }
     Worker::say("open");
     Worker::wait()?;
-    // All at once would be more than the client's own interface takes: what it drops is sent again,
-    // by all in the same moment, until they give up.
+    // Send in batches. A single burst overflows the client's interface, and so do the synchronized retransmissions.
     let mut open: Vec<(u32, TcpStream)> = (0..).zip(open).collect();
     for some in open.chunks_mut(64) {
         for (number, stream) in &mut *some {
@@ -300,7 +298,7 @@ fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
     plain_as(1, Setup::with_default_limits(), |cluster| {
         let (vip, client, server) = (VIPS[0], cluster.lab.host("c1"), cluster.lab.host("x1"));
         let many = SocketAddr::from((server.v4(), 9000));
-        // The servers count what they accept: a check would be one of them.
+        // Disable health checks, which the servers would count as connections.
         let balancer =
             Balancer::new("many", Transport::Tcp, 90, vec![many]).with("healthCheck: {type: none}");
         cluster.agents.rewrite(&cluster.lab, &[balancer])?;
@@ -327,7 +325,7 @@ fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
         }
         clients.iter_mut().try_for_each(|client| client.says("open").map(drop))?;
         println!("all are open after {:.1} s", began.elapsed().as_secs_f64());
-        // Each carries its number there and back.
+        // Each connection echoes its own number.
         clients.iter_mut().chain(&mut servers).try_for_each(Worker::go)?;
         let mut served = 0;
         for server in &mut servers {

@@ -1,4 +1,4 @@
-//! Hosts that may not load programs balance all the same: the packet filter translates.
+//! Load balancing with nftables NAT on hosts that cannot load eBPF programs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -83,7 +83,7 @@ impl Site {
         Ok(())
     }
 
-    /// Gives every agent other balancers, and waits until those that run have taken them up.
+    /// Replaces the load balancers of every agent, and waits until running agents have reloaded.
     fn rewrite(&mut self, balancers: &[Balancer]) -> Result<()> {
         for agent in self.agents.values() {
             agent.rewrite(&Config::of(&self.lab, agent.host(), balancers))?;
@@ -91,7 +91,7 @@ impl Site {
         self.agents.values_mut().try_for_each(|agent| agent.wait_for(balancers).map(drop))
     }
 
-    /// Adds logs and rules to what a test fails with.
+    /// Adds logs and rules to a test's error.
     fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| {
             let logs =
@@ -152,8 +152,8 @@ fn connections_are_spread_over_all_hosts_and_none_fails() -> Result<()> {
             report.expect_even(&NODES, 0.2)?;
             for name in NODES {
                 let there = report.held.iter_mut().find(|(who, _)| who.host == name);
-                let (who, connection) = there.context("nobody")?;
-                // Replies from elsewhere come back through the owner, which they think is the client.
+                let (who, connection) = there.context("no connection to this host")?;
+                // Remote backends see the owner's address (SNAT), so replies return through it.
                 let seen = if name == "n1" { &client } else { &owner };
                 ensure!(who.client.ip() == seen.address_like(vip), "{who:?}");
                 connection.upload(5_000_000)?;
@@ -167,7 +167,7 @@ fn connections_are_spread_over_all_hosts_and_none_fails() -> Result<()> {
             report.expect_all(300)?;
             let one = NODES.iter().any(|name| report.expect_even(&[name], 0.0).is_ok());
             ensure!(one, "one client, several backends: {report}");
-            // What is not balanced is the owner's own.
+            // Ports without a frontend reach the owner's local stack.
             let _ssh = Server::with_banner(&owner, &[(vip, 22).into()], "SSH-2.0-lab")?;
             ensure!(Connection::open(&client, (vip, 22).into())?.read_line()?.starts_with("SSH"));
             let refused = Attempt::to(&client, (vip, 9999).into(), PATIENCE)?;
@@ -254,7 +254,7 @@ fn connections_go_on_and_begin_while_backends_change() -> Result<()> {
         let report = opening.join().map_err(|_| anyhow::anyhow!("the client panicked"))??;
         println!("{report}");
         report.expect_all(count)?;
-        // Nobody gets anything new who is to have none.
+        // n2 must get no new connections.
         for vip in VIPS {
             site.client.connect(Burst::new((vip, 80), 300))?.expect_even(&["n1", "n3"], 0.3)?;
         }
@@ -271,7 +271,7 @@ fn a_backend_that_dies_gets_nothing_new_and_without_any_clients_are_refused() ->
         all.into_iter().map(|balancer| balancer.with(check).with("allDown: refuse")).collect();
     Site::start(&all, &without_programs())?.explain(|site| {
         let client = site.lab.host("c1").clone();
-        // A client whose every datagram comes from the same port: one connection for the kernel.
+        // A fixed source port makes all datagrams share one conntrack entry.
         let ask = |vip| ask_by_datagram(&client, (vip, 53).into(), 5353);
         for vip in VIPS {
             let first = ask(vip)?.host;
@@ -313,14 +313,14 @@ fn an_owner_whose_lease_is_over_answers_nobody_new() -> Result<()> {
         let owner = site.lab.host("n1").clone();
         let mut open = Vec::new();
         for vip in VIPS {
-            // A client that has not heard of any other owner.
+            // Pin the client's neighbour entry to this owner.
             client.believe(vip, owner.mac(), Entry::Permanent)?;
             let report = site.client.connect(Burst::new((vip, BACKEND_PORT), 30).hold())?;
             report.expect_all(30)?;
             open.extend(report.held);
         }
         site.n1().process().freeze()?;
-        // The file's lease is for three seconds.
+        // With `election: file` the lease lasts three seconds.
         std::thread::sleep(Duration::from_secs(4));
         for vip in VIPS {
             for from in [&client, &owner] {
@@ -340,7 +340,7 @@ fn an_owner_whose_lease_is_over_answers_nobody_new() -> Result<()> {
     })
 }
 
-/// How many tables of ours there are on a host that balances.
+/// Number of kube-vip's load-balancing nftables tables on a host.
 fn tables(host: &Host) -> Result<usize> {
     let all = host.run(&["nft", "list", "tables"])?;
     Ok(all.lines().filter(|line| line.contains(".balance")).count())
@@ -357,7 +357,7 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
         }
         for _ in 0..2 {
             site.n1().process().kill()?;
-            // Its lease holds for three seconds more.
+            // The killed agent's lease stays valid for three seconds.
             site.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
             site.n1().restart()?;
             for vip in VIPS {
@@ -367,7 +367,7 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
             go_on(&mut open)?;
             ensure!(tables(&owner)? == 2, "{}", owner.run(&["nft", "list", "tables"])?);
         }
-        // With programs, and without them again.
+        // Switch to eBPF, then back to nftables.
         for (launch, kind, count) in
             [(Launch::default(), "programs", 0), (without_programs(), "nftables", 2)]
         {
@@ -386,7 +386,7 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
                 tables(&owner)?
             );
         }
-        // A peer's programs have nothing against what comes translated.
+        // A peer with eBPF accepts traffic that nftables has translated.
         site.agents.get_mut("n2").context("no n2")?.process().kill()?;
         let other = site.lab.host("n2").clone();
         let config = Config::of(&site.lab, &other, &all).to_string();
@@ -410,11 +410,11 @@ fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Resul
     Site::start(&usual()?, &without_programs())?.explain(|site| {
         let [owner, client] = ["n1", "c1"].map(|name| site.lab.host(name).clone());
         ensure!(site.n1().stop()?.success());
-        // Any firewall has connections tracked.
+        // Enable conntrack, as any firewall would.
         let firewall = "table inet other { chain c { type filter hook forward priority 0; ct state new counter; }; }";
         owner.feed(&["nft", "-f", "-"], firewall)?;
         client.believe(VIPS[0], owner.mac(), Entry::Permanent)?;
-        // The SYN is routed on, to nobody.
+        // The host forwards the SYN to an unused MAC address.
         owner.believe(VIPS[0], Mac([2, 0, 0, 0, 0, 1]), Entry::Permanent)?;
         let attempt = std::thread::spawn(move || Attempt::to(&client, (VIPS[0], 80).into(), 3 * PATIENCE));
         eventually(PATIENCE, "a tracked SYN", || {
@@ -430,10 +430,10 @@ fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Resul
 
 #[test]
 fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()> {
-    const SWITCHES: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
+    const SYSCTLS: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
     let prepared = || -> Result<Lab> {
         let lab = Lab::bridge(3, 1)?;
-        lab.host("n1").sysctl(&SWITCHES.map(|name| (name, "0")))?;
+        lab.host("n1").sysctl(&SYSCTLS.map(|name| (name, "0")))?;
         Ok(lab)
     };
     let lab = prepared()?;
@@ -445,7 +445,7 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
             report.expect_all(300)?;
             report.expect_even(&NODES, 0.3)?;
         }
-        // Whoever comes after a killed agent gives back what that one has changed.
+        // The successor of a killed agent restores the sysctls that it changed.
         site.n1().process().kill()?;
         site.n1().restart()?;
         site.wait_held()?;
@@ -453,7 +453,7 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
         before.expect_same(&site.lab.host("n1").snapshot()?)
     })?;
 
-    // In a container /proc/sys cannot be written; the kernel takes what is IPv4's by netlink.
+    // `/proc/sys` is read-only in a container, but IPv4 forwarding can be enabled through netlink.
     let lab = prepared()?;
     let line =
         "mount --bind /proc/sys /proc/sys && mount -o remount,bind,ro /proc/sys && exec \"$@\"";
@@ -484,7 +484,7 @@ fn a_host_that_forwards_nothing_begins_to_or_says_what_is_missing() -> Result<()
 fn rules_of_others_stay_and_do_not_come_first() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let node = lab.host("n1").clone();
-    // As kube-proxy and a firewall have them.
+    // Rules like those of kube-proxy and a firewall.
     let theirs = "\
 table ip kube-proxy {
 \tchain nat-prerouting {
@@ -503,7 +503,7 @@ table ip kube-proxy {
     let all = balancers(&lab);
     Site::on(lab, &all, &without_programs())?.explain(|site| {
         site.client.connect(Burst::new((VIPS[0], 80), 300))?.expect_even(&NODES, 0.3)?;
-        // A port of the VIP that is theirs.
+        // The foreign rules still handle port 82 of the VIP.
         site.client.connect(Burst::new((VIPS[0], 82), 20))?.expect_even(&["n1"], 0.0)?;
         ensure!(site.n1().stop()?.success());
         let after = node.run(&["nft", "list", "ruleset"])?;
@@ -514,7 +514,7 @@ table ip kube-proxy {
 
 #[test]
 fn clients_find_the_next_owner_when_one_is_lost_or_ends() -> Result<()> {
-    /// Connections that rules translate end with their owner: those under way may fail.
+    /// Concurrent connections. These may fail, because nftables NAT state is lost with the owner.
     const AT_ONCE: usize = 8;
     let lab = Lab::bridge(3, 1)?;
     let all = balancers(&lab);

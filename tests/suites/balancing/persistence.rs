@@ -15,11 +15,10 @@ const PORTS: [u16; 2] = [9001, 9002];
 const HOSTS: usize = 5;
 const CONNECTIONS: usize = 10_000;
 /// Time between two changes: the tables of five hosts are not all swapped at once.
-const PACE: Duration = Duration::from_millis(200);
+const CHANGE_INTERVAL: Duration = Duration::from_millis(200);
 /// Connections that are used between two changes.
 const SAMPLE: usize = 100;
-/// Connections that are opened again and again between two changes. All are closed in order, so that
-/// none has the port of another: for a minute they are in TIME-WAIT.
+/// Size of each burst of new connections between changes. They close gracefully, so TIME-WAIT prevents port reuse.
 const FRESH: usize = 5;
 
 type Held = (Who, Connection);
@@ -34,7 +33,7 @@ fn balancer(backends: Vec<SocketAddr>, draining: &[SocketAddr]) -> Vec<Balancer>
     vec![balancer]
 }
 
-/// Uses a connection; what it says of a failure.
+/// Sends a request, and returns a description if it fails or reaches another backend.
 fn broken((who, connection): &mut Held) -> Option<String> {
     match connection.who() {
         Ok(now) if now == *who => None,
@@ -43,7 +42,7 @@ fn broken((who, connection): &mut Held) -> Option<String> {
     }
 }
 
-/// Which backends serve, and which of them take nothing new.
+/// The serving and draining subsets of all backends.
 struct Backends {
     all: Vec<SocketAddr>,
     serving: Vec<SocketAddr>,
@@ -53,7 +52,7 @@ struct Backends {
 const KINDS: [&str; 4] = ["added", "resumed", "drained", "removed"];
 
 impl Backends {
-    /// Changes one; the kind of change.
+    /// Changes a random backend, and returns the index into `KINDS`.
     fn change(&mut self, dice: &mut Dice) -> usize {
         let pick = self.all[dice.below(self.all.len())];
         let (here, drains) = (self.serving.contains(&pick), self.draining.contains(&pick));
@@ -61,7 +60,7 @@ impl Backends {
         let kind = match (here, drains) {
             (false, _) => 0,
             (true, true) => [1, 3][dice.below(2)],
-            // Somebody is always there for new connections.
+            // Keep at least one active backend.
             (true, false) if active == 1 => return self.change(dice),
             (true, false) => [2, 3][dice.below(2)],
         };
@@ -102,7 +101,7 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
         let (mut used, mut kinds) = (0, [0; KINDS.len()]);
         let began = Instant::now();
         for change in 0..changes {
-            let until = Instant::now() + PACE;
+            let until = Instant::now() + CHANGE_INTERVAL;
             kinds[backends.change(&mut dice)] += 1;
             let now = balancer(backends.serving.clone(), &backends.draining);
             for agent in cluster.agents.all() {
@@ -117,7 +116,7 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
                     }
                     used += 1;
                 }
-                // New ones, while tables differ.
+                // Open new connections while the hosts' tables differ.
                 let fresh = Burst::new((VIPS[0], 80), FRESH);
                 let report = cluster.client.connect(fresh)?;
                 report.expect_all(FRESH).with_context(|| format!("after change {change}"))?;
@@ -137,7 +136,7 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
         println!("{chances} segments were given a second chance");
         ensure!(chances > 0, "nothing was tested");
 
-        // What is really taken away breaks, and nothing else.
+        // Stopping a host's servers breaks only the connections to that host.
         let gone = cluster.lab.nodes().last().context("a host")?.name().to_owned();
         workers.pop();
         let (mut theirs, mut others) = (0, 0);

@@ -1,4 +1,4 @@
-//! Hosts that elect agree which backends are left out, and have the same tables.
+//! Raft members agree on backend health and build identical tables.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use lab::{
 };
 use serde_json::Value;
 
-/// Three failures of a check, two of a reconcile, and a busy machine.
-const BOUND: Duration = Duration::from_secs(5);
+/// Allows for three failed checks, two reconciles and a loaded machine.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn checked(lab: &Lab) -> Vec<Balancer> {
     let check = "healthCheck: {type: tcp, period: 300ms, timeout: 300ms, fall: 3, rise: 2}";
@@ -31,7 +31,7 @@ fn shares(status: &Value) -> BTreeMap<String, String> {
     backends(status).map(share).collect()
 }
 
-/// What the running agents say.
+/// The status of each running agent.
 fn statuses(cluster: &mut Cluster) -> Result<Vec<(String, Value)>> {
     let mut all = Vec::new();
     for agent in cluster.agents.all() {
@@ -42,7 +42,7 @@ fn statuses(cluster: &mut Cluster) -> Result<Vec<(String, Value)>> {
     Ok(all)
 }
 
-/// All hosts have the same tables, and the backends of `node` are in them, or not.
+/// Asserts that all hosts have identical tables, which include `node` exactly if `there` is set.
 fn all_have(cluster: &mut Cluster, node: &str, there: bool) -> Result<()> {
     let all = statuses(cluster)?;
     let (first, status) = all.first().context("no agent runs")?;
@@ -56,7 +56,7 @@ fn all_have(cluster: &mut Cluster, node: &str, there: bool) -> Result<()> {
     Ok(())
 }
 
-/// For so long, whenever one looks.
+/// Asserts `all_have` repeatedly for `time`.
 fn all_keep(cluster: &mut Cluster, node: &str, there: bool, time: Duration) -> Result<()> {
     let began = Instant::now();
     while began.elapsed() < time {
@@ -70,7 +70,7 @@ fn all_keep(cluster: &mut Cluster, node: &str, there: bool, time: Duration) -> R
 fn leader(cluster: &mut Cluster) -> Result<String> {
     let all = statuses(cluster)?;
     let leads = all.iter().find(|(_, status)| status["quorum"]["role"] == "leader");
-    leads.map(|(host, _)| host.clone()).context("nobody leads")
+    leads.map(|(host, _)| host.clone()).context("no leader")
 }
 
 /// Kills the agent that leads, and waits for another one.
@@ -80,7 +80,7 @@ fn lose_leader(cluster: &mut Cluster) -> Result<String> {
     Ok(lost)
 }
 
-/// Connections to other hosts than `gone` that do not go on.
+/// Describes the broken connections, ignoring those to `gone`.
 fn broken(held: &mut [(Who, Connection)], gone: &str) -> Vec<String> {
     let others = held.iter_mut().filter(|(who, _)| who.host != gone);
     others
@@ -100,7 +100,7 @@ fn a_backend_that_dies_leaves_the_tables_of_all_hosts_and_no_leader_brings_it_ba
         let mut held = report.held;
         let died = Instant::now();
         drop(cluster.servers.remove(1));
-        eventually(BOUND, "n2 out of all tables", || all_have(cluster, "n2", false))?;
+        eventually(CONVERGENCE_TIMEOUT, "n2 out of all tables", || all_have(cluster, "n2", false))?;
         println!("out of all tables {:?} after it died", died.elapsed());
         let broke = broken(&mut held, "n2");
         ensure!(broke.is_empty(), "{} broke: {:?}", broke.len(), broke.first());
@@ -111,16 +111,16 @@ fn a_backend_that_dies_leaves_the_tables_of_all_hosts_and_no_leader_brings_it_ba
 
         let lost = lose_leader(cluster)?;
         all_keep(cluster, "n2", false, Duration::from_secs(2))?;
-        let next = eventually(BOUND, "another leader", || leader(cluster))?;
+        let next = eventually(CONVERGENCE_TIMEOUT, "another leader", || leader(cluster))?;
         println!("{next} leads after {lost}");
-        // Its agent comes back, and has looked at nothing itself yet.
+        // The restarted agent has no check results of its own yet.
         cluster.agents.on(&lost).restart()?;
         cluster.agents.on(&lost).wait_ready()?;
         all_keep(cluster, "n2", false, Duration::from_secs(2))?;
 
         let n2 = cluster.host("n2").clone();
         cluster.servers.push(Server::on_port(&n2, BACKEND_PORT)?);
-        eventually(BOUND, "n2 in all tables", || all_have(cluster, "n2", true))?;
+        eventually(CONVERGENCE_TIMEOUT, "n2 in all tables", || all_have(cluster, "n2", true))?;
         let broke = broken(&mut held, "n2");
         ensure!(broke.is_empty(), "{} broke: {:?}", broke.len(), broke.first());
         Ok(())
@@ -130,7 +130,7 @@ fn a_backend_that_dies_leaves_the_tables_of_all_hosts_and_no_leader_brings_it_ba
 #[test]
 fn a_host_that_alone_cannot_reach_a_backend_changes_no_tables() -> Result<()> {
     electing_over(3, checked)?.explain(|cluster| {
-        // Only what n1's own processes send; what it forwards does not pass there.
+        // The output hook blocks n1's health checks but not forwarded traffic.
         cluster.host("n1").feed(
             &["nft", "-f", "-"],
             &format!(
@@ -156,10 +156,10 @@ fn a_host_that_alone_cannot_reach_a_backend_changes_no_tables() -> Result<()> {
         all_keep(cluster, "n2", true, Duration::from_secs(2))?;
         let lost = lose_leader(cluster)?;
         all_keep(cluster, "n2", true, Duration::from_secs(2))?;
-        eventually(BOUND, "another leader", || leader(cluster))?;
+        eventually(CONVERGENCE_TIMEOUT, "another leader", || leader(cluster))?;
         println!("nothing changed, with and without {lost}");
         for vip in VIPS {
-            eventually(BOUND, "an owner", || lab::owner(cluster.host("c1"), vip))?;
+            eventually(CONVERGENCE_TIMEOUT, "an owner", || lab::owner(cluster.host("c1"), vip))?;
             let report = cluster.client.connect(Burst::new((vip, 80), 300))?;
             report.expect_all(300)?;
             report.expect_even(&["n1", "n2", "n3"], 0.3)?;

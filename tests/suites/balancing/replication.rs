@@ -1,5 +1,4 @@
-//! Connections outlive the host that owns the virtual address, and the tables that led to them: hosts
-//! tell each other of connections.
+//! Flow replication: connections survive failovers and changes of the backend tables.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -12,18 +11,18 @@ use lab::{
 };
 use nix::sys::signal::Signal;
 
-/// What is added where a machine may be busy.
-const GENEROUS: Duration = Duration::from_secs(5);
+/// Timeout with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Held = (Who, Connection);
 
 /// Three hosts with agents; all backends are on two hosts without.
-struct Plain {
+struct NatCluster {
     cluster: Cluster,
     _servers: Vec<Server>,
 }
 
-impl Plain {
+impl NatCluster {
     fn start() -> Result<Self> {
         let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?.and("x2")?)?;
         let hosts = ["x1", "x2"].map(|name| lab.host(name));
@@ -37,15 +36,15 @@ impl Plain {
         let setup = Setup { adapt: by_quorum, ..Setup::default() };
         let cluster = Cluster::start_as(lab, &balancers, setup)?;
         for vip in VIPS {
-            eventually(4 * GENEROUS, "an owner", || owner(cluster.host("c1"), vip))?;
+            eventually(4 * SETTLE_TIMEOUT, "an owner", || owner(cluster.host("c1"), vip))?;
         }
         Ok(Self { cluster, _servers: servers })
     }
 }
 
-/// Waits until the owner of a VIP has told the others of everything.
+/// Waits until `host` has replicated all flows to its peers.
 fn told(cluster: &mut Cluster, host: &str) -> Result<()> {
-    let status = cluster.agents.on(host).wait_until("all told", |status| {
+    let status = cluster.agents.on(host).wait_until("replication to catch up", |status| {
         let hosts = status["replication"]["hosts"].as_array().cloned().unwrap_or_default();
         let knows = |host: &serde_json::Value| {
             host["reached"] == true && host["behind"] == 0 && host["sweeping"] == false
@@ -56,7 +55,7 @@ fn told(cluster: &mut Cluster, host: &str) -> Result<()> {
     Ok(())
 }
 
-/// Uses a connection; what it says of a failure.
+/// Sends a request, and returns a description if it fails or reaches another backend.
 fn broken((who, connection): &mut Held) -> Option<String> {
     match connection.who() {
         Ok(now) if now == *who => None,
@@ -72,8 +71,7 @@ fn all_go_on(held: &mut [Held]) -> Result<()> {
     Ok(())
 }
 
-/// Connections that are held, and some that transfer all the time, while something happens to the
-/// owner of the IPv4 address; then all must go on.
+/// Disrupts the owner of the IPv4 VIP, and asserts that idle connections and active transfers survive.
 fn through(
     cluster: &mut Cluster,
     count: usize,
@@ -98,7 +96,7 @@ fn through(
     let began = Instant::now();
     let transferring = |(number, mut connection): (usize, Connection)| {
         thread::spawn(move || -> Result<Connection> {
-            // Some send and some listen, until well after the owner is another one.
+            // Upload and download until well after the failover.
             while began.elapsed() < Duration::from_secs(4) {
                 match number % 2 {
                     0 => connection.download(2_000_000)?,
@@ -115,12 +113,12 @@ fn through(
         let ended = transfer.join().map_err(|_| anyhow::anyhow!("a transfer panicked"))?;
         ended.context("a transfer broke")?.echo("and still a connection")?;
     }
-    // On a busy machine it may be moving once more.
-    let next = eventually(GENEROUS, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
+    // On a loaded machine the VIP may be moving again.
+    let next = eventually(SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
     ensure!(next != lost, "{lost} still answers");
     all_go_on(&mut held)?;
     println!("{} connections through {lost} went on through {next}", held.len());
-    // What begins now gets no port of theirs.
+    // New connections must not reuse the NAT ports of replicated flows.
     for vip in VIPS {
         cluster.client.connect(Burst::new((vip, 80), count))?.expect_all(count)?;
     }
@@ -129,7 +127,7 @@ fn through(
 
 #[test]
 fn translated_connections_outlive_a_cut_owner() -> Result<()> {
-    Plain::start()?.cluster.explain(|cluster| {
+    NatCluster::start()?.cluster.explain(|cluster| {
         through(cluster, 1000, |cluster, lost| {
             cluster.host(lost).run(&["ip", "link", "set", "eth0", "down"]).map(drop)
         })
@@ -138,10 +136,10 @@ fn translated_connections_outlive_a_cut_owner() -> Result<()> {
 
 #[test]
 fn translated_connections_outlive_a_lost_owner() -> Result<()> {
-    Plain::start()?.cluster.explain(|cluster| {
+    NatCluster::start()?.cluster.explain(|cluster| {
         through(cluster, 1000, |cluster, lost| {
             cluster.agents.on(lost).process().kill()?;
-            // Its programs are pinned and would go on.
+            // The pinned eBPF programs would keep forwarding.
             cluster.host(lost).run(&["ip", "link", "set", "eth0", "down"]).map(drop)
         })
     })
@@ -150,16 +148,16 @@ fn translated_connections_outlive_a_lost_owner() -> Result<()> {
 #[test]
 fn no_translated_connection_is_lost_by_a_handover() -> Result<()> {
     const FRESH: usize = 3000;
-    Plain::start()?.cluster.explain(|cluster| {
+    NatCluster::start()?.cluster.explain(|cluster| {
         through(cluster, 1000, |cluster, ending| {
-            // New ones begin at every moment of it.
+            // Open new connections throughout the handover.
             let Cluster { client, agents, .. } = cluster;
             let process = agents.on(ending).process();
             thread::scope(|scope| {
                 let fresh =
                     scope.spawn(|| client.connect(Burst::new((VIPS[0], 80), FRESH).at_once(8)));
                 thread::sleep(Duration::from_millis(200));
-                let ended = process.terminate(2 * GENEROUS)?;
+                let ended = process.terminate(2 * SETTLE_TIMEOUT)?;
                 ensure!(ended.success(), "{ending} ended with {ended}");
                 let report = fresh.join().map_err(|_| anyhow::anyhow!("a client panicked"))??;
                 println!("{report}");
@@ -171,7 +169,7 @@ fn no_translated_connection_is_lost_by_a_handover() -> Result<()> {
 
 #[test]
 fn datagrams_of_a_flow_come_from_the_same_port_under_the_next_owner() -> Result<()> {
-    Plain::start()?.cluster.explain(|cluster| {
+    NatCluster::start()?.cluster.explain(|cluster| {
         let ask = |cluster: &Cluster, vip, port| {
             lab::ask_by_datagram(cluster.host("c1"), (vip, 53).into(), port)
         };
@@ -195,12 +193,12 @@ fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()
     const COUNT: usize = 500;
     // Stalled agents let the grant lapse, so a single request may go unanswered.
     let current_owner =
-        |cluster: &Cluster| eventually(4 * GENEROUS, "an owner", || cluster.lab.owner_of(VIPS[0]));
-    Plain::start()?.cluster.explain(|cluster| {
+        |cluster: &Cluster| eventually(4 * SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]));
+    NatCluster::start()?.cluster.explain(|cluster| {
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), COUNT).hold())?;
         report.expect_all(COUNT)?;
         let mut held = report.held;
-        // Each host in turn loses its maps, so none has heard of the connections when they began.
+        // Each host loses its maps in turn, so the flows survive only through resynchronization.
         for round in 0..4 {
             let owner = current_owner(cluster)?;
             let status = cluster.agents.on(&owner).stop()?;
@@ -208,7 +206,7 @@ fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()
             all_go_on(&mut held).with_context(|| format!("round {round}, after {owner} ended"))?;
             let agent = cluster.agents.on(&owner);
             agent.restart()?;
-            agent.wait_until("told", |status| {
+            agent.wait_until("replicated flows", |status| {
                 status["replication"]["translations"].as_u64().unwrap_or(0) >= COUNT as u64
             })?;
             let next = current_owner(cluster)?;
@@ -222,11 +220,11 @@ const HOSTS: usize = 6;
 const BACKENDS: usize = 20;
 const CONNECTIONS: usize = 10_000;
 /// Time between two changes: the tables of six hosts are not all swapped at once.
-const PACE: Duration = Duration::from_millis(250);
-/// Connections that are used between two changes. Few: most are to be silent while tables change.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(250);
+/// Connections used between two changes. Most must stay idle while tables change.
 const SAMPLE: usize = 20;
 
-/// How many changes there are; `KUBE_VIP_STRAY_CHANGES`.
+/// Number of backend changes; override with `KUBE_VIP_STRAY_CHANGES`.
 fn changes() -> usize {
     let changes = std::env::var("KUBE_VIP_STRAY_CHANGES");
     changes.map_or(brief_or(30, 60), |changes| {
@@ -244,7 +242,7 @@ fn web(backends: Vec<SocketAddr>) -> Vec<Balancer> {
     vec![Balancer::new("web", Transport::Tcp, 80, backends)]
 }
 
-/// Adds or removes a backend; half of them are always there.
+/// Adds or removes a random backend, keeping at least half of them.
 fn change(serving: &mut Vec<SocketAddr>, all: &[SocketAddr], dice: &mut Dice) {
     let pick = all[dice.below(all.len())];
     if !serving.contains(&pick) {
@@ -269,7 +267,7 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
     ensure!(all.len() == BACKENDS);
     let setup = Setup { adapt: by_quorum, ..Setup::default() };
     Cluster::start_as(lab, &web(all.clone()), setup)?.explain(|cluster| {
-        eventually(4 * GENEROUS, "an owner", || owner(cluster.host("c1"), VIPS[0]))?;
+        eventually(4 * SETTLE_TIMEOUT, "an owner", || owner(cluster.host("c1"), VIPS[0]))?;
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), CONNECTIONS).hold())?;
         report.expect_all(CONNECTIONS)?;
         let mut held = report.held;
@@ -280,7 +278,7 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
         let forgets = "n4";
         let changes = changes();
         for number in 0..changes {
-            let until = Instant::now() + PACE;
+            let until = Instant::now() + CHANGE_INTERVAL;
             if number == changes / 2 {
                 let agent = cluster.agents.on(forgets);
                 agent.process().kill()?;
@@ -288,7 +286,7 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
                 ensure!(removed.contains("removed"), "nothing to forget: {removed}");
                 agent.restart()?;
                 agent.wait_ready()?;
-                // What ended there broke when it did, and is none of this.
+                // Connections to the wiped host are expected to break.
                 held.retain(|(who, _)| who.host != forgets);
             }
             change(&mut serving, &all, &mut dice);
@@ -310,11 +308,11 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
         all_go_on(&mut held)?;
         let (led, chances) = (counter(cluster, "stray_led")?, counter(cluster, "second_chance")?);
         println!(
-            "{changes} changes, {forgets} began anew: all {} others went on; {led} segments led, \
+            "{changes} changes, {forgets} lost its maps: all {} others went on; {led} segments redirected, \
              {chances} second chances",
             held.len()
         );
-        ensure!(led > 0, "nobody was told of anything");
+        ensure!(led > 0, "no displaced flow was redirected");
         Ok(())
     })
 }
@@ -325,13 +323,13 @@ fn connections_from_a_hosts_absence_end_at_once_when_it_becomes_the_owner() -> R
         let vip = VIPS[0];
         let keeper = cluster.lab.owner_of(vip)?;
         let other = ["n1", "n2", "n3"].into_iter().find(|name| *name != keeper).unwrap_or("n1");
-        // Its data plane goes, so the owner translates for its server.
-        ensure!(cluster.agents.on(other).stop()?.success(), "it ended badly");
+        // Without a data plane on that host, the owner uses NAT for its backend.
+        ensure!(cluster.agents.on(other).stop()?.success(), "the agent exited with an error");
         let translated = |(who, _): &Held| who.host == other && VIPS.contains(&who.client.ip());
-        let held = eventually(2 * GENEROUS, "connections that are translated", || {
+        let held = eventually(2 * SETTLE_TIMEOUT, "connections that are translated", || {
             let report = cluster.client.connect(Burst::new((vip, 80), 100).hold())?;
             report.expect_all(100)?;
-            ensure!(report.held.iter().any(translated), "none is");
+            ensure!(report.held.iter().any(translated), "no connection uses NAT");
             Ok(report.held)
         })?;
         let (mut translated, mut others): (Vec<_>, _) = held.into_iter().partition(translated);
@@ -342,7 +340,7 @@ fn connections_from_a_hosts_absence_end_at_once_when_it_becomes_the_owner() -> R
         told(cluster, &keeper)?;
 
         cluster.agents.on(other).cli(&["move", &vip.to_string(), other])?;
-        eventually(GENEROUS, "the move", || {
+        eventually(SETTLE_TIMEOUT, "the move", || {
             ensure!(cluster.lab.owner_of(vip)? == other);
             Ok(())
         })?;
@@ -353,7 +351,7 @@ fn connections_from_a_hosts_absence_end_at_once_when_it_becomes_the_owner() -> R
             ensure!(error.contains("reset"), "{error}");
         }
         println!("{} have ended after {:?}", translated.len(), began.elapsed());
-        ensure!(began.elapsed() < 2 * GENEROUS, "after {:?}", began.elapsed());
+        ensure!(began.elapsed() < 2 * SETTLE_TIMEOUT, "after {:?}", began.elapsed());
         Ok(())
     })
 }
@@ -365,14 +363,14 @@ fn a_port_that_is_used_again_is_not_the_connection_that_its_client_had_lost() ->
         let vip = VIPS[0];
         let keeper = cluster.lab.owner_of(vip)?;
         let other = ["n1", "n2", "n3"].into_iter().find(|name| *name != keeper).unwrap_or("n1");
-        // Below those that the kernel picks, which other connections leave in TIME-WAIT.
+        // Stay below the ephemeral range, where other connections leave ports in TIME-WAIT.
         let burst = || Burst::new((vip, 80), COUNT).ports(5000..=5199).hold();
         let report = cluster.client.connect(burst())?;
         report.expect_all(COUNT)?;
         ensure!(report.by_host.contains_key(other), "{report}");
         report.held.into_iter().try_for_each(|(_, connection)| connection.vanish())?;
 
-        // The servers of that host still wait for them, but no slot leads there any more.
+        // Remove that host from the tables while its servers still hold the old connections.
         let serving = cluster.lab.nodes().filter(|node| node.name() != other);
         let now = web(backends(serving, BACKEND_PORT));
         for agent in cluster.agents.all() {
@@ -381,19 +379,19 @@ fn a_port_that_is_used_again_is_not_the_connection_that_its_client_had_lost() ->
             agent.rewrite(&config)?;
             agent.process().signal(Signal::SIGHUP)?;
         }
-        eventually(GENEROUS, "other tables", || {
+        eventually(SETTLE_TIMEOUT, "other tables", || {
             let report = cluster.client.connect(Burst::new((vip, 80), 100))?;
             ensure!(!report.by_host.contains_key(other), "{report}");
             Ok(())
         })?;
-        // Nobody's ports come round sooner.
-        thread::sleep(GENEROUS);
+        // Real clients do not reuse a port sooner than this.
+        thread::sleep(SETTLE_TIMEOUT);
         let report = cluster.client.connect(burst())?;
         report.expect_all(COUNT)?;
         let mut held = report.held;
 
         cluster.agents.on(other).cli(&["move", &vip.to_string(), other])?;
-        eventually(GENEROUS, "the move", || {
+        eventually(SETTLE_TIMEOUT, "the move", || {
             ensure!(cluster.lab.owner_of(vip)? == other);
             Ok(())
         })?;

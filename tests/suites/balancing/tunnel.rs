@@ -46,7 +46,7 @@ fn cluster_in(topology: &Topology, names: &[&str], setup: Setup) -> Result<Clust
     Cluster::start_as(lab, &balancers, setup)
 }
 
-/// Waits until the agent of n1 says of all addresses of a host that it is a peer, or none.
+/// Waits until n1 reports all addresses of host `id` as usable or unusable peers.
 fn until_peer(agents: &mut Agents, id: &str, peer: bool) -> Result<Duration> {
     let started = Instant::now();
     agents.on("n1").wait_until(&format!("{id} is a peer: {peer}"), |status| {
@@ -95,7 +95,7 @@ fn a_hundred_megabytes_need_no_mtu_set_by_hand() -> Result<()> {
         let count = |name: &str| status["counters"][name].as_u64().unwrap_or_default();
         println!("too big: {}, tunnelled: {}", count("too_big"), count("tunnelled"));
         ensure!(count("too_big") > 0, "links are at 1500, something had to be too big");
-        // The client has learnt it: it is not told again and again.
+        // The client has cached the path MTU, so ICMP errors are rare.
         ensure!(count("too_big") < count("tunnelled") / 10, "{}", status["counters"]);
         Ok(())
     })
@@ -134,7 +134,7 @@ fn a_tunnel_that_is_asked_for_is_taken_on_one_link_too() -> Result<()> {
         });
         let ways: std::collections::BTreeSet<_> = ways.collect();
         ensure!(ways == [(80, "tunnel".into()), (81, "peer".into())].into(), "{ways:?}");
-        // The next agent knows the peer's two ways apart.
+        // A restarted agent keeps the direct and tunnelled paths to the peer separate.
         cluster.agents.on("n1").process().kill()?;
         cluster.agents.on("n1").restart()?;
         for mut connection in held {
@@ -166,7 +166,7 @@ fn tunnels_work_with_generic_programs_too() -> Result<()> {
 
 #[test]
 fn a_smaller_mtu_on_the_way_is_learnt() -> Result<()> {
-    // What is in the middle fits less than what is at both ends. The router says so, once asked.
+    // The router's MTU is below that of both ends, so probes trigger its ICMP errors.
     cluster(&["n2"])?.explain(|cluster| {
         cluster.host("core").shell(
             "ip route add 10.77.2.12/32 dev eth1 mtu lock 1350\n\
@@ -211,8 +211,8 @@ fn nobody_but_a_peer_tunnels_to_a_host() -> Result<()> {
             [&n2.mac().0[..], &c2.mac().0, &[8, 0], &outer].concat()
         };
         c2.send_frame("eth0", &frame(c2.v4()))?;
-        // The same in a peer's name shows that nothing else is wrong with it. Nobody at c2 waits for
-        // the answer; that it says so is for the backend to know and comes through n1's tunnel.
+        // Control: the same packet with a peer's source address is accepted. The reply hits a closed port on c2,
+        // whose ICMP error also arrives through n1's tunnel.
         c2.send_frame("eth0", &frame(n1.v4()))?;
         cluster.agents.on("n2").wait_until("one is refused and one is not", |status| {
             let count = |name: &str| status["counters"][name].as_u64().unwrap_or_default();
@@ -248,7 +248,6 @@ fn an_agent_that_is_stopped_is_no_black_hole() -> Result<()> {
         let took = until_peer(&mut cluster.agents, "n2", false)?;
         println!("left out within {took:?} of its end");
         n2_is_a_plain_host(&cluster.client, cluster.agents.on("n1"))?;
-        // And back.
         cluster.agents.on("n2").restart()?;
         let took = until_peer(&mut cluster.agents, "n2", true)?;
         println!("a peer again after {took:?}");
@@ -263,7 +262,7 @@ fn an_agent_that_was_killed_is_none_either_after_half_a_minute() -> Result<()> {
     cluster(&BEHIND)?.explain(|cluster| {
         cluster.agents.on("n2").process().kill()?;
         let killed = Instant::now();
-        // Its programs go on, and so do the connections they carry.
+        // The killed agent's eBPF programs keep forwarding.
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), 300))?;
         report.expect_all(300)?;
         report.expect_even(&BEHIND, 0.4)?;
@@ -310,7 +309,7 @@ fn clients_without_icmp_send_what_fits_if_told_to() -> Result<()> {
         config.extra = "mssClamp: auto\n".into();
     };
     cluster_as(&BEHIND, Setup { adapt, ..Setup::default() })?.explain(|cluster| {
-        // Nothing tells the client of the tunnel.
+        // Block path MTU discovery on the client.
         cluster.host("c1").feed(
             &["nft", "-f", "-"],
             "table inet deaf {\n\

@@ -1,4 +1,4 @@
-//! The control plane's address, announced by every node whose API server is well.
+//! Every node with a healthy API server announces the control-plane VIP.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -58,7 +58,7 @@ fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> 
             &first.agent.status()?["vips"][0]["route"],
             "API server does not pass its check"
         ));
-        // Its own processes follow the router to the other node.
+        // Processes on n1 reach the other node through the router.
         eventually(PATIENCE, "the other server", || {
             ensure!(n1.page((VIPS[0], 6443).into(), "/")?.0 == 200);
             Ok(())

@@ -40,7 +40,7 @@ impl Node {
         Ok(Self { agent: Agent::start_as(host, "", &launch)?, web })
     }
 
-    /// The status of the session with the router of that number, as soon as it is so.
+    /// Waits until the session with router `number` satisfies `is_so`, and returns its status.
     pub(crate) fn router(&self, number: usize, is_so: impl Fn(&Value) -> bool) -> Result<Value> {
         let found = eventually(PATIENCE, "a session's state", || {
             let router = self.agent.status()?["routing"]["routers"][number].clone();
@@ -55,7 +55,7 @@ impl Node {
     }
 }
 
-/// Runs a test, and adds what the nodes know to what it fails with.
+/// Runs a test, and adds the nodes' logs and status to any error.
 pub(crate) fn explain<const N: usize>(
     mut nodes: [Node; N],
     test: impl FnOnce(&mut [Node; N]) -> Result<()>,
@@ -64,7 +64,7 @@ pub(crate) fn explain<const N: usize>(
         .map_err(|error| nodes.iter().fold(error, |error, node| node.explanation(&error)))
 }
 
-/// Whether a text of the status has these words.
+/// Whether a status value contains `words`.
 pub(crate) fn says(value: &Value, words: &str) -> bool {
     value.to_string().contains(words)
 }

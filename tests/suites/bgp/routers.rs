@@ -1,4 +1,4 @@
-//! The ways in which a node peers, with each daemon, and routers that misbehave.
+//! Peering options with BIRD, FRR and GoBGP, and misbehaving routers.
 
 use std::fmt::Write as _;
 
@@ -76,7 +76,7 @@ fn gobgp_gets_an_internal_multihop_session_from_a_source_address_with_a_fixed_ne
         ("bgp_as", "65100"),
         ("bgp_sourceip", "10.77.1.91"),
     ];
-    // A fixed next hop that is not named is looked for, as it is without the setting.
+    // `mpbgp_nexthop=fixed` without an address falls back to automatic detection.
     let external = [
         ("bgp_peers", "10.77.2.201:65100::true/mpbgp_nexthop=fixed"),
         ("bgp_routerinterface", "eth0"),
@@ -100,7 +100,7 @@ fn gobgp_gets_an_internal_multihop_session_from_a_source_address_with_a_fixed_ne
     })
 }
 
-/// The Go program's speaker is GoBGP, to which it gives a next hop and origin IGP.
+/// Go kube-vip announces through GoBGP, setting only the next hop and origin IGP.
 #[test]
 fn gobgp_and_an_agent_share_a_multipath_route() -> Result<()> {
     let lab = Routed::lab(2)?;
@@ -115,7 +115,7 @@ fn gobgp_and_an_agent_share_a_multipath_route() -> Result<()> {
     explain([Node::start(n1, &[])?], |_| {
         announce("igp")?;
         router.expect_paths(VIPS[0], [n1, n2])?;
-        // The router does tell announcements apart.
+        // Control: a different origin prevents multipath.
         announce("incomplete")?;
         router.expect_paths(VIPS[0], [n1])
     })
@@ -194,7 +194,7 @@ fn a_hundred_thousand_routes_from_a_router_cost_no_memory() -> Result<()> {
     let lab = Routed::lab(1)?;
     let mut config = "protocol static many { disabled; ipv4;".to_owned();
     for number in 0..100_000_u32 {
-        // Each in a message of its own.
+        // Distinct communities force one UPDATE per route.
         write!(
             config,
             "route {}/32 blackhole {{ bgp_community.add(({}, {})); }};",

@@ -58,7 +58,7 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
             ensure!(who_has(&neighbour, vip)?.is_empty(), "{vip} is answered for on the link");
             ensure!(Attempt::to(&client, (vip, 22).into(), PATIENCE)? == Attempt::Refused);
         }
-        // These reach a node with the TTL of the agents' last mark.
+        // These packets reach a node with the TTL that agents use as their last forwarding mark.
         client.sysctl(&[("net.ipv4.ip_default_ttl", "245")])?;
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
         let table = cluster.agent("n3").cli(&["status"])?;
@@ -69,7 +69,7 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
         let events = cluster.admin.get("/api/v1/events?fieldSelector=reason%3DBGPSessionUp")?;
         ensure!(events["items"].as_array().is_some_and(|all| all.len() >= NODES.len()), "{events}");
 
-        // A cordon changes nothing; the annotation does, and outlasts the agent.
+        // Cordoning keeps the routes. The drain annotation withdraws them, even across an agent restart.
         cluster.admin.merge("/api/v1/nodes/n1", &json!({ "spec": { "unschedulable": true } }))?;
         annotate(routed, "n2", &json!({ "annotations": { "kube-vip.io/drain": "true" } }))?;
         routed.expect_paths(&VIPS, &["n1", "n3"])?;
@@ -113,7 +113,7 @@ fn a_local_service_keeps_a_path_through_a_rolling_update() -> Result<()> {
             })
         };
         for node in ["n2", "n3"] {
-            // The old Pod ends before the new one is there.
+            // The old Pod starts terminating before the new one is ready.
             routed.cluster.drain_pod(&old.0)?;
             std::thread::sleep(Duration::from_secs(1));
             serves(routed).context("by a terminating Pod")?;

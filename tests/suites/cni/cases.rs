@@ -1,4 +1,4 @@
-//! What must work on every Pod network.
+//! Test cases that run on every Pod network.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

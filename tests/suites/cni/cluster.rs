@@ -19,7 +19,7 @@ const VISITOR: &str = env!("CARGO_BIN_EXE_visitor");
 
 pub(super) type Case = (&'static str, fn(&mut Cluster) -> Result<()>);
 
-/// Who picks the Pod for a new connection.
+/// The component that selects the Pod for a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Balancer {
     KubeVip,

@@ -1,4 +1,4 @@
-//! Files as people and the old program have saved them, read by a running agent.
+//! Configuration files in legacy formats and unusual encodings.
 
 use std::fs;
 

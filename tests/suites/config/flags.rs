@@ -1,4 +1,4 @@
-//! The old program's flags and variables, without a file and over one.
+//! Go kube-vip's flags and environment variables, alone and overriding a file.
 
 use anyhow::{Result, ensure};
 use lab::{
@@ -24,14 +24,14 @@ fn flags_and_variables_do_without_a_file() -> Result<()> {
     ensure!(notices.contains("--inCluster: needs `kube-vip manager`"), "{notices}");
     ensure!(status["config"]["path"] == "the command line", "{}", status["config"]);
     for vip in VIPS {
-        // Whether somebody has it is asked first.
+        // Duplicate address detection delays the first reply.
         eventually(PATIENCE, "an owner", || {
-            ensure!(owner(client, vip)? == node.mac(), "somebody else answers for {vip}");
+            ensure!(owner(client, vip)? == node.mac(), "another host answers for {vip}");
             Ok(())
         })?;
         ensure!(Connection::open(client, (vip, 80).into())?.who()?.host == "n1");
     }
-    // It would end a program that does not expect it.
+    // An unhandled SIGHUP would terminate the agent.
     agent.process().signal(nix::sys::signal::Signal::SIGHUP)?;
     std::thread::sleep(std::time::Duration::from_millis(500));
     agent.process().expect_running()?;
@@ -84,7 +84,7 @@ fn an_old_file_whose_ports_are_not_on_the_vip_is_served_with_a_warning() -> Resu
     let node = lab.host("n1");
     let _server = Server::on_port(node, BACKEND_PORT)?;
     let balancers: Vec<_> = web(&lab).into_iter().map(Balancer::on_own_addresses).collect();
-    // As programs write it that know only floats.
+    // Some generators write all numbers as floats.
     let file = Config::of(&lab, node, &balancers).to_string().replace("port: 80\n", "port: 80.0\n");
     let mut agent = Agent::start_with(node, &file)?;
     agent.wait_for(&balancers)?;

@@ -1,4 +1,4 @@
-//! What cannot work is refused in one line that names it, and nothing on the host is changed.
+//! Invalid configuration is rejected with a one-line error that names the cause, and the host is left unchanged.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use lab::{
     Server, Transport, User, VIPS, backends, by_quorum, eventually, managing, owner, web,
 };
 
-/// What is put in place of what, and what the message has to name.
+/// A substitution that breaks a valid file, and the strings that the error must contain.
 struct Case {
     what: &'static str,
     from: &'static str,
@@ -26,7 +26,7 @@ const CASES: [Case; 21] = [
         named: &["loadBalancers[0].prot", "unknown key \"prot\"", "\"port\"", "wrong.yaml, line 1"],
     },
     Case {
-        what: "a key of nobody's",
+        what: "an unknown key",
         from: "interface: eth0",
         to: "colour: blue\ninterface: eth0",
         named: &["unknown key \"colour\""],
@@ -86,19 +86,19 @@ const CASES: [Case; 21] = [
         named: &["localPeer.address", "10.77.0.11", "VIP"],
     },
     Case {
-        what: "a mode that is none",
+        what: "an invalid XDP mode",
         from: "xdpMode: auto",
         to: "xdpMode: offload",
         named: &["xdpMode", "offload", "native"],
     },
     Case {
-        what: "a name for an instance that cannot be",
+        what: "an invalid instance name",
         from: "interface: eth0",
         to: "instance: ../other\ninterface: eth0",
         named: &["instance", "../other"],
     },
     Case {
-        what: "YAML that is none",
+        what: "invalid YAML",
         from: "interface: eth0",
         to: "interface: [eth0",
         named: &["wrong.yaml, line "],
@@ -160,7 +160,7 @@ fn refuse(lab: &Lab, content: &str, named: &[&str]) -> Result<()> {
 #[test]
 fn a_wrong_file_is_refused_in_one_line_that_names_the_thing() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
-    // Addresses of IPv6 may still be looked for on the link.
+    // Wait for IPv6 duplicate address detection to finish.
     eventually(PATIENCE, "n1 to be at rest", || {
         let before = lab.host("n1").snapshot()?;
         std::thread::sleep(Duration::from_millis(500));
@@ -194,16 +194,16 @@ fn a_vip_without_an_address_of_its_family_on_the_interface_is_refused() -> Resul
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
-    // With every IPv6 address of the link gone, the host's own among them, there is one message.
+    // Remove the IPv6 address from `localPeer` too, so that only the VIP causes an error.
     let config = config.replace("10.77.0.11,fd77::11", "10.77.0.11");
     node.shell("ip -6 addr flush dev eth0")?;
     refuse(&lab, &config, &["vip", "fd77::100", "eth0", "IPv6"])?;
-    // A link-local one will do.
+    // A link-local address is sufficient.
     node.shell("ip addr add fe80::11/64 dev eth0 nodad")?;
     let mut agent = Agent::start_with(node, &config)?;
     agent.wait_ready()?;
     ensure!(agent.stop()?.success());
-    // And the other way round.
+    // Repeat without IPv4 addresses.
     node.shell("ip addr add fd77::11/64 dev eth0 nodad; ip -4 addr flush dev eth0")?;
     let config = config.replacen("\"10.77.0.11\"", "\"fd77::11\"", 1);
     refuse(&lab, &config, &["vip", "10.77.0.100", "eth0", "IPv4"])
@@ -260,7 +260,7 @@ fn a_client_certificate_of_version_1_is_refused_with_the_way_to_another() -> Res
     refusal.expect(&["X.509 of version 1", "openssl x509"])
 }
 
-/// The file of one of two instances, on a host of its own.
+/// Configuration of a named instance on n1, without remote peers.
 fn instance(lab: &Lab, name: &str, number: u8) -> String {
     let mut config = Config::of(lab, lab.host("n1"), &web(lab));
     let [v4, v6] = VIPS.map(|vip| vip.to_string());
@@ -312,7 +312,7 @@ fn a_second_instance_with_another_vip_shares_the_interface() -> Result<()> {
     let their = ["10.77.0.99", "fd77::99"].map(str::parse::<std::net::IpAddr>);
     for vip in their {
         let vip = vip?;
-        ensure!(owner(client, vip)? == node.mac(), "nobody answers for {vip}");
+        ensure!(owner(client, vip)? == node.mac(), "no reply for {vip}");
         let _ssh = Server::with_banner(node, &[(vip, 22).into()], "SSH-2.0-lab")?;
         ensure!(Connection::open(client, (vip, 22).into())?.read_line()?.starts_with("SSH"));
     }
@@ -324,7 +324,7 @@ fn a_second_instance_with_another_vip_shares_the_interface() -> Result<()> {
     before.expect_same(&node.snapshot()?)
 }
 
-/// Three hosts that elect; `change` makes one file out of another.
+/// Raft configuration for host `name`, with `more` appended.
 fn electing(lab: &Lab, name: &str, more: &str) -> String {
     let mut config = Config::of(lab, lab.host(name), &web(lab));
     by_quorum(&mut config);
@@ -332,7 +332,7 @@ fn electing(lab: &Lab, name: &str, more: &str) -> String {
     config.to_string()
 }
 
-/// The first host's state is made and left; then it is tried with what does not fit.
+/// Creates valid Raft state, then starts the agent with mismatched or corrupt variants of it.
 #[test]
 fn state_that_is_not_this_hosts_or_damaged_is_refused() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
@@ -363,7 +363,7 @@ fn state_that_is_not_this_hosts_or_damaged_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Whether it comes to run for a moment or fails on the way, wherever that is.
+/// The host must be clean whether startup succeeds or fails at any step.
 #[test]
 fn an_agent_that_has_too_few_file_descriptors_leaves_nothing() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
@@ -373,7 +373,7 @@ fn an_agent_that_has_too_few_file_descriptors_leaves_nothing() -> Result<()> {
     let (program, path) = (lab::program()?, path.display().to_string());
     let before = node.snapshot()?;
     let mut reached = BTreeSet::new();
-    // Each number ends the start at another step, up to one where it succeeds without programs.
+    // Each limit fails startup at a different step, until it succeeds without eBPF.
     for most in 8..24 {
         let limit = format!("--nofile={most}:{most}");
         let mut command = node.command("timeout");

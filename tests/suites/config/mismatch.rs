@@ -1,4 +1,4 @@
-//! Hosts that elect and whose files do not agree: said in one line, and the others go on.
+//! A Raft member with mismatched configuration reports it, and the other members keep working.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use lab::{
 };
 use serde_json::Value;
 
-const GENEROUS: Duration = Duration::from_secs(15);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn config(lab: &Lab, name: &str) -> Config {
     let mut config = Config::of(lab, lab.host(name), &web(lab));
@@ -17,7 +17,7 @@ fn config(lab: &Lab, name: &str) -> Config {
     config
 }
 
-/// Waits until a host says what keeps it from taking part.
+/// Waits until the agent reports a quorum error that contains all of `named`.
 fn troubled(agent: &mut Agent, named: &[&str]) -> Result<()> {
     let said = |status: &Value| status["quorum"]["trouble"].as_str().unwrap_or_default().to_owned();
     let status = agent.wait_until(&format!("{named:?}"), |status| {
@@ -30,7 +30,7 @@ fn troubled(agent: &mut Agent, named: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// n3 ends and comes back with another file; the others own the VIPs all the time.
+/// Restarts n3 with a changed file, and asserts that other hosts own the VIPs.
 fn comes_back(
     cluster: &mut Cluster,
     change: impl FnOnce(String) -> String,
@@ -70,7 +70,7 @@ fn the_leaders_list_of_vips_counts_and_a_host_holds_none_that_it_does_not_know()
         short.vips = vec![VIPS[0]];
         let extra = "192.0.2.7".parse()?;
         short.vips.push(extra);
-        // Whoever leads now, n3 does not when it comes back.
+        // The restart ensures that n3 is not the leader.
         let agent = cluster.agents.on("n3");
         ensure!(agent.stop()?.success());
         agent.rewrite(&short)?;
@@ -89,10 +89,10 @@ fn the_leaders_list_of_vips_counts_and_a_host_holds_none_that_it_does_not_know()
         ensure!(ours(&status).context("its own")?["owned"] == false);
         let refusal = agent.cli(&["move", &VIPS[1].to_string(), "n3"]);
         ensure!(refusal.is_err(), "it was moved to a host that does not know it");
-        // n1 leads, and goes on leading.
+        // n1 remains the Raft leader while drained.
         for (drained, other) in [("n1", "n2"), ("n2", "n1")] {
             cluster.agents.on("n1").cli(&["drain", drained])?;
-            eventually(GENEROUS, "an owner that knows it", || {
+            eventually(SETTLE_TIMEOUT, "an owner that knows it", || {
                 let name = cluster.lab.owner_of(VIPS[1])?;
                 ensure!(name == other, "{name} owns it");
                 Ok(())
@@ -112,7 +112,7 @@ fn state_of_another_cluster_is_named_and_changes_nothing() -> Result<()> {
             role == Some("voter") || role == Some("leader")
         })
     };
-    // n3 and n2 have had a cluster, and n2 has lost its part of it.
+    // Form an earlier cluster of n3 and n2, then delete n2's state.
     let mut old = config(&lab, "n3");
     old.start_as_leader = true;
     let mut third = Agent::start(lab.host("n3"), &old)?;
@@ -127,7 +127,7 @@ fn state_of_another_cluster_is_named_and_changes_nothing() -> Result<()> {
     votes(&mut first)?;
     votes(&mut second)?;
     for vip in VIPS {
-        eventually(GENEROUS, "an owner", || owner(lab.host("c1"), vip))?;
+        eventually(SETTLE_TIMEOUT, "an owner", || owner(lab.host("c1"), vip))?;
     }
     third.rewrite(&config(&lab, "n3"))?;
     third.restart()?;

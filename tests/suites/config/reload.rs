@@ -20,7 +20,7 @@ fn new_connections_follow_a_backend_that_is_added_and_one_that_is_removed() -> R
     Cluster::run(3, two, |cluster| {
         let stages: [&[&str]; 4] = [&["n1", "n2"], &["n1", "n2", "n3"], &["n1", "n3"], &["n3"]];
         for nodes in stages {
-            // The servers of those left out keep running: only the agents keep clients away.
+            // Removed backends keep running, so only the agents keep clients away.
             cluster.agents.rewrite(&cluster.lab, &served_by(&cluster.lab, nodes))?;
             for vip in VIPS {
                 let report = cluster.client.connect(Burst::new((vip, 80), 3000))?;
@@ -67,7 +67,7 @@ fn a_broken_file_is_refused_whole_and_the_old_one_stays() -> Result<()> {
             ensure!(file != text, "{named} changes nothing");
             let before = cluster.agents.on("n1").log().len();
             cluster.agents.on("n1").rewrite_with(&file)?;
-            eventually(lab::PATIENCE, "a word about the broken file", || {
+            eventually(lab::PATIENCE, "an error about the invalid file", || {
                 let log = cluster.agents.on("n1").log();
                 let new = log.get(before..).unwrap_or_default();
                 ensure!(!new.is_empty() && new.contains(named), "{named:?} is not in {new:?}");
@@ -78,7 +78,7 @@ fn a_broken_file_is_refused_whole_and_the_old_one_stays() -> Result<()> {
                 cluster.client.connect(Burst::new((vip, 80), 300))?.expect_all(300)?;
             }
         }
-        // And it still listens: the next good file is taken up.
+        // A later valid file is still reloaded.
         let only = served_by(&cluster.lab, &["n2"]);
         cluster.agents.rewrite(&cluster.lab, &only)?;
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), 300))?;

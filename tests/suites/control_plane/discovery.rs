@@ -1,4 +1,4 @@
-//! Agents that elect by a Lease find each other by their Nodes, and tell each other of connections.
+//! With Lease election, agents discover their peers through Node annotations and replicate flows to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,13 +20,13 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const BALANCED: [(&str, &str); 3] =
     [("lb_enable", "true"), ("lb_port", "6443"), ("backend_health_check_interval", "1")];
 
-/// The usual manifests serve Services too.
+/// Peer annotation of an agent that also serves Services, as in the default manifests.
 const ANNOTATION: &str = "kube-vip.io/services-peer";
 
-/// Where agents that do listen.
+/// Peer port of an agent that serves Services.
 const PORT: u16 = 10001;
 
-/// Three nodes with agents, whose virtual IP leads to the API server of a fourth one without.
+/// Three nodes with agents, whose VIP forwards to an API server on a fourth node without one.
 struct Cluster {
     agents: BTreeMap<String, Agent>,
     server: ApiServer,
@@ -66,7 +66,7 @@ impl Cluster {
         self.agents.get_mut(name).with_context(|| format!("no agent on {name}"))
     }
 
-    /// Waits for an owner of both addresses who is not that one.
+    /// Waits until a node other than `old` owns both VIPs.
     fn owner_other_than(&self, old: &str) -> Result<String> {
         eventually(PATIENCE, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
@@ -77,7 +77,7 @@ impl Cluster {
         })
     }
 
-    /// What an agent has written on its Node.
+    /// Reads a Node's peer annotation.
     fn card(&self, node: &str) -> Result<String> {
         let path = format!("jsonpath={{.metadata.annotations.{}}}", ANNOTATION.replace('.', "\\."));
         let words = ["get", "node", node, "-o", &path];
@@ -85,7 +85,7 @@ impl Cluster {
     }
 }
 
-/// Waits until an agent has told so many others of so many translated connections, and of all it has.
+/// Waits until the agent has replicated all its flows, at least `connections`, to `others` peers.
 fn told(agent: &Agent, others: usize, connections: u64) -> Result<()> {
     let knows = |host: &Value| {
         host["reached"] == true
@@ -93,9 +93,9 @@ fn told(agent: &Agent, others: usize, connections: u64) -> Result<()> {
             && host["sweeping"] == false
             && host["translations"].as_u64().is_some_and(|told| told >= connections)
     };
-    eventually(PATIENCE, "the others are told", || {
+    eventually(PATIENCE, "replication to catch up", || {
         let replication = agent.status()?["replication"].take();
-        let hosts = replication["hosts"].as_array().context("nobody is told anything")?;
+        let hosts = replication["hosts"].as_array().context("no replication peers")?;
         ensure!(hosts.len() == others && hosts.iter().all(knows), "{replication}");
         println!("{}: {replication}", agent.host().name());
         Ok(())
@@ -127,7 +127,7 @@ fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lo
         let count = watches.len() as u64;
 
         told(cluster.agent(&first)?, 2, count)?;
-        ensure!(cluster.agent(&first)?.stop()?.success(), "{first} ended badly");
+        ensure!(cluster.agent(&first)?.stop()?.success(), "{first} exited with an error");
         let second = cluster.owner_other_than(&first)?;
         all_hear(&second).with_context(|| format!("after {first} ended"))?;
         ensure!(cluster.card(&first)?.is_empty(), "{first} has left its annotation");
@@ -146,25 +146,25 @@ fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lo
     })
 }
 
-struct Deaf;
+struct NullReceiver;
 
-impl Receiver for Deaf {
+impl Receiver for NullReceiver {
     fn receive(&self, _: &str, _: Vec<u8>) -> Answering {
         Box::pin(async { None })
     }
 }
 
-/// Says something to the agent of a node under the name of another one, with a key of his own.
+/// Sends a request to a node's agent as peer `name`, with an unknown key. Returns the error.
 fn intrude(from: &Host, node: &Host, key: PublicKey, name: &str) -> Result<String> {
     let address = (node.v4(), PORT).into();
     let known = Peer { name: node.name().to_owned(), key, addresses: vec![address] };
     from.in_net(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let mesh = Mesh::listen(name, ([127, 0, 0, 1], 0).into(), Arc::new(Deaf)).await?;
+            let mesh = Mesh::listen(name, ([127, 0, 0, 1], 0).into(), Arc::new(NullReceiver)).await?;
             mesh.know(vec![known]);
             let post = mesh.post();
-            let to = post.hosts().into_keys().next().context("nobody to speak to")?;
+            let to = post.hosts().into_keys().next().context("no peer")?;
             // A greeting, which every agent answers.
             match post.send(to, vec![1, 0], PATIENCE).await {
                 Ok(answer) => anyhow::bail!("the stranger was answered {answer:?}"),
@@ -185,7 +185,7 @@ fn a_stranger_is_not_answered_whatever_he_knows_and_calls_himself() -> Result<()
             ensure!(said.contains("does not know the other's key"), "{said}");
         }
         let log = cluster.agent("n1")?.log();
-        ensure!(log.contains("connection to the peers' port refused"), "n1 says nothing of it");
+        ensure!(log.contains("connection to the peers' port refused"), "n1 did not log the rejection");
         told(cluster.agent("n2")?, 2, 0)
     })
 }
@@ -209,7 +209,7 @@ fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result
         plane.grant(&fewer)?;
         plane.administer(&forget)?;
         let refused = r#"cannot patch resource "nodes""#;
-        eventually(PATIENCE, "it says that it may not", || {
+        eventually(PATIENCE, "the RBAC error in the status", || {
             let shown = plane.agent("n1").cli(&["status"])?;
             ensure!(shown.contains("nobody is told") && shown.contains(refused), "{shown}");
             Ok(())
@@ -217,7 +217,7 @@ fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result
         told(plane.agent("n2"), 1, 0)?;
 
         let owner = plane.owner()?;
-        ensure!(plane.agent(&owner).stop()?.success(), "{owner} ended badly");
+        ensure!(plane.agent(&owner).stop()?.success(), "{owner} exited with an error");
         plane.owner_other_than(&owner)?;
         plane.expect_kubectl_everywhere()?;
         let lines = plane.agent("n1").log().lines().filter(|it| it.contains(refused)).count();
@@ -226,7 +226,7 @@ fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result
     })
 }
 
-/// What an agent says of the API server's IPv6 address as a backend.
+/// The agent's status of the backend at `address`.
 fn backend(agent: &Agent, address: IpAddr) -> Result<Value> {
     let status = agent.status()?;
     let frontends = status["frontends"].as_array().context("no frontends")?;
@@ -249,7 +249,7 @@ fn all_leave_out_what_the_owner_does_not_reach_and_nothing_else() -> Result<()> 
             cluster.lab.host(host).feed(&["nft", "-f", "-"], &rules)
         };
         let expect = |agreed: bool| {
-            eventually(PATIENCE, "the owner's word counts", || {
+            eventually(PATIENCE, "the owner's health result to apply", || {
                 let seen = backend(&cluster.agents[other], address)?;
                 ensure!(seen["health"]["up"] == false && seen["agreed"] == agreed, "{seen}");
                 println!("{other}: {seen}");

@@ -1,4 +1,4 @@
-//! Virtual IPs by DNS name: they are where the name leads, and move with it.
+//! VIPs given as DNS names follow changes of their records.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use lab::{Agent, ApiServer, Host, Lab, Mac, Services, VIPS, eventually, managing
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Names are looked up more often than that.
-const LOOKUPS: Duration = Duration::from_secs(8);
+/// Longer than the DNS refresh interval.
+const REFRESH_WAIT: Duration = Duration::from_secs(8);
 
 fn at(number: u8) -> IpAddr {
     IpAddr::from([10, 77, 0, number])
@@ -19,7 +19,7 @@ fn lead(lab: &Lab, names: &[(&str, IpAddr)]) -> Result<()> {
     lab.nodes().try_for_each(|node| node.lead(names))
 }
 
-/// The host that answers there, soon.
+/// Waits for an owner of `address`, and returns its MAC address.
 fn answers(client: &Host, address: IpAddr) -> Result<Mac> {
     eventually(PATIENCE, &format!("an answer at {address}"), || owner(client, address))
 }
@@ -39,7 +39,7 @@ fn the_control_planes_address_is_where_its_name_leads() -> Result<()> {
     let mut test = || -> Result<()> {
         // There is no such name yet.
         agents.iter_mut().try_for_each(|agent| agent.wait_ready().map(drop))?;
-        eventually(PATIENCE, "a word about the name", || {
+        eventually(PATIENCE, "the DNS error in the log", || {
             let log = agents[0].log();
             ensure!(log.contains("kube.lab leads nowhere"), "{log}");
             Ok(())
@@ -48,19 +48,19 @@ fn the_control_planes_address_is_where_its_name_leads() -> Result<()> {
         let old = answers(client, VIPS[0])?;
         ensure!(answers(client, VIPS[1])? == old, "two owners");
 
-        // Clients that know the old address reach it still.
+        // Clients that cached the old address can still reach it.
         lead(&lab, &[(NAME, at(140)), (NAME, VIPS[1])])?;
         ensure!(answers(client, at(140))? == old, "another node has the new address");
         ensure!(owner(client, VIPS[0])? == old, "the old address has gone at once");
 
         lead(&lab, &[])?;
-        std::thread::sleep(LOOKUPS);
+        std::thread::sleep(REFRESH_WAIT);
         ensure!(owner(client, at(140))? == old, "the address has gone with the name");
         agents.iter_mut().try_for_each(|agent| {
-            ensure!(agent.stop()?.success(), "an agent ended badly");
+            ensure!(agent.stop()?.success(), "an agent exited with an error");
             Ok(())
         })?;
-        ensure!(who_has(client, at(140))?.is_empty(), "somebody answers still");
+        ensure!(who_has(client, at(140))?.is_empty(), "unexpected reply");
         Ok(())
     };
     test().map_err(|error| {
@@ -88,12 +88,12 @@ fn a_service_is_where_its_name_leads_and_one_that_leads_nowhere_disturbs_no_othe
         cluster.expect_all_pods(at(141))?;
         cluster.expect_all_pods(at(140))?;
 
-        // What was known last counts, for agents that start now too.
+        // The last resolved address stays in use, even for agents that start now.
         lead(&cluster.lab, &[])?;
-        std::thread::sleep(LOOKUPS);
+        std::thread::sleep(REFRESH_WAIT);
         cluster.expect_all_pods(at(141))?;
         let owner = cluster.lab.owner_of(at(141))?;
-        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         cluster.agent(&owner).restart()?;
         cluster.agent(&owner).wait_ready()?;
         cluster.expect_all_pods(at(141))

@@ -1,5 +1,4 @@
-//! Three control-plane nodes with an API server each lose one thing after the other, and their virtual
-//! IP leads to an API server all the time.
+//! The VIP of three control-plane nodes keeps reaching an API server through a series of failures.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,8 +27,8 @@ fn a_control_plane_is_reached_whatever_one_of_its_nodes_loses() -> Result<()> {
     })
 }
 
-/// After thirty seconds the next owner translates for a host without agent: answers go to the virtual IP, which must not
-/// be that host's own any more.
+/// After 30 s the new owner uses NAT for the host without an agent. Replies go to the VIP, so that host must no
+/// longer have the address.
 #[test]
 fn an_owner_whose_agent_is_gone_for_good_goes_on_serving() -> Result<()> {
     ControlPlane::start(&BALANCED)?.explain(|plane| {
@@ -70,7 +69,7 @@ fn a_node_that_is_not_ready(plane: &mut ControlPlane) -> Result<()> {
     reaches(&all)
 }
 
-/// All are asked whether they are ready every five seconds only.
+/// Failed backends must be removed even though readiness is polled only every five seconds.
 fn another_nodes_api_server_is_lost(plane: &mut ControlPlane) -> Result<()> {
     let lost = plane.others(&plane.owner()?).remove(0);
     let visits = Visits::start(plane.lab.host("c1"), VIPS[0], plane.credentials())?;
@@ -110,7 +109,7 @@ fn the_owners_api_server_is_lost(plane: &mut ControlPlane) -> Result<()> {
     plane.server(&old).restart()
 }
 
-/// Connections that end on other hosts outlive the one that their packets came by.
+/// Connections to other hosts survive the loss of the owner that forwarded them.
 fn the_owners_host_is_lost(plane: &mut ControlPlane) -> Result<()> {
     let old = plane.owner()?;
     let client = plane.lab.host("c1");
@@ -133,12 +132,12 @@ fn the_owners_host_is_lost(plane: &mut ControlPlane) -> Result<()> {
 fn agents_are_ended(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     let other = plane.others(&owner).remove(0);
-    ensure!(plane.agent(&other).stop()?.success(), "a follower ended badly");
+    ensure!(plane.agent(&other).stop()?.success(), "a follower exited with an error");
     plane.expect_as_found(&other)?;
     ensure!(plane.owner()? == owner, "a follower has taken the address along");
     plane.agent(&other).restart()?;
     plane.agent(&other).wait_ready()?;
-    ensure!(plane.agent(&owner).stop()?.success(), "the owner ended badly");
+    ensure!(plane.agent(&owner).stop()?.success(), "the owner exited with an error");
     let holder = plane.holder()?;
     ensure!(holder.as_ref() != Some(&owner), "{owner} has kept the Lease");
     plane.expect_as_found(&owner)?;
@@ -146,7 +145,7 @@ fn agents_are_ended(plane: &mut ControlPlane) -> Result<()> {
     plane.agent(&owner).restart()
 }
 
-/// Without a balancer clients reach the owner's own API server, and the agent need not depend on that.
+/// Without load balancing, clients reach the owner's API server, while the agent may use a different one.
 #[test]
 fn an_address_leaves_a_node_whose_api_server_is_lost() -> Result<()> {
     ControlPlane::start(&[])?.explain(|plane| {
@@ -157,7 +156,7 @@ fn an_address_leaves_a_node_whose_api_server_is_lost() -> Result<()> {
         plane.agent(&owner).restart_with("k8s_config_file", &config.display().to_string())?;
         plane.agent(&owner).wait_ready()?;
         let owner = plane.owner()?;
-        // Whoever owns it now: its agent has seen its API server.
+        // Wait until the current owner's agent has seen its API server healthy.
         eventually(PATIENCE, "an API server behind the address", || {
             let reached = plane.reached()?;
             ensure!(reached == names(std::slice::from_ref(&owner)), "{reached:?}");

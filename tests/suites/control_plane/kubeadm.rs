@@ -1,5 +1,4 @@
-//! The first node of a cluster: its agent is there before kubeadm has made anything, and has to hold the
-//! address that kubeadm waits for.
+//! Bootstrap of a cluster's first node: the agent starts first and must bring up the VIP that kubeadm waits for.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -18,10 +17,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const ADMIN: &str = "/etc/kubernetes/admin.conf";
 const SUPER_ADMIN: &str = "/etc/kubernetes/super-admin.conf";
 
-/// Of the user in kubeadm's `admin.conf` from Kubernetes 1.29 on. His group has no rights by itself.
-const KUBEADMS: &str = "    as: kubernetes-admin\n    as-groups: ['kubeadm:cluster-admins']\n";
+/// Impersonates the user of kubeadm's `admin.conf` (Kubernetes 1.29+), whose group initially has no permissions.
+const KUBEADM_USER: &str = "    as: kubernetes-admin\n    as-groups: ['kubeadm:cluster-admins']\n";
 
-/// Gives that group its rights, as kubeadm does.
+/// Binds `kubeadm:cluster-admins` to `cluster-admin`, as kubeadm does.
 const BIND: [&str; 5] = [
     "create",
     "clusterrolebinding",
@@ -31,15 +30,15 @@ const BIND: [&str; 5] = [
 ];
 
 /// n1 with an `/etc` of its own, and a client c1.
-struct First {
+struct FirstNode {
     lab: Lab,
     credentials: Arc<Credentials>,
     vip: IpAddr,
-    /// That of n1.
+    /// The address of n1.
     address: IpAddr,
 }
 
-impl First {
+impl FirstNode {
     fn new(vip: IpAddr) -> Result<Self> {
         let lab = Lab::bridge(1, 1)?;
         if vip.is_ipv6() {
@@ -50,7 +49,7 @@ impl First {
         let node = lab.host("n1");
         let address = if vip.is_ipv4() { node.v4().into() } else { node.v6().into() };
         let credentials = Credentials::new(&node.directory().join("kubernetes"), &[node])?;
-        // The name is what a static Pod's `hostAliases` say.
+        // The `/etc/hosts` entry mimics the static Pod's `hostAliases`.
         node.shell(
             "mkdir /run/etc; cp -a /etc/. /run/etc; mount --bind /run/etc /etc
              mkdir -p /etc/kubernetes; echo '127.0.0.1 kubernetes' >>/etc/hosts",
@@ -66,8 +65,7 @@ impl First {
         self.lab.host("c1")
     }
 
-    /// An administrator's kubeconfig as kubeadm writes it: it leads to the virtual IP. `more` is said of the
-    /// user.
+    /// An admin kubeconfig that points at the VIP, as kubeadm writes it. `more` is appended to the user entry.
     fn kubeconfig(&self, more: &str) -> Result<String> {
         let server = SocketAddr::new(self.vip, 6443);
         let path = self.credentials.kubeconfig("kubeadm.conf", server, &User::Admin)?;
@@ -100,13 +98,13 @@ impl First {
             .map(drop)
     }
 
-    /// `kubectl` on the node, by way of the virtual IP.
+    /// `kubectl` on the node, through the virtual IP.
     fn kubectl(&self, kubeconfig: &str, words: &[&str]) -> Result<String> {
         kubectl(self.node(), Path::new(kubeconfig), words)
     }
 }
 
-/// Runs a test, and adds the agent's log to what it fails with.
+/// Runs a test, and adds the agent's log to any error.
 fn explain(agent: &mut Agent, test: impl FnOnce(&mut Agent) -> Result<()>) -> Result<()> {
     test(agent).map_err(|error| anyhow::anyhow!("{error:#}\n{}", agent.log()))
 }
@@ -121,10 +119,10 @@ fn a_cluster_without_ipv4_gets_its_address_too() -> Result<()> {
     begin(VIPS[1])
 }
 
-/// As `kubeadm init` did it up to Kubernetes 1.28: the agent's static Pod is there before the API server's, no
-/// Node object is, and the administrator's kubeconfig leads to the virtual IP.
+/// Mimics `kubeadm init` up to Kubernetes 1.28: the agent starts before the API server, no Node exists, and
+/// `admin.conf` points at the VIP.
 fn begin(vip: IpAddr) -> Result<()> {
-    let first = First::new(vip)?;
+    let first = FirstNode::new(vip)?;
     let (node, client) = (first.node(), first.client());
     first.write(ADMIN, &first.kubeconfig("")?)?;
     let found = node.snapshot()?;
@@ -138,18 +136,18 @@ fn begin(vip: IpAddr) -> Result<()> {
         let nodes = |from: &Host| kubectl(from, &admin, &["get", "nodes", "-o", "name"]);
         let expect_nodes = |wanted: &str| -> Result<()> {
             for from in [client, node] {
-                eventually(PATIENCE, "an answer by way of the address", || nodes(from))?;
+                eventually(PATIENCE, "an answer through the VIP", || nodes(from))?;
                 let said = nodes(from)?;
                 ensure!(said == wanted, "{said:?} instead of {wanted:?}");
             }
             Ok(())
         };
         expect_nodes("")?;
-        // Its network comes later, and it is not ready until then.
+        // The Node is not ready until a network plugin is installed.
         server.register_at(node, &[first.address], false)?;
         expect_nodes("node/n1\n")?;
 
-        ensure!(agent.stop()?.success(), "the agent ended badly");
+        ensure!(agent.stop()?.success(), "the agent exited with an error");
         ensure!(server.holder(LEASE)?.is_none(), "the Lease was not given back");
         node.snapshot().and_then(|now| found.expect_same(&now))
     })
@@ -157,16 +155,16 @@ fn begin(vip: IpAddr) -> Result<()> {
 
 #[test]
 fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<()> {
-    let first = First::new(VIPS[0])?;
+    let first = FirstNode::new(VIPS[0])?;
     explain(&mut first.agent(ADMIN)?, |agent| {
         // The kubelet may start the Pod before kubeadm has written anything.
         agent.wait_ready()?;
-        first.write(ADMIN, &first.kubeconfig(KUBEADMS)?)?;
+        first.write(ADMIN, &first.kubeconfig(KUBEADM_USER)?)?;
         first.write(SUPER_ADMIN, &first.kubeconfig("")?)?;
         let _server = first.server()?;
         first.expect_owner()?;
 
-        let refused = eventually(PATIENCE, "an answer by way of the address", || {
+        let refused = eventually(PATIENCE, "an answer through the VIP", || {
             match first.kubectl(ADMIN, &["get", "nodes"]) {
                 Err(error) if format!("{error:#}").contains("forbidden") => Ok(()),
                 other => Err(anyhow::anyhow!("{other:?}")),
@@ -174,26 +172,26 @@ fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<
         });
         refused?;
         first.kubectl(SUPER_ADMIN, &BIND)?;
-        // Kubernetes' documentation says to take it away then.
+        // The Kubernetes documentation recommends removing `super-admin.conf` after bootstrap.
         first.node().run(&["rm", SUPER_ADMIN])?;
         std::thread::sleep(Duration::from_secs(10));
         first.expect_owner()?;
         first.kubectl(ADMIN, &["get", "nodes"])?;
         let log = agent.log();
-        ensure!(!log.contains("forbidden"), "it tells of rights that come by themselves");
-        ensure!(log.contains("super-admin.conf is used"), "it does not say whom it asks");
+        ensure!(!log.contains("forbidden"), "a transient RBAC error was logged");
+        ensure!(log.contains("super-admin.conf is used"), "the fallback was not logged");
         Ok(())
     })
 }
 
 #[test]
 fn without_the_super_admin_the_address_comes_up_with_the_rights() -> Result<()> {
-    let first = First::new(VIPS[0])?;
-    first.write(ADMIN, &first.kubeconfig(KUBEADMS)?)?;
+    let first = FirstNode::new(VIPS[0])?;
+    first.write(ADMIN, &first.kubeconfig(KUBEADM_USER)?)?;
     explain(&mut first.agent(ADMIN)?, |agent| {
         let server = first.server()?;
         eventually(PATIENCE, "the log says what is missing", || {
-            ensure!(agent.log().contains("super-admin.conf beside admin.conf"), "it does not");
+            ensure!(agent.log().contains("super-admin.conf beside admin.conf"), "not in the log");
             Ok(())
         })?;
         ensure!(who_has(first.client(), first.vip)?.is_empty(), "an address without a Lease");
@@ -204,7 +202,7 @@ fn without_the_super_admin_the_address_comes_up_with_the_rights() -> Result<()> 
 
 #[test]
 fn a_kubeconfig_that_leads_to_the_address_is_for_this_nodes_own_api_server() -> Result<()> {
-    let first = First::new(VIPS[0])?;
+    let first = FirstNode::new(VIPS[0])?;
     first.node().shell(&format!("echo '{} api.lab' >>/etc/hosts", first.vip))?;
     let by_address = first.kubeconfig("")?;
     let by_name = by_address.replace(&first.vip.to_string(), "api.lab");
@@ -214,7 +212,7 @@ fn a_kubeconfig_that_leads_to_the_address_is_for_this_nodes_own_api_server() -> 
         first.write(SUPER_ADMIN, &text)?;
         explain(&mut first.agent(SUPER_ADMIN)?, |agent| {
             first.expect_owner()?;
-            ensure!(agent.stop()?.success(), "the agent ended badly");
+            ensure!(agent.stop()?.success(), "the agent exited with an error");
             ensure!(server.holder(LEASE)?.is_none(), "the Lease was not given back");
             Ok(())
         })?;

@@ -1,4 +1,4 @@
-//! `kube-vip manager` on three nodes, told what the Go program's manifests say, and a real API server.
+//! `kube-vip manager` on three nodes, with the settings of Go kube-vip's manifests and a real API server.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ impl Cluster {
         Self::start_through(&[], more)
     }
 
-    /// The same by way of a program that becomes the agent.
+    /// Like `start`, with `words` as a wrapper command for each agent.
     fn start_through(words: &[&str], more: &[(&str, &str)]) -> Result<Self> {
         let lab = Lab::bridge(3, 1)?;
         let server = ApiServer::start(lab.host("n1"))?;
@@ -51,7 +51,7 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no agent on {name}"))
     }
 
-    /// How long nobody answered while the owner went, who is another one then.
+    /// Disrupts the owner, waits for a failover, and returns the outage duration.
     fn change(&mut self, happen: impl FnOnce(&mut Agent) -> Result<()>) -> Result<Duration> {
         let old = self.owner()?;
         let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
@@ -79,20 +79,20 @@ impl Cluster {
 fn one_node_owns_the_control_planes_address_whatever_happens_to_its_agent() -> Result<()> {
     Cluster::start(&[])?.explain(|cluster| {
         let gone = cluster.change(|agent| {
-            ensure!(agent.stop()?.success(), "it ended badly");
+            ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
         })?;
-        println!("ended: nobody answered for {gone:?}");
+        println!("ended: outage of {gone:?}");
         cluster.agents.iter_mut().try_for_each(|agent| match agent.process().ended()? {
             Some(_) => agent.restart(),
             None => Ok(()),
         })?;
         let gone = cluster.change(|agent| agent.process().kill())?;
-        println!("killed: nobody answered for {gone:?}");
-        // A lease, and the time until somebody looks.
+        println!("killed: outage of {gone:?}");
+        // Allow for the lease duration plus the retry period.
         ensure!(gone < Duration::from_secs(15), "{gone:?}");
         let gone = cluster.change(|agent| agent.process().freeze())?;
-        println!("frozen: nobody answered for {gone:?}");
+        println!("frozen: outage of {gone:?}");
         Ok(())
     })
 }
@@ -110,10 +110,10 @@ fn the_api_server_is_reached_through_the_address_on_whatever_node_it_is() -> Res
         };
         everywhere(cluster)?;
         let gone = cluster.change(|agent| {
-            ensure!(agent.stop()?.success(), "it ended badly");
+            ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
         })?;
-        println!("ended: nobody answered for {gone:?}");
+        println!("ended: outage of {gone:?}");
         everywhere(cluster)
     })
 }
@@ -142,7 +142,7 @@ fn with_the_rights_of_old_manifests_the_api_server_is_reached_through_any_node()
             owners.push(owner);
             if owners.len() < nodes.len() {
                 cluster.change(|agent| {
-                    ensure!(agent.stop()?.success(), "it ended badly");
+                    ensure!(agent.stop()?.success(), "the agent exited with an error");
                     Ok(())
                 })?;
             }

@@ -1,5 +1,4 @@
-//! What is around `kube-vip manager` on a node: what it tells, and what it does when its link or the API
-//! server is gone.
+//! Metrics, labels and events of `kube-vip manager`, and its response to losing the link or the API server.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -34,7 +33,7 @@ impl Cluster {
         Ok(Self { agents, admin, server, lab })
     }
 
-    /// Who answers for both addresses: the one of IPv6 comes a moment later.
+    /// Waits until one node owns both VIPs; the IPv6 VIP comes up slightly later.
     fn owner(&self) -> Result<String> {
         eventually(PATIENCE, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
@@ -57,7 +56,7 @@ impl Cluster {
         })
     }
 
-    /// What Prometheus reads on a node, by the beginning of a line.
+    /// Scrapes a node for the metric whose line starts with `series`.
     fn metric(&self, node: &str, series: &str) -> Result<f64> {
         let at = (self.lab.host(node).v4(), 2112).into();
         let (_, page) = self.lab.host("c1").page(at, "/metrics")?;
@@ -117,7 +116,7 @@ fn metrics_tell_who_leads_and_that_only_the_owner_writes_to_the_api() -> Result<
         let writes = |cluster: &Cluster, node: &str| -> Result<f64> {
             let host = cluster.lab.host(node);
             let at = (host.v4(), 2112).into();
-            // Others are told what the Go program has told them, and nothing of this.
+            // Remote scrapers see only the metrics that Go kube-vip exposes.
             let (_, theirs) = cluster.lab.host("c1").page(at, "/metrics")?;
             ensure!(!theirs.contains("kube_vip_api_") && !theirs.contains("eth0"), "{theirs}");
             let (_, page) = host.page(at, "/metrics")?;
@@ -128,7 +127,7 @@ fn metrics_tell_who_leads_and_that_only_the_owner_writes_to_the_api() -> Result<
             });
             Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
         };
-        // What belongs to the start is over by then.
+        // Let the startup writes finish.
         std::thread::sleep(Duration::from_secs(3));
         let all = |cluster: &Cluster| names.map(|name| writes(cluster, name));
         let (before, since) = (all(cluster), Instant::now());
@@ -177,7 +176,7 @@ fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()>
         let first = cluster.owner()?;
         only(cluster, &first)?;
 
-        // One that is killed cannot take its label away; who takes over does.
+        // A killed agent cannot remove its label, so its successor does.
         cluster.agent(&first).process().kill()?;
         let second = cluster.lab.owner_other_than(&first, VIPS[0])?;
         only(cluster, &second)?;
@@ -189,7 +188,7 @@ fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()>
         stranger.send_frame("eth0", &claim)?;
         eventually(PATIENCE, "events", || {
             let path = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
-            // `kubectl describe node` asks so.
+            // `kubectl describe node` uses this selector.
             let about = format!("{path},involvedObject.uid%3D{second}");
             let events = cluster.admin.get(&about)?;
             let events = events["items"].as_array().cloned().unwrap_or_default();
@@ -198,7 +197,7 @@ fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()>
             Ok(())
         })?;
 
-        ensure!(cluster.agent(&second).stop()?.success(), "it ended badly");
+        ensure!(cluster.agent(&second).stop()?.success(), "the agent exited with an error");
         let third = cluster.owner()?;
         only(cluster, &third)
     })
@@ -210,7 +209,7 @@ fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()
     let patient = [("vip_loseleadership", "true"), ("vip_loseleadership_timeout_seconds", "4")];
     for (more, least, most) in [(&[][..], 0, 4), (&patient[..], 4, 10)] {
         let lab = Lab::bridge(3, 1)?;
-        // The way to the API server is another one: the Lease could be renewed for ever.
+        // Reach the API server over a second network, so that Lease renewals keep succeeding.
         lab.side_network(&["n1", "n2", "n3"])?;
         let server = ApiServer::start(lab.host("n1"))?;
         let [aside, _] = lab.host("n1").side_addresses();
@@ -235,7 +234,7 @@ fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()
         let questions = questions.finish()?;
         expect_one_answer(&questions)?;
         let gone = outage(&questions, from, to)?;
-        println!("{more:?}: nobody answered for {gone:?}");
+        println!("{more:?}: outage of {gone:?}");
         let seconds = Duration::from_secs;
         ensure!(gone >= seconds(least) && gone < seconds(most), "{gone:?}");
     }
@@ -249,7 +248,7 @@ fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
         cluster.owner()?;
         cluster.lab.unplug("n1")?;
         let node = cluster.lab.host("n1").clone();
-        // Others would come first.
+        // A node without a link first yields to other candidates.
         std::thread::sleep(Duration::from_secs(5));
         eventually(PATIENCE, "its own address", || cluster.server.answers(&node, VIPS[0]))?;
         cluster.agent("n1").restart()?;
@@ -272,19 +271,19 @@ fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
         let questions = Questions::start(cluster.lab.host("c1"), VIPS[0])?;
         cluster.server.process().kill()?;
         eventually(PATIENCE, "the lease's end", || {
-            ensure!(who_has(cluster.lab.host("c1"), VIPS[0])?.is_empty(), "somebody answers");
+            ensure!(who_has(cluster.lab.host("c1"), VIPS[0])?.is_empty(), "unexpected reply");
             Ok(())
         })?;
         std::thread::sleep(Duration::from_secs(2));
         for vip in VIPS {
             ensure!(holds(&node, vip)?, "{vip} is gone from {owner}");
             ping(&node, vip)?;
-            ensure!(who_has(cluster.lab.host("c1"), vip)?.is_empty(), "somebody answers for {vip}");
+            ensure!(who_has(cluster.lab.host("c1"), vip)?.is_empty(), "unexpected reply for {vip}");
         }
         cluster.agent(&owner).process().freeze()?;
         cluster.server.restart()?;
         let next = cluster.owner()?;
-        ensure!(next != owner, "{owner} stands still");
+        ensure!(next != owner, "frozen node {owner} is still the owner");
         cluster.agent(&owner).process().thaw()?;
         eventually(PATIENCE, "one node with the address", || {
             ensure!(!holds(&node, VIPS[0])?, "{owner} has it still, and {next} owns it");

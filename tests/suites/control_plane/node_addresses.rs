@@ -1,4 +1,4 @@
-//! Nodes whose addresses are not as usual: on another link than clients, changed, late, or left over.
+//! Node addresses that are on a separate link, change, appear late, or were left by another program.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -37,10 +37,10 @@ impl Nodes {
     }
 
     fn owner(&self) -> Result<String> {
-        eventually(PATIENCE, "an owner", || self.server.holder(LEASE)?.context("nobody has it"))
+        eventually(PATIENCE, "an owner", || self.server.holder(LEASE)?.context("no holder"))
     }
 
-    /// The API server is reached at an address, each time.
+    /// Waits until 20 consecutive requests through `vip` reach the API server.
     fn expect_answers(&self, from: &str, vip: IpAddr) -> Result<()> {
         let from = self.lab.host(from);
         eventually(PATIENCE, "twenty answers through the address", || {
@@ -66,14 +66,14 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
     lab.side_network(&["n1", "n2", "c2"])?;
     let client = lab.host("c2");
     client.run(&["ip", "link", "set", "eth0", "down"])?;
-    // It answers nobody who asks for it by an address of another network.
+    // The client ignores ARP requests whose sender is in another subnet.
     client.sysctl(&[("net.ipv4.conf.eth1.arp_ignore", "2")])?;
     let address = SIDE_VIP.to_string();
     let settings = [("vip_interface", "eth1"), ("address", &address), ("lb_enable", "true")];
     Nodes::start(lab, &settings)?.explain(|nodes| {
         let first = nodes.owner()?;
         nodes.expect_answers("c2", SIDE_VIP)?;
-        ensure!(nodes.agent(&first).stop()?.success(), "{first} ended badly");
+        ensure!(nodes.agent(&first).stop()?.success(), "{first} exited with an error");
         eventually(PATIENCE, "another owner", || {
             ensure!(nodes.owner()? != first, "still {first}");
             Ok(())
@@ -81,7 +81,7 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
         nodes.expect_answers("c2", SIDE_VIP)?;
         for agent in &nodes.agents {
             let log = agent.log();
-            ensure!(!log.contains("address conflict"), "one node takes the other for a stranger");
+            ensure!(!log.contains("address conflict"), "a peer was reported as an address conflict");
         }
         Ok(())
     })
@@ -95,7 +95,7 @@ fn a_node_that_gets_another_address_goes_on_as_that_and_may_own() -> Result<()> 
         nodes.agent("n2").wait_ready()?;
         let node = nodes.lab.host("n2").clone();
         node.shell("ip addr add 10.77.0.99/24 dev eth0; ip addr del 10.77.0.12/24 dev eth0")?;
-        // Deleting the first takes along those that were secondary to it.
+        // Deleting a primary address also deletes its secondaries.
         node.shell("ip addr replace 10.77.0.99/24 dev eth0")?;
         let addresses = json!({ "addresses": [
             { "type": "InternalIP", "address": "10.77.0.99" },
@@ -106,7 +106,7 @@ fn a_node_that_gets_another_address_goes_on_as_that_and_may_own() -> Result<()> 
         nodes.agent("n2").wait_until("its new address", |status| {
             status["peers"].is_array() && status.to_string().contains("10.77.0.99")
         })?;
-        ensure!(nodes.agent("n1").stop()?.success(), "n1 ended badly");
+        ensure!(nodes.agent("n1").stop()?.success(), "n1 exited with an error");
         eventually(PATIENCE, "another owner", || {
             ensure!(nodes.owner()? == "n2", "still n1");
             Ok(())
@@ -133,10 +133,10 @@ fn an_address_that_another_program_has_left_is_taken_over() -> Result<()> {
             Ok(())
         })?;
         nodes.expect_answers(other, VIPS[0])?;
-        ensure!(nodes.agent(other).stop()?.success(), "{other} ended badly");
+        ensure!(nodes.agent(other).stop()?.success(), "{other} exited with an error");
         let answers = who_has(nodes.lab.host("c1"), VIPS[0])?;
         ensure!(answers.len() == 1, "{answers:?}");
-        ensure!(nodes.agent(&owner).stop()?.success(), "{owner} ended badly");
+        ensure!(nodes.agent(&owner).stop()?.success(), "{owner} exited with an error");
         ensure!(held(nodes.lab.host(&owner))?.is_empty(), "{owner} keeps it");
         Ok(())
     })
@@ -166,7 +166,7 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
         "{log}"
     );
     let mut agent = start("lan-of-the-second-floor")?;
-    eventually(PATIENCE, "word of what is missing", || {
+    eventually(PATIENCE, "the missing address in the log", || {
         let log = agent.log();
         ensure!(log.contains("waiting for eth0 (vip_interface)"), "{log}");
         Ok(())
@@ -180,7 +180,7 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
     .with_context(|| agent.log())
 }
 
-/// The file has IPv4 addresses alone, and the load balancer's backends are the hosts' IPv6 addresses too.
+/// Peers are configured with IPv4 addresses only, while the backends include their IPv6 addresses.
 #[test]
 fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
@@ -197,7 +197,7 @@ fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
                 let report = cluster.client.connect(Burst::new((vip, 80), 300))?;
                 report.expect_all(300)?;
                 report.expect_even(&["n1", "n2", "n3"], 0.5)?;
-                // Nobody translates.
+                // Backends see the client's address, so no NAT is involved.
                 report.expect_client(cluster.host("c1").address_like(vip))
             })?;
         }
@@ -213,7 +213,7 @@ fn an_address_that_somebody_has_is_left_to_him_until_he_goes() -> Result<()> {
     Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
         let owner = nodes.owner()?;
         let taken = format!("10.77.0.100 is taken: {} answers for it", stranger.mac());
-        eventually(PATIENCE, "word of who has it", || {
+        eventually(PATIENCE, "the conflict in the status", || {
             let status = nodes.agent(&owner).cli(&["status", "-o", "wide"])?;
             ensure!(status.contains(&taken), "{status}");
             Ok(())
@@ -223,7 +223,7 @@ fn an_address_that_somebody_has_is_left_to_him_until_he_goes() -> Result<()> {
             let answers = who_has(&client, VIPS[0])?;
             ensure!(answers.iter().eq([&stranger.mac()]), "{answers:?} answer");
         }
-        // The other one is free.
+        // The IPv6 VIP has no conflict.
         nodes.expect_answers("c1", VIPS[1])?;
         stranger.run(&["ip", "addr", "del", "10.77.0.100/32", "dev", "eth0"])?;
         nodes.expect_answers("c1", VIPS[0])
@@ -241,11 +241,11 @@ fn a_proxy_that_the_environment_names_is_asked_for_no_api_server_that_is_near() 
         .environment("NO_PROXY", "*");
     let mut agent = Agent::start_as(node, "", &launch.instance("control-plane"))?;
     agent.wait_ready()?;
-    eventually(PATIENCE, "an owner", || server.holder(LEASE)?.context("nobody has it"))?;
+    eventually(PATIENCE, "an owner", || server.holder(LEASE)?.context("no holder"))?;
     Ok(())
 }
 
-/// As where it has no rights, or the API server is away.
+/// Startup blocks like this when RBAC permissions are missing or the API server is down.
 #[test]
 fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
@@ -254,7 +254,7 @@ fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
     server.process().kill()?;
     let launch = managing(node, &server.kubeconfig(), &[("cp_enable", "false")]);
     let agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "word of what is awaited", || {
+    eventually(PATIENCE, "the startup status", || {
         let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
         ensure!(said.contains("waits for the API server"), "{said}");
         Ok(())
@@ -274,12 +274,12 @@ fn an_agent_that_may_not_list_endpoint_slices_says_what_it_waits_for() -> Result
     admin.apply(&print("rbac")?.replace("endpointslices", "nothing"))?;
     let manifest = print("daemonset --services --inCluster --arp --interface eth0")?;
     let agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
-    eventually(PATIENCE, "word of what is awaited", || {
+    eventually(PATIENCE, "the startup status", || {
         let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
         ensure!(said.contains("waits for the API server: its log says"), "{said}");
         ensure!(
             agent.log().contains("cannot list resource \"endpointslices\""),
-            "its log does not"
+            "not in the log"
         );
         Ok(())
     })

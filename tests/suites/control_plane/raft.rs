@@ -1,5 +1,4 @@
-//! Control-plane nodes that agree among themselves: `kube-vip manager` with `leaderElectionType` raft,
-//! and a real API server that comes late, goes away and forgets.
+//! `kube-vip manager` with Raft election, and a real API server that starts late, fails and loses its Nodes.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +11,10 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Longer than any Lease of the Go program's defaults.
-const LONG: Duration = Duration::from_secs(20);
+/// Longer than Go kube-vip's default lease duration.
+const LONG_OUTAGE: Duration = Duration::from_secs(20);
 
-/// As `kube-vip manifest pod` writes it. The kubeconfig may come later than the agent.
+/// Settings as printed by `kube-vip manifest pod`. The kubeconfig may appear after the agent starts.
 fn launch(node: &Host, first: bool) -> Launch {
     let usual = [
         ("vip_arp", "true"),
@@ -54,7 +53,7 @@ impl Nodes {
         Ok(Self { agents, server: None, lab })
     }
 
-    /// The API server comes up on it, and two nodes join.
+    /// Starts the API server on n1, and joins two more nodes.
     fn join(&mut self) -> Result<()> {
         let server = ApiServer::start(self.lab.host("n1"))?;
         for node in self.lab.nodes() {
@@ -87,7 +86,7 @@ impl Nodes {
         found.unwrap_or_else(|| panic!("no agent on {name}"))
     }
 
-    /// So many nodes vote, as each of them knows.
+    /// Waits until every node reports `count` voters.
     fn expect_voters(&self, count: usize) -> Result<()> {
         eventually(PATIENCE, "all nodes to vote", || {
             for agent in &self.agents {
@@ -101,7 +100,7 @@ impl Nodes {
         })
     }
 
-    /// How long nobody answered while the owner was killed; it comes back afterwards.
+    /// Kills and later restarts the owner. Returns the outage duration.
     fn lose_owner(&mut self) -> Result<Duration> {
         let old = self.lab.owner_of(VIPS[0])?;
         let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
@@ -118,7 +117,7 @@ impl Nodes {
         outage(&questions, from, to)
     }
 
-    /// Runs a test in which never two nodes own an address.
+    /// Runs a test, and fails if two nodes ever own an address at once.
     fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let intervals = Intervals::start(&self.lab)?;
         let result = test(&mut self).and_then(|()| expect_one_owner(&intervals.finish()?));
@@ -148,18 +147,18 @@ fn the_first_node_owns_before_there_is_an_api_server_and_others_join_it() -> Res
 #[test]
 fn the_address_is_held_and_moves_while_the_api_server_is_away() -> Result<()> {
     Nodes::all()?.explain(|nodes| {
-        println!("owner killed: nobody answered for {:?}", nodes.lose_owner()?);
+        println!("owner killed: outage of {:?}", nodes.lose_owner()?);
         nodes.server()?.process().kill()?;
         let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
         let from = Instant::now();
-        std::thread::sleep(LONG);
+        std::thread::sleep(LONG_OUTAGE);
         let to = Instant::now();
         let questions = questions.finish_answered()?;
         expect_one_answer(&questions)?;
         let silence = outage(&questions, from, to)?;
-        ensure!(silence < Duration::from_secs(1), "nobody answered for {silence:?}");
+        ensure!(silence < Duration::from_secs(1), "outage of {silence:?}");
         for _ in 0..3 {
-            // Each comes back without having heard of the others from the API server.
+            // Each agent restarts without peer discovery through the API server.
             println!("the same without API server: {:?}", nodes.lose_owner()?);
             nodes.expect_voters(3)?;
         }
@@ -176,7 +175,7 @@ fn nodes_that_the_api_server_forgets_go_on_voting() -> Result<()> {
         }
         std::thread::sleep(Duration::from_secs(3));
         nodes.expect_voters(3)?;
-        println!("owner killed: nobody answered for {:?}", nodes.lose_owner()?);
+        println!("owner killed: outage of {:?}", nodes.lose_owner()?);
         nodes.expect_voters(3)
     })
 }
@@ -184,7 +183,7 @@ fn nodes_that_the_api_server_forgets_go_on_voting() -> Result<()> {
 #[test]
 fn a_first_node_that_is_made_again_begins_no_second_cluster() -> Result<()> {
     Nodes::all()?.explain(|nodes| {
-        // Nobody tells it of the others, and it is told to begin.
+        // n1 is configured to bootstrap, and cannot discover its peers without the API server.
         nodes.server()?.process().kill()?;
         let agent = nodes.agent("n1");
         agent.process().kill()?;

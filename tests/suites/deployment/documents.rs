@@ -1,4 +1,4 @@
-//! What the documentation tells people to type in their first minutes, typed as it stands there.
+//! Runs the commands of the documented quick starts verbatim.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const HOSTS: &str = "docs/hosts.md";
 
 const UNIT: &str = include_str!("../../../manifests/kube-vip.service");
 
-/// The directory that each distribution has manifests from; Talos has them from its configuration. What the
-/// distributions do then is not in the lab.
+/// Heading and manifest directory of each distribution; Talos embeds manifests in its configuration. The
+/// distributions themselves do not run in the lab.
 const DISTRIBUTIONS: [(&str, Option<&str>); 4] = [
     ("### kubeadm", Some("/etc/kubernetes/manifests")),
     ("### k3s", Some("/var/lib/rancher/k3s/server/manifests")),
@@ -26,7 +26,7 @@ const DISTRIBUTIONS: [(&str, Option<&str>); 4] = [
     ("### Talos", None),
 ];
 
-/// Static Pods have this account, which a controller makes elsewhere.
+/// The default service account, which a controller creates in a real cluster.
 const DEFAULT_ACCOUNT: &str =
     "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: default, namespace: kube-system}\n";
 
@@ -80,18 +80,18 @@ fn each_distribution_gets_its_control_planes_address() -> Result<()> {
         let runs = |text: &&str| text.contains("\nkind: DaemonSet") || text.contains("\nkind: Pod");
         let manifest = manifests.split("---\n").find(runs).context("nothing that runs")?;
         let mut agent = site.agent(manifest)?;
-        let reached = eventually(PATIENCE, "the API server, by way of the address", || {
-            ensure!(site.server.holder(LEASE)?.as_deref() == Some("n1"), "nobody has the Lease");
+        let reached = eventually(PATIENCE, "the API server, through the VIP", || {
+            ensure!(site.server.holder(LEASE)?.as_deref() == Some("n1"), "wrong Lease holder");
             site.server.answers(site.lab.host("c1"), VIPS[0])
         });
         reached.with_context(|| format!("{heading}: {}", agent.log()))?;
-        ensure!(agent.stop()?.success(), "{heading}: the agent ended badly");
+        ensure!(agent.stop()?.success(), "{heading}: the agent exited with an error");
     }
     Ok(())
 }
 
-/// What MetalLB leaves: its own objects, a Service with an address, and here the pool that it was of.
-const OF_METALLB: &str = "
+/// A MetalLB installation: its objects, a Service with an address, and that address's pool.
+const METALLB_OBJECTS: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: controller, namespace: metallb-system}
@@ -129,18 +129,18 @@ fn services_keep_the_addresses_that_metallb_gave_them() -> Result<()> {
     const SERVICE: &str = "/api/v1/namespaces/default/services/web";
     let site = Site::new()?;
     site.server.create_namespace("metallb-system")?;
-    site.admin.apply(OF_METALLB)?;
+    site.admin.apply(METALLB_OBJECTS)?;
     let given: IpAddr = "10.77.0.52".parse()?;
     let status = serde_json::json!({ "loadBalancer": { "ingress": [{ "ip": given }] } });
     site.admin.set_status(SERVICE, &status)?;
-    for block in commands(KUBERNETES, "## Migrating from MetalLB")? {
+    for block in commands("docs/migration.md", "## Migrating from MetalLB")? {
         site.reader.types(&block)?;
     }
     let path = "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-vip-ds";
     let agent = site.agent(&site.admin.get(path)?.to_string())?;
     let answered = eventually(PATIENCE, "an answer for the address", || {
-        ensure!(owner(site.lab.host("c1"), given)? == site.lab.host("n1").mac(), "somebody else");
-        // By this MetalLB would give it the same one again.
+        ensure!(owner(site.lab.host("c1"), given)? == site.lab.host("n1").mac(), "wrong owner");
+        // With `loadBalancerIP` set, MetalLB would assign the same address after a rollback.
         let wanted = site.admin.get(SERVICE)?["spec"]["loadBalancerIP"].take();
         ensure!(wanted == given.to_string(), "the Service asks for {wanted}");
         Ok(())

@@ -1,5 +1,4 @@
-//! Manifests: ours are what a real API server takes, and those that people have from the Go program run
-//! this one.
+//! A real API server accepts our manifests, and Go kube-vip's manifests run this agent.
 
 use std::time::Duration;
 
@@ -11,8 +10,8 @@ use lab::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// As the Go program 1.2 writes it for `manifest pod --interface eth0 --address 10.77.0.100 --controlplane
-/// --services --arp --leaderElection`.
+/// Output of Go kube-vip 1.2 for `manifest pod --interface eth0 --address 10.77.0.100 --controlplane --services --arp
+/// --leaderElection`.
 const STATIC_POD: &str = "\
 apiVersion: v1
 kind: Pod
@@ -88,8 +87,7 @@ spec:
 status: {}
 ";
 
-/// As the Go program 1.0 wrote it for a DaemonSet with `--inCluster --taint`, its older times and a
-/// variable of before.
+/// Go kube-vip 1.0's DaemonSet for `--inCluster --taint`, with its older timings and a legacy variable.
 const DAEMON_SET: &str = "\
 apiVersion: apps/v1
 kind: DaemonSet
@@ -180,8 +178,8 @@ spec:
   updateStrategy: {}
 ";
 
-/// The rights that go with it: the file that the Go program's website has.
-const RIGHTS: &str = "\
+/// The RBAC manifest from Go kube-vip's website.
+const GO_RBAC: &str = "\
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -228,11 +226,11 @@ subjects:
   namespace: kube-system
 ";
 
-/// Pods without a service account of their own have this one, which a controller makes elsewhere.
+/// The default service account, which a controller creates in a real cluster.
 const DEFAULT_ACCOUNT: &str =
     "apiVersion: v1\nkind: ServiceAccount\nmetadata: {name: default, namespace: kube-system}\n";
 
-/// What this program prints.
+/// Runs `kube-vip` with these arguments and returns its output.
 fn printed(host: &Host, line: &str) -> Result<String> {
     let program = program()?;
     let program = program.to_str().context("a path that is not UTF-8")?;
@@ -247,7 +245,7 @@ fn the_api_server_accepts_them_and_knows_each_field() -> Result<()> {
     let server = ApiServer::start(host)?;
     let admin = Admin::new(&server, host)?;
     admin.apply(DEFAULT_ACCOUNT)?;
-    admin.apply(RIGHTS)?;
+    admin.apply(GO_RBAC)?;
     let kubeconfig = server.kubeconfig();
     let join = format!("kubeadm join --config {}", kubeconfig.display());
     let plane = "--interface eth0 --address 192.168.0.40 --controlplane";
@@ -271,7 +269,7 @@ fn the_api_server_accepts_them_and_knows_each_field() -> Result<()> {
         "manifest rbac --features events,pools,raft",
     ] {
         let manifest = printed(host, line)?;
-        // What is there cannot be made once more.
+        // Rename the objects that already exist.
         let manifest = if line.starts_with("manifest rbac") {
             manifest.replace("name: kube-vip\n", "name: other\n").replace("system:", "other:")
         } else {
@@ -292,9 +290,9 @@ fn a_static_pod_of_the_go_program_holds_the_address_of_a_clusters_first_node() -
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let server = ApiServer::start(node)?;
     let admin = Admin::new(&server, node)?;
-    // There is no object of the node yet, as when `kubeadm init` begins.
+    // No Node object exists yet, as at the start of `kubeadm init`.
     let agent = Agent::start_as(node, "", &container(STATIC_POD, node, &server, &admin)?)?;
-    let reached = eventually(PATIENCE, "the API server, by way of the address", || {
+    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
         server.answers(client, VIPS[0])
     });
     reached.with_context(|| agent.log())?;
@@ -308,7 +306,7 @@ fn a_daemon_set_of_the_go_program_needs_no_more_rights_than_it_had() -> Result<(
     let lab = Lab::bridge(3, 1)?;
     let server = ApiServer::start(lab.host("n1"))?;
     let admin = Admin::new(&server, lab.host("n1"))?;
-    admin.apply(RIGHTS)?;
+    admin.apply(GO_RBAC)?;
     lab.nodes().try_for_each(|node| server.register(node, true))?;
     let start = |node| Agent::start_as(node, "", &container(DAEMON_SET, node, &server, &admin)?);
     let mut agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
@@ -324,14 +322,14 @@ fn an_agent_that_may_not_watch_leases_holds_the_address_and_says_once_what_it_la
     let lab = Lab::bridge(2, 1)?;
     let server = ApiServer::start(lab.host("n1"))?;
     let admin = Admin::new(&server, lab.host("n1"))?;
-    ensure!(RIGHTS.contains(LEASES));
-    admin.apply(&RIGHTS.replace(LEASES, &LEASES.replace("\"watch\", ", "")))?;
+    ensure!(GO_RBAC.contains(LEASES));
+    admin.apply(&GO_RBAC.replace(LEASES, &LEASES.replace("\"watch\", ", "")))?;
     lab.nodes().try_for_each(|node| server.register(node, true))?;
     let start = |node| Agent::start_as(node, "", &container(DAEMON_SET, node, &server, &admin)?);
     let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
     // Either node may win, and only n1 has an API server.
     eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]))?;
-    // It is asked for again and again meanwhile.
+    // Let the watch be retried several times.
     std::thread::sleep(Duration::from_secs(12));
     for agent in &agents {
         let log = agent.log();
@@ -342,7 +340,7 @@ fn an_agent_that_may_not_watch_leases_holds_the_address_and_says_once_what_it_la
     Ok(())
 }
 
-/// The first time without the right to write events, the second time with it.
+/// Hands over once without and once with permission to write events.
 fn hand_over_twice(
     lab: &Lab,
     server: &ApiServer,
@@ -361,11 +359,11 @@ fn hand_over_twice(
     let next = hand_over(lab, agents, &owner)?;
     let told = |agent: &Agent| agent.log().matches("manifest rbac --features events").count();
     let agent = agents.iter().find(|it| it.host().name() == next).context("no agent")?;
-    eventually(PATIENCE, "a word about events", || {
+    eventually(PATIENCE, "the warning about events", || {
         ensure!(told(agent) == 1, "{} times", told(agent));
         Ok(())
     })?;
-    ensure!(agent.log().contains("create and patch for events"), "which right is missing");
+    ensure!(agent.log().contains("create and patch for events"), "the permission is not named");
     ensure!(notes()?.is_empty(), "events without the right to write them");
 
     admin.apply(&printed(lab.host("n1"), "manifest rbac --features events")?)?;
@@ -381,10 +379,10 @@ fn hand_over_twice(
     Ok(())
 }
 
-/// Ends the owner's agent; the next owner.
+/// Stops the owner's agent, and returns the next owner.
 fn hand_over(lab: &Lab, agents: &mut [Agent], owner: &str) -> Result<String> {
     let agent = agents.iter_mut().find(|it| it.host().name() == owner).context("no agent")?;
-    ensure!(agent.stop()?.success(), "it ended badly");
+    ensure!(agent.stop()?.success(), "the agent exited with an error");
     eventually(PATIENCE, "another owner", || {
         let next = lab.owner_of(VIPS[0])?;
         ensure!(next != owner, "still {owner}");

@@ -8,12 +8,12 @@ use lab::{BACKEND_PORT, Config, Lab, Server, VIPS, eventually, owner, program, w
 
 const UNIT: &str = include_str!("../../../manifests/kube-vip.service");
 
-/// A manager for this host alone, as a user has one; the machine's own is left alone, where there is one.
-/// It goes by this directory to see whether systemd has started the system.
+/// Runs a private `systemd --user` in the lab host. It requires `/run/systemd/system`, which marks a system booted by
+/// systemd.
 const MANAGER: &str = "mkdir -p /run/systemd/system /run/user; chmod 700 /run/user; \
     exec /lib/systemd/systemd --user --unit=kube-vip.service";
 
-/// What such a manager cannot give.
+/// Directives that a user manager does not support.
 const FOR_SYSTEM: [&str; 4] = ["CapabilityBoundingSet=", "LimitMEMLOCK=", "Private", "Protect"];
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
     fs::create_dir_all(&units)?;
     fs::write(units.join("kube-vip.service"), unit.join("\n"))?;
 
-    // Those of IPv6 would go with the link.
+    // Keep the IPv6 addresses while the link is down.
     node.sysctl(&[("net.ipv6.conf.eth0.keep_addr_on_down", "1")])?;
     node.shell("ip link set eth0 down; ip link set eth0 name later")?;
     let mut manager = node.command("sh");
@@ -45,7 +45,7 @@ fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
     manager.env("HOME", node.directory()).env("XDG_CONFIG_HOME", node.directory());
     let mut manager = node.spawn("systemd", manager)?;
     let tries = || fs::read_to_string(&log).map_or(0, |log| log.matches("error: ").count());
-    // systemd's own limit is five in ten seconds.
+    // systemd's default start limit is five attempts in ten seconds.
     let tried = eventually(PATIENCE, "more tries than systemd allows by itself", || {
         ensure!(tries() > 7, "{} tries", tries());
         Ok(())
@@ -53,7 +53,7 @@ fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
     tried.with_context(|| manager.log())?;
     node.shell("ip link set later name eth0; ip link set eth0 up")?;
     let answered = eventually(PATIENCE, "an answer for the VIP", || {
-        ensure!(owner(client, VIPS[0])? == node.mac(), "from somebody else");
+        ensure!(owner(client, VIPS[0])? == node.mac(), "wrong owner");
         Ok(())
     });
     answered.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;

@@ -1,4 +1,4 @@
-//! What the network is told when a host takes a VIP, seen on the wire.
+//! Gratuitous ARP and unsolicited neighbour advertisements of a new owner, captured on the wire.
 
 use std::net::IpAddr;
 use std::thread;
@@ -11,9 +11,9 @@ use lab::{
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
-/// Between two announcements once the burst is over; short, so that some can be waited for.
+/// Announcement interval after the initial burst, shortened for the test.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The burst is over by then.
+/// Upper bound on the duration of the initial burst.
 const BURST: Duration = Duration::from_millis(2400);
 
 fn start(lab: &Lab, name: &str, adapt: impl FnOnce(&mut Config)) -> Result<Agent> {
@@ -24,7 +24,7 @@ fn start(lab: &Lab, name: &str, adapt: impl FnOnce(&mut Config)) -> Result<Agent
     Agent::start(node, &config)
 }
 
-/// The forms in which a VIP's place is told unasked.
+/// Packet types that announce a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Request,
@@ -34,7 +34,7 @@ enum Form {
 
 const FORMS: [Form; 3] = [Form::Request, Form::Reply, Form::Advertisement];
 
-/// What a frame announces, by whom.
+/// The type and sender of an announcement, or `None` for other frames.
 fn announced(frame: &Captured) -> Option<(Form, Mac)> {
     match frame.seen.what {
         What::Arp { operation, sender, target, at } => {
@@ -94,12 +94,12 @@ fn a_new_owner_announces_in_every_form_at_once_in_a_burst_and_then_at_the_interv
         };
         let elsewhere = told.iter().filter(|(_, found)| found.0 == form).count();
         let times = by(lab.host("n1").mac());
-        ensure!(times.len() == elsewhere, "{form:?}: somebody else announces");
+        ensure!(times.len() == elsewhere, "{form:?}: another host announces");
         let first = *times.first().with_context(|| format!("no {form:?}"))?;
         let late = first.saturating_duration_since(held);
         let after = times.iter().map(|at| (*at - first).as_millis()).collect::<Vec<_>>();
         println!("{form:?}: {late:?} after the address, then at {after:?} ms");
-        // Well before the second one of the burst, on a busy machine too.
+        // The first announcement must come well before the second is due, even on a loaded machine.
         ensure!(late <= Duration::from_millis(500), "{form:?} came {late:?} late");
         let burst = times.iter().filter(|at| **at - first < BURST).count();
         ensure!(burst >= 5, "{form:?}: {burst} in the burst: {after:?}");

@@ -1,5 +1,4 @@
-//! Whatever the API does to agents, or somebody to what is in it: a virtual IP has one owner at most,
-//! and one again as soon as there can be one.
+//! Under API faults and edited objects a VIP has at most one owner, and regains one as soon as possible.
 
 use std::time::{Duration, Instant};
 
@@ -8,16 +7,16 @@ use lab::{Answers, ControlPlane, LEASE, VIPS, eventually, who_has};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// As the agents are told.
+/// The agents' `vip_leaseduration`.
 const LEASE_DURATION: Duration = Duration::from_secs(5);
 
-/// Less than it takes until a holder that is heard of no more has lost it.
-const MOMENT: Duration = Duration::from_millis(2500);
+/// An API outage too short for the holder to lose its Lease.
+const SHORT_OUTAGE: Duration = Duration::from_millis(2500);
 
-/// An answer that comes later than anybody waits for it.
+/// A response delay beyond every request timeout.
 const LATE: Answers = Answers::Late(Duration::from_secs(5));
 
-const WRONG: [Answers; 7] = [
+const FAULTS: [Answers; 7] = [
     LATE,
     Answers::Status(500),
     Answers::Status(429),
@@ -35,12 +34,12 @@ fn an_api_that_misbehaves_costs_the_address_no_more_than_it_must() -> Result<()>
         plane.stage("kubectl to the owner's API server", |plane| {
             plane.expect_kubectl_everywhere()
         })?;
-        for answers in WRONG {
+        for answers in FAULTS {
             let name = format!("{answers:?} for a moment, for all");
             let unanswered = plane.stage(&name, |plane| for_a_moment(plane, answers))?;
             ensure!(unanswered < Duration::from_secs(1), "{name}: {unanswered:?}");
         }
-        for answers in WRONG.into_iter().filter(|answers| *answers != LATE) {
+        for answers in FAULTS.into_iter().filter(|answers| *answers != LATE) {
             let name = format!("{answers:?} for the owner");
             plane.stage(&name, |plane| for_the_owner(plane, answers))?;
         }
@@ -61,9 +60,9 @@ fn an_api_that_misbehaves_costs_the_address_no_more_than_it_must() -> Result<()>
 fn for_a_moment(plane: &mut ControlPlane, answers: Answers) -> Result<()> {
     let owner = plane.owner()?;
     plane.set_gates(answers);
-    std::thread::sleep(MOMENT);
+    std::thread::sleep(SHORT_OUTAGE);
     plane.set_gates(Answers::True);
-    // Whoever had lost it by then would say so now.
+    // Wait long enough for a lost Lease to become visible.
     std::thread::sleep(LEASE_DURATION);
     ensure!(plane.owner()? == owner, "{owner} has lost it");
     Ok(())
@@ -80,7 +79,7 @@ fn for_the_owner(plane: &mut ControlPlane, answers: Answers) -> Result<()> {
     Ok(())
 }
 
-/// `KUBE_VIP_API_AWAY=300` has the API away for so many seconds.
+/// `KUBE_VIP_API_AWAY` sets the duration of the API outage in seconds.
 fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
     let away = std::env::var("KUBE_VIP_API_AWAY").ok().and_then(|text| text.parse().ok());
     let away = away.map_or(4 * LEASE_DURATION, Duration::from_secs);
@@ -107,12 +106,12 @@ fn ended_without_an_api(plane: &mut ControlPlane) -> Result<()> {
     let other = plane.others(&owner).remove(0);
     for name in [&other, &owner] {
         plane.gate(name).set(Answers::None);
-        ensure!(plane.agent(name).stop()?.success(), "{name} ended badly");
+        ensure!(plane.agent(name).stop()?.success(), "{name} exited with an error");
         plane.expect_as_found(name)?;
-        // Again before it has heard anything.
+        // Stop the agent again before its first API response.
         plane.agent(name).restart()?;
         plane.agent(name).wait_ready()?;
-        ensure!(plane.agent(name).stop()?.success(), "{name} ended badly before it had an answer");
+        ensure!(plane.agent(name).stop()?.success(), "{name} exited with an error before it had an answer");
         plane.expect_as_found(name)?;
         plane.gate(name).set(Answers::True);
         plane.agent(name).restart()?;
@@ -141,7 +140,7 @@ fn edited_objects_leave_one_owner_without_bpf() -> Result<()> {
 fn the_lease_is_deleted(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     plane.administer(&["-n", "kube-system", "delete", "lease", LEASE])?;
-    ensure!(plane.owner()? == owner, "{owner} knows of no other, and makes it anew");
+    ensure!(plane.owner()? == owner, "{owner} should have recreated the Lease");
     Ok(())
 }
 
@@ -165,7 +164,7 @@ fn a_stranger_takes_the_lease(plane: &mut ControlPlane) -> Result<()> {
     Ok(())
 }
 
-/// What the API server lets pass: it refuses numbers below zero.
+/// Uses only values that pass API validation, which rejects negative numbers.
 fn the_lease_is_nonsense(plane: &mut ControlPlane) -> Result<()> {
     for spec in [
         "null",
@@ -185,7 +184,7 @@ fn the_token_is_another_one(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     plane.give_token("second")?;
     plane.ask(|server| server.revoke("first"))?;
-    // API servers believe in a token for ten seconds after they have seen it.
+    // API servers cache token authentication for ten seconds.
     std::thread::sleep(Duration::from_secs(10) + 2 * LEASE_DURATION);
     ensure!(plane.owner()? == owner, "{owner} has not read its new token in time");
     Ok(())
@@ -196,14 +195,14 @@ fn too_few_rights(plane: &mut ControlPlane) -> Result<()> {
     let without = |resource: &str| rights.replace(&format!("  - {resource}\n"), "  - others\n");
     let owner = plane.owner()?;
 
-    // Who may not know of nodes has his own API server, and the address.
+    // Without permission to list Nodes, an agent still holds the VIP and uses its local API server.
     plane.grant(&without("nodes"))?;
     plane.agent(&owner).restart()?;
     plane.agent(&owner).wait_ready()?;
     let other = plane.owner()?;
     eventually(PATIENCE, "the log names verb and resource", || {
         let log = plane.agent(&owner).log();
-        ensure!(log.contains(r#"cannot list resource "nodes""#), "it does not");
+        ensure!(log.contains(r#"cannot list resource "nodes""#), "not in the log");
         Ok(())
     })?;
     plane.grant(&rights)?;
@@ -216,18 +215,17 @@ fn too_few_rights(plane: &mut ControlPlane) -> Result<()> {
     plane.grant(&without("leases"))?;
     eventually(PATIENCE, "the log names verb and resource", || {
         let log = plane.agent(&other).log();
-        ensure!(log.contains(r#"cannot update resource "leases""#), "it does not");
+        ensure!(log.contains(r#"cannot update resource "leases""#), "not in the log");
         Ok(())
     })?;
     plane.grant(&rights)?;
     plane.owner().map(drop)
 }
 
-/// Versions of objects begin again from a lower one. API servers have to be started again, as
-/// Kubernetes' own documentation says; agents do not.
+/// Resource versions go backwards. Kubernetes requires restarting the API servers, but agents must recover unaided.
 fn etcd_is_restored(plane: &mut ControlPlane) -> Result<()> {
     plane.etcd().back_up()?;
-    // Renewals and more: what is known afterwards is far ahead of the backup.
+    // Let renewals advance the resource version well beyond the backup.
     std::thread::sleep(2 * LEASE_DURATION);
     plane.etcd().restore()?;
     plane.restart_servers()?;

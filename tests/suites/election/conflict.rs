@@ -1,4 +1,4 @@
-//! Somebody else who claims a VIP is noticed and kept out of the owner's way.
+//! Detection of, and defence against, other hosts that claim a VIP.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ fn v6() -> Ipv6Addr {
     vip
 }
 
-/// Two nodes, a stranger c1 and a client c2.
+/// Runs a test with two nodes, conflicting host c1 and client c2.
 fn run(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     let lab = Lab::bridge(2, 2)?;
     let balancers = web(&lab);
@@ -35,7 +35,7 @@ fn counter(agent: &Agent, name: &str) -> Result<u64> {
     Ok(agent.status()?["counters"][name].as_u64().unwrap_or(0))
 }
 
-/// Every way in which the stranger can say that a VIP is its own.
+/// All ARP and NDP frames with which a host can claim a VIP.
 fn claims(stranger: &Host, node: &Host) -> Vec<(&'static str, IpAddr, Vec<u8>)> {
     let mac = stranger.mac();
     vec![
@@ -69,7 +69,7 @@ fn a_claim_is_a_metric_within_a_second() -> Result<()> {
             stranger.send_frame("eth0", &frame)?;
             eventually(Duration::from_secs(1), "the metric", || {
                 let (_, page) = watcher.page(server, "/metrics")?;
-                ensure!(page.contains(&series(vip)), "{claim} of {vip} is not told:\n{page}");
+                ensure!(page.contains(&series(vip)), "{claim} of {vip} is not reported:\n{page}");
                 Ok(())
             })?;
             println!("{claim} of {vip}: told after {:?}", sent.elapsed());
@@ -130,7 +130,7 @@ fn a_claim_does_not_disturb_the_owner_and_clients_come_back() -> Result<()> {
             let here = |vip: &serde_json::Value| vip["owned"] == true && vip["held"] == true;
             ensure!(status["vips"].as_array().context("no VIPs")?.iter().all(here), "{status:#}");
 
-            // A client that listens to the stranger is led back by the next announcement.
+            // The next announcement corrects a client that cached the conflicting MAC address.
             client.believe(vip, stranger.mac(), Entry::Stale)?;
             eventually(Duration::from_secs(6), "the owner in the client's table", || {
                 let table = client.run(&["ip", "neigh", "show", "to", &vip.to_string()])?;
@@ -155,7 +155,7 @@ fn a_stranger_that_does_not_stop_is_told_of_now_and_then_and_always_counted() ->
             let agent = cluster.agents.on("n1");
             let (said, counted) = (warnings(agent).len(), counter(agent, "address_conflict")?);
             let began = Instant::now();
-            // In portions that a queue of the lab has room for.
+            // Send in batches that fit the lab's queues.
             for _ in 0..CLAIMS / 50 {
                 stranger.send_frames("eth0", &frame, 50)?;
                 std::thread::sleep(Duration::from_millis(20));
@@ -176,7 +176,7 @@ fn a_stranger_that_does_not_stop_is_told_of_now_and_then_and_always_counted() ->
     })
 }
 
-/// Whether a frame that arrived announces a VIP at a place.
+/// Whether a received frame announces `vip` at the MAC address `place`.
 fn announces(frame: &Captured, vip: IpAddr, place: Mac) -> bool {
     !frame.sent
         && match frame.seen.what {
@@ -194,20 +194,20 @@ fn announces(frame: &Captured, vip: IpAddr, place: Mac) -> bool {
 fn a_vip_is_defended_at_once_but_once_in_ten_seconds_and_never_against_an_agent() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let balancers = web(&lab);
-    // Nothing is announced but what is asked for.
+    // Suppress periodic announcements.
     let adapt = |config: &mut lab::Config| config.extra = "announceInterval: 1h\n".to_owned();
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     cluster.explain(|cluster| {
         let names = ["c1", "n1", "n2"];
         let [stranger, node, peer] = names.map(|name| cluster.host(name).clone());
-        // The burst of the beginning.
+        // Wait for the initial burst to end.
         std::thread::sleep(Duration::from_secs(3));
         for (claimer, defended, peer_id) in [(&peer, 0, Some("n2")), (&stranger, 1, None)] {
             for (vip, mut frame) in [
                 (VIPS[0], arp_request(claimer.mac(), v4(), v4())),
                 (VIPS[1], advertisement(claimer.mac(), v6())),
             ] {
-                // An agent's host lets no such frame out, so the stranger says it for the peer.
+                // The peer's fence would drop this frame, so c1 sends it on the peer's behalf.
                 frame[6..12].copy_from_slice(&stranger.mac().0);
                 let capture = Capture::start(&stranger, "eth0")?;
                 let began = Instant::now();
@@ -218,7 +218,7 @@ fn a_vip_is_defended_at_once_but_once_in_ten_seconds_and_never_against_an_agent(
                 let frames = capture.finish()?;
                 let answers: Vec<_> =
                     frames.iter().filter(|frame| announces(frame, vip, node.mac())).collect();
-                // Both forms of ARP.
+                // IPv4 is defended with both an ARP request and a reply.
                 let round = if vip.is_ipv4() { 2 } else { 1 };
                 ensure!(
                     answers.len() == defended * round,
@@ -276,7 +276,7 @@ fn a_stranger_that_checks_for_duplicates_finds_one() -> Result<()> {
             }
             Ok(())
         })?;
-        // The owner's agent took none of that for a claim.
+        // Duplicate address probes must not count as conflicts.
         let said = warnings(cluster.agents.on("n1"));
         ensure!(said.is_empty(), "{said:?}");
         Ok(())

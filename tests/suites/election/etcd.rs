@@ -1,4 +1,4 @@
-//! Agents that agree in etcd: one owner, whatever happens to it or to etcd.
+//! Election through etcd keeps a single owner when the owner or etcd fails.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use lab::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long a lease of etcd's lasts here.
+/// TTL of the etcd lease.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// With the Go program's flags, and short terms.
+/// Go kube-vip's etcd flags, with short lease timings.
 fn launch(etcd: &Etcd, node: &Host) -> Launch {
     let usual = [
         ("vip_arp", "true"),
@@ -49,7 +49,7 @@ impl Nodes {
         eventually(PATIENCE, "an owner", || self.lab.owner_of(VIPS[0]))
     }
 
-    /// How long nobody answered while the owner went; it is there again afterwards.
+    /// Disrupts and later restores the owner. Returns the outage duration.
     fn lose_owner(&mut self, lose: impl FnOnce(&mut Agent) -> Result<()>) -> Result<Duration> {
         let old = self.owner()?;
         let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
@@ -68,7 +68,7 @@ impl Nodes {
         outage(&questions, from, to)
     }
 
-    /// Runs a test in which never two nodes own the address.
+    /// Runs a test, and fails if two nodes ever own the address at once.
     fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let intervals = Intervals::start(&self.lab)?;
         let result = test(&mut self).and_then(|()| expect_one_owner(&intervals.finish()?));
@@ -84,15 +84,15 @@ impl Nodes {
 fn an_owner_is_replaced_when_it_ends_hangs_or_is_killed() -> Result<()> {
     Nodes::start()?.explain(|nodes| {
         let ended = nodes.lose_owner(|agent| {
-            ensure!(agent.stop()?.success(), "it ended badly");
+            ensure!(agent.stop()?.success(), "the agent exited with an error");
             Ok(())
         })?;
-        println!("ended: nobody answered for {ended:?}");
+        println!("ended: outage of {ended:?}");
         ensure!(ended < LEASE, "{ended:?}");
         let killed = nodes.lose_owner(|agent| agent.process().kill())?;
-        println!("killed: nobody answered for {killed:?}");
+        println!("killed: outage of {killed:?}");
         let frozen = nodes.lose_owner(|agent| agent.process().freeze())?;
-        println!("frozen: nobody answered for {frozen:?}");
+        println!("frozen: outage of {frozen:?}");
         Ok(())
     })
 }
@@ -106,7 +106,7 @@ fn the_address_comes_back_with_etcd() -> Result<()> {
         std::thread::sleep(2 * LEASE);
         ensure!(
             lab::who_has(nodes.lab.host("c1"), VIPS[0])?.is_empty(),
-            "somebody owns without etcd"
+            "the VIP is owned without etcd"
         );
         nodes.etcd.restart()?;
         nodes.owner()?;

@@ -1,4 +1,4 @@
-//! Hosts that may not load programs own VIPs all the same, and never two at once.
+//! The nftables fence prevents two simultaneous owners on hosts without eBPF.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use lab::{
     by_quorum, eventually, expect_one_answer, outage, owner, responders, web,
 };
 
-/// What is added where a machine may be busy.
-const GENEROUS: Duration = Duration::from_secs(5);
+/// Timeout with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Hosts that elect; only those named may load programs.
+/// Raft members, some or all of which cannot load eBPF programs.
 struct Hosts {
     agents: BTreeMap<String, Agent>,
     lab: Lab,
@@ -46,7 +46,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Adds all logs to what a test fails with.
+    /// Adds all logs to a test's error.
     fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| anyhow::anyhow!("{error:#}\n{}", self.logs()))
     }
@@ -69,7 +69,7 @@ impl Hosts {
             if self.lab.owner_of(vip)? != name {
                 self.on(name)?.cli(&["move", &vip.to_string(), name])?;
             }
-            eventually(GENEROUS, "the move", || {
+            eventually(SETTLE_TIMEOUT, "the move", || {
                 let now = self.lab.owner_of(vip)?;
                 ensure!(now == name, "{now} owns {vip}");
                 Ok(())
@@ -78,7 +78,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Something happens while a client asks for both VIPs; for how long nobody answered for them.
+    /// Runs `what` while a client probes both VIPs. Returns the outage duration.
     fn ask(&mut self, what: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
         let start = |vip| Questions::start(self.client(), vip);
         let questions = VIPS.into_iter().map(start).collect::<Result<Vec<_>>>()?;
@@ -112,13 +112,13 @@ fn strength(agent: &Agent) -> Result<String> {
     Ok(agent.status()?["fence"]["strength"].as_str().context("no fence in the status")?.to_owned())
 }
 
-/// The owner freezes in the middle of its announcements, is replaced, and goes on.
+/// Freezes the owner during its announcements, waits for a failover, and thaws it.
 fn freeze_and_thaw(hosts: &mut Hosts, name: &str) -> Result<()> {
     hosts.move_all(name)?;
     let host = hosts.lab.host(name).clone();
     let frozen = hosts.ask(|hosts| hosts.on(name)?.process().freeze())?;
-    println!("{name} frozen, nobody answered for {frozen:?}");
-    ensure!(frozen < GENEROUS, "nobody answered for {frozen:?}");
+    println!("{name} frozen, outage of {frozen:?}");
+    ensure!(frozen < SETTLE_TIMEOUT, "outage of {frozen:?}");
     let capture = Capture::start(hosts.client(), "eth0")?;
     hosts.ask(|hosts| hosts.on(name)?.process().thaw())?;
     let frames = capture.finish()?;
@@ -126,7 +126,7 @@ fn freeze_and_thaw(hosts: &mut Hosts, name: &str) -> Result<()> {
     for vip in VIPS {
         let said = frames.iter().filter(|frame| claims(frame, &host, vip)).count();
         ensure!(said == 0, "{name} said {said} times after its thaw that it has {vip}");
-        let now = eventually(GENEROUS, "an owner", || hosts.lab.owner_of(vip))?;
+        let now = eventually(SETTLE_TIMEOUT, "an owner", || hosts.lab.owner_of(vip))?;
         ensure!(now != name, "{name} owns {vip} again");
     }
     Ok(())
@@ -148,15 +148,15 @@ fn a_killed_owner_without_programs_is_replaced_and_one_that_ends_hands_over() ->
     Hosts::start(&[], &[])?.explain(|hosts| {
         hosts.move_all("n1")?;
         let killed = hosts.ask(|hosts| hosts.on("n1")?.process().kill())?;
-        println!("killed, nobody answered for {killed:?}");
-        ensure!(killed < GENEROUS, "nobody answered for {killed:?}");
+        println!("killed, outage of {killed:?}");
+        ensure!(killed < SETTLE_TIMEOUT, "outage of {killed:?}");
         let node = hosts.lab.host("n1").clone();
         let left = |node: &Host| -> Result<String> {
             Ok(node.run(&["nft", "list", "ruleset"])?
                 + &node.run(&["ip", "addr", "show", "eth0"])?)
         };
         ensure!(left(&node)?.contains("kube-vip-default"), "the fence went with the agent");
-        // The kernel takes them away: this host must reach the next owner.
+        // The addresses must expire so that this host can reach the next owner.
         eventually(Duration::from_secs(20), "the addresses to go", || {
             let left = left(&node)?;
             let some = VIPS.iter().find(|vip| {
@@ -165,19 +165,19 @@ fn a_killed_owner_without_programs_is_replaced_and_one_that_ends_hands_over() ->
             ensure!(some.is_none(), "{left}");
             Ok(())
         })?;
-        // The next agent takes over what is there, and owns again.
+        // The restarted agent adopts the existing state and can own VIPs again.
         hosts.on("n1")?.restart()?;
         hosts.on("n1")?.wait_until("a voter again", |status| {
             matches!(status["quorum"]["role"].as_str(), Some("voter" | "leader"))
         })?;
-        eventually(GENEROUS, "the move back", || hosts.move_all("n1"))?;
+        eventually(SETTLE_TIMEOUT, "the move back", || hosts.move_all("n1"))?;
         let ended = hosts.ask(|hosts| {
             let status = hosts.on("n1")?.stop()?;
             ensure!(status.success(), "n1 ended with {status}");
             Ok(())
         })?;
-        println!("ended, nobody answered for {ended:?}");
-        ensure!(ended < Duration::from_secs(1), "nobody answered for {ended:?}");
+        println!("ended, outage of {ended:?}");
+        ensure!(ended < Duration::from_secs(1), "outage of {ended:?}");
         let left = left(&node)?;
         ensure!(!left.contains("kube-vip"), "{left}");
         for vip in VIPS {
@@ -197,7 +197,7 @@ fn hosts_with_programs_and_without_take_turns() -> Result<()> {
         }
         for name in ["n3", "n1", "n2"] {
             let moved = hosts.ask(|hosts| hosts.move_all(name))?;
-            println!("moved to {name}, nobody answered for {moved:?}");
+            println!("moved to {name}, outage of {moved:?}");
         }
         Ok(())
     })
@@ -209,17 +209,17 @@ fn without_the_rules_a_killed_owner_would_go_on_answering() -> Result<()> {
         hosts.move_all("n1")?;
         hosts.on("n1")?.process().kill()?;
         for vip in VIPS {
-            eventually(GENEROUS, "another owner", || owner(hosts.client(), vip))?;
+            eventually(SETTLE_TIMEOUT, "another owner", || owner(hosts.client(), vip))?;
         }
         hosts.lab.host("n1").shell("nft flush ruleset")?;
         for vip in VIPS {
-            eventually(Duration::from_secs(5), "what the rules are for", || {
+            eventually(Duration::from_secs(5), "two responders", || {
                 let answers = responders(hosts.client(), vip)?;
                 ensure!(answers.len() == 2, "{answers:?} answer for {vip}");
                 Ok(())
             })?;
         }
-        // What is left then is the lifetime of the address.
+        // Without the rules, only address expiry ends the overlap.
         for vip in VIPS {
             eventually(Duration::from_secs(20), "one owner", || {
                 let answers = responders(hosts.client(), vip)?;

@@ -1,7 +1,6 @@
-//! Hosts compete for a Lease of a real API server, client-go's own elector among them, and never two
-//! hold it by what either believes.
+//! Our elector and client-go's compete for a Lease on a real API server, and their terms never overlap.
 //!
-//! `KUBE_VIP_HAND_OVERS` says how often it changes hands (20).
+//! `KUBE_VIP_HAND_OVERS` sets the number of handovers (default: 20).
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,7 @@ use lab::{
     eventually, expect_one_owner, managing,
 };
 
-/// As short as a Lease can be told and a busy machine can keep.
+/// The shortest timing that a Lease can express and a loaded machine can meet.
 const SHORT: Timing = Timing {
     lease: Duration::from_secs(3),
     renew: Duration::from_secs(2),
@@ -26,27 +25,27 @@ fn contest(server: &ApiServer, name: &str, timing: Timing) -> Result<Contest> {
     Ok(Contest { kubeconfig: server.kubeconfig(), lease, timing })
 }
 
-/// Who holds a lease by their intervals, and since when.
+/// The interval of the current holder.
 fn holder(intervals: &[Interval]) -> Result<&Interval> {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)?;
     let now = Duration::from(now).as_nanos() as u64;
-    intervals.iter().find(|it| it.since <= now && now < it.until).context("nobody holds it")
+    intervals.iter().find(|it| it.since <= now && now < it.until).context("no holder")
 }
 
-struct Field {
+struct Electors {
     ours: Vec<Contender>,
     client_go: ClientGo,
 }
 
-impl Field {
+impl Electors {
     fn intervals(&self) -> Result<Vec<Interval>> {
         let mut all = self.client_go.intervals()?;
         all.extend(self.ours.iter().flat_map(Contender::intervals));
         Ok(all)
     }
 
-    /// The holder gives the lease back, or is killed; returns once another one has it. Our own are
-    /// faster: client-go gets it where they stand aside.
+    /// Releases the Lease or kills its holder, and waits for a successor. Our electors are faster, so `aside` holds
+    /// them back to let client-go win.
     fn hand_over(&mut self, dies: bool, aside: bool) -> Result<(String, Duration)> {
         let old = eventually(PATIENCE, "a holder", || {
             holder(&self.intervals()?).map(|interval| interval.host.clone())
@@ -64,7 +63,7 @@ impl Field {
         }
         let mut asked = begun;
         let next = eventually(PATIENCE, "another holder", || {
-            // One that had just lost the lease has nothing to give back, and may have it again since.
+            // Retry the release: client-go may have lost the Lease just before the request and reacquired it since.
             if ours.is_none() && !dies && asked.elapsed() > SHORT.lease {
                 asked = Instant::now();
                 self.client_go.release()?;
@@ -94,7 +93,7 @@ fn the_lease_changes_hands_and_never_has_two() -> Result<()> {
     let contest = contest(&server, "plndr-cp-lock", SHORT)?;
     let client_go = ClientGo::start(lab.host("n4"), &contest)?;
     let ours = ["n2", "n3"].map(|name| Contender::start(lab.host(name), &contest));
-    let mut field = Field { ours: ours.into_iter().collect::<Result<_>>()?, client_go };
+    let mut field = Electors { ours: ours.into_iter().collect::<Result<_>>()?, client_go };
     let mut dice = Dice::new(wanted as u64);
     let (mut released, mut died, mut by_client_go) = (Vec::new(), Vec::new(), 0);
     for _ in 0..wanted {
@@ -125,10 +124,10 @@ fn an_owner_keeps_the_lease_while_the_api_server_is_away_and_gets_it_back() -> R
     let mut server = ApiServer::start(lab.host("n1"))?;
     let owner = Contender::start(lab.host("n2"), &contest(&server, "lan/vip", timing)?)?;
     let owns = |wanted: bool| {
-        eventually(PATIENCE, "another standing", || match owner.standing() {
+        eventually(PATIENCE, "an election state change", || match owner.standing() {
             Some(Standing::Owner { epoch }) if wanted => Ok(epoch),
             Some(Standing::Follower { .. }) if !wanted => Ok(0),
-            other => bail!("it stands as {other:?}"),
+            other => bail!("unexpected state {other:?}"),
         })
     };
     ensure!(owner.standing() == Some(Standing::Follower { holder: None }), "no such namespace yet");
@@ -149,7 +148,7 @@ fn an_owner_keeps_the_lease_while_the_api_server_is_away_and_gets_it_back() -> R
     println!("kept for {kept:?} without an API server");
     ensure!(kept > timing.renew && kept < timing.lease, "{kept:?}");
     server.restart()?;
-    ensure!(owns(true)? == epoch, "nobody else has had it");
+    ensure!(owns(true)? == epoch, "the epoch changed");
     Ok(())
 }
 
@@ -163,14 +162,14 @@ fn a_lease_is_free_at_whatever_moment_its_agents_are_told_to_end() -> Result<()>
     let start = |node| Agent::start_as(node, "", &launch(&node));
     let mut agents = nodes.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     eventually(PATIENCE, "its first term", || {
-        server.holder(LEASE)?.context("nobody holds it").map(drop)
+        server.holder(LEASE)?.context("no holder").map(drop)
     })?;
     let mut held = 0;
     for round in (0..12).step_by(brief_or(2, 1)) {
         let moment = Duration::from_millis(150 * round);
         std::thread::sleep(moment);
         held += usize::from(server.holder(LEASE)?.is_some());
-        // Those that are left take it from each other, and may be told to end in the middle of that.
+        // The remaining agents take the Lease in turn, and may be stopped in the middle of acquiring it.
         agents.iter_mut().try_for_each(|agent| agent.stop().map(drop))?;
         let holder = server.holder(LEASE)?;
         if let Some(holder) = holder {

@@ -1,4 +1,4 @@
-//! Hosts come and go while others own VIPs, and VIPs move when somebody says so.
+//! Raft membership changes, and the `move` and `drain` commands.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,10 @@ use lab::{
 };
 use serde_json::Value;
 
-/// What is added where a machine may be busy.
-const GENEROUS: Duration = Duration::from_secs(10);
+/// Timeout with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Hosts that take part with a vote, as this agent knows.
+/// The voting members according to this agent.
 fn voters(agent: &Agent) -> Result<Vec<String>> {
     let text = agent.cli(&["peers", "list", "-o", "json"])?;
     let quorum: Value = serde_json::from_str(&text)?;
@@ -21,7 +21,7 @@ fn voters(agent: &Agent) -> Result<Vec<String>> {
     Ok(voting.filter_map(|host| host["id"].as_str().map(str::to_owned)).collect())
 }
 
-/// A command that must fail; what it said.
+/// Runs a command that must fail, and returns its error.
 fn refused(agent: &Agent, arguments: &[&str]) -> Result<String> {
     match agent.cli(arguments) {
         Ok(said) => bail!("{arguments:?} worked: {said}"),
@@ -56,10 +56,10 @@ fn fourth(cluster: &Cluster) -> Result<Agent> {
     Agent::start(cluster.host("n4"), &config)
 }
 
-/// The host that they were given to answers a few milliseconds after it was decided.
+/// Waits until `host` answers for all VIPs, which lags the assignment by a few milliseconds.
 fn all_at(cluster: &Cluster, host: &str) -> Result<()> {
     VIPS.iter().try_for_each(|vip| {
-        eventually(GENEROUS, "the new owner", || {
+        eventually(SETTLE_TIMEOUT, "the new owner", || {
             let owner = cluster.lab.owner_of(*vip)?;
             ensure!(owner == host, "{owner} owns {vip}");
             Ok(())
@@ -81,12 +81,12 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
         fourth.wait_until("n4 votes", |status| status["quorum"]["role"] == "voter")?;
         println!("n4 votes {:?} after `kube-vip peers add`", began.elapsed());
         let all = ["n1", "n2", "n3", "n4"].map(str::to_owned);
-        eventually(GENEROUS, "four voters", || {
+        eventually(SETTLE_TIMEOUT, "four voters", || {
             let voters = voters(cluster.agents.on("n1"))?;
             ensure!(voters == all, "{voters:?}");
             Ok(())
         })?;
-        // Frames to n4 need no file that names it.
+        // n4 becomes a forwarding peer although n1's file does not list it.
         cluster.agents.on("n1").wait_until("n4 is a peer of n1's data plane", |status| {
             let peers = status["peers"].as_array().into_iter().flatten();
             peers.into_iter().any(|peer| {
@@ -94,7 +94,7 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
             })
         })?;
         cluster.agents.on("n3").cli(&["peers", "remove", "n4"])?;
-        eventually(GENEROUS, "three voters", || {
+        eventually(SETTLE_TIMEOUT, "three voters", || {
             let voters = voters(cluster.agents.on("n1"))?;
             ensure!(voters == all[..3], "{voters:?}");
             Ok(())
@@ -104,7 +104,7 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
             trouble.contains("kube-vip peers add n4")
         })?;
 
-        // By one file that names it, whoever leads.
+        // Add n4 through the configuration; edit all files, since any host may be the leader.
         let began = Instant::now();
         for name in ["n1", "n2", "n3"] {
             let mut config = Config::of(&cluster.lab, cluster.host(name), &web(&cluster.lab));
@@ -113,16 +113,16 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
         }
         fourth.wait_until("n4 votes again", |status| status["quorum"]["role"] == "voter")?;
         println!("n4 votes {:?} after the files named it", began.elapsed());
-        // A file that is replaced again before it is read has never named n4.
-        eventually(GENEROUS, "n2 to read its file", || {
-            ensure!(cluster.agents.on("n2").log().contains("has changed: taken up"), "it has not");
+        // n2 must load the file that lists n4 before it is replaced again.
+        eventually(SETTLE_TIMEOUT, "n2 to read its file", || {
+            ensure!(cluster.agents.on("n2").log().contains("has changed: taken up"), "not in the log");
             Ok(())
         })?;
         let mut config = Config::of(&cluster.lab, cluster.host("n2"), &web(&cluster.lab));
         by_quorum(&mut config);
         config.remotes.retain(|peer| peer.id != "n4");
         cluster.agents.on("n2").rewrite(&config)?;
-        eventually(GENEROUS, "three voters", || {
+        eventually(SETTLE_TIMEOUT, "three voters", || {
             let voters = voters(cluster.agents.on("n1"))?;
             ensure!(voters == all[..3], "{voters:?}");
             Ok(())
@@ -138,7 +138,7 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
 fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
-        // The one that began the cluster, and may begin one: it must join instead.
+        // n1 is allowed to bootstrap, but must join the existing cluster instead.
         let agent = cluster.agents.on("n1");
         agent.process().kill()?;
         agent.host().run(&["rm", "-r", STATE_DIR])?;
@@ -147,7 +147,7 @@ fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
             matches!(status["quorum"]["role"].as_str(), Some("voter" | "leader"))
         })?;
         for name in ["n1", "n2", "n3"] {
-            eventually(GENEROUS, "three voters", || {
+            eventually(SETTLE_TIMEOUT, "three voters", || {
                 let voters = voters(cluster.agents.on(name))?;
                 ensure!(voters == ["n1", "n2", "n3"], "{voters:?}");
                 Ok(())
@@ -170,7 +170,7 @@ fn vips_move_when_asked_and_a_drained_host_has_none() -> Result<()> {
             let said: Value = serde_json::from_str(&text)?;
             ensure!(said["to"] == to.as_str(), "{said}");
             moved.push(said["milliseconds"].as_u64().context("milliseconds")?);
-            eventually(GENEROUS, "the new owner", || {
+            eventually(SETTLE_TIMEOUT, "the new owner", || {
                 let owner = cluster.lab.owner_of(vip)?;
                 ensure!(owner == to, "{owner} answers, {to} was told to");
                 Ok(())
@@ -193,8 +193,8 @@ fn vips_move_when_asked_and_a_drained_host_has_none() -> Result<()> {
             let said = refused(agent, &arguments)?;
             ensure!(said.contains(named), "{arguments:?}: {said}");
         }
-        // It outlasts a restart.
-        ensure!(agent.stop()?.success(), "n1 ended badly");
+        // Draining persists across a restart.
+        ensure!(agent.stop()?.success(), "n1 exited with an error");
         agent.restart()?;
         agent.wait_ready()?;
         std::thread::sleep(Duration::from_secs(1));
@@ -217,8 +217,8 @@ fn a_host_whose_disk_was_full_takes_part_again() -> Result<()> {
         let full = ["n1", "n2", "n3"].into_iter().find(|name| *name != leader).context("n")?;
         let node = cluster.host(full).clone();
         node.shell(&format!("cat /dev/zero >{STATE_DIR}/zeros 2>/dev/null || true"))?;
-        // Each move is an entry of the log.
-        eventually(GENEROUS, "the host says what is wrong", || {
+        // Each move appends to the Raft log.
+        eventually(SETTLE_TIMEOUT, "the host says what is wrong", || {
             for to in ["n1", "n2", "n3"] {
                 let _ = cluster.agents.on(&leader).cli(&["move", &VIPS[0].to_string(), to]);
             }
@@ -231,9 +231,9 @@ fn a_host_whose_disk_was_full_takes_part_again() -> Result<()> {
         cluster.agents.on(full).wait_until("it votes again", |status| {
             status["quorum"]["role"] == "voter" && status["quorum"]["trouble"].is_null()
         })?;
-        // Without its vote there is no majority now.
+        // With the leader gone, a majority needs the recovered host's vote.
         cluster.agents.on(&leader).process().kill()?;
-        eventually(GENEROUS, "an owner", || {
+        eventually(SETTLE_TIMEOUT, "an owner", || {
             let owner = cluster.lab.owner_of(VIPS[0])?;
             ensure!(owner != leader, "{owner} was killed");
             Ok(())

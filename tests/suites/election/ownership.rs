@@ -1,4 +1,4 @@
-//! One owner at most, whatever happens to agents; and what they leave behind.
+//! A VIP has at most one owner while agents stop, freeze or crash, and cleanup restores the host.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -8,17 +8,17 @@ use lab::{
     Agent, Burst, Cluster, Config, Heard, Lab, Launch, VIPS, Watch, eventually, owner, web, who_has,
 };
 
-/// How long an owner may go on answering without its agent, as the agent's status tells it.
+/// How long the data plane keeps answering without its agent.
 const LEASE: Duration = Duration::from_secs(3);
-/// What is added where a machine may be busy.
-const GENEROUS: Duration = Duration::from_secs(5);
+/// Timeout with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn expect_one_at_most(heard: &[Heard]) -> Result<()> {
     for heard in heard {
         ensure!(heard.answered.len() <= 1, "two hosts answered one request: {heard:?}");
         ensure!(heard.announced.len() <= 1, "two hosts announced within 50 ms: {heard:?}");
     }
-    ensure!(heard.iter().any(|heard| !heard.answered.is_empty()), "nobody ever answered");
+    ensure!(heard.iter().any(|heard| !heard.answered.is_empty()), "no request was answered");
     Ok(())
 }
 
@@ -32,7 +32,7 @@ fn silent_within(lab: &Lab, vip: IpAddr, patience: Duration) -> Result<()> {
 
 fn answered_by(lab: &Lab, host: &str) -> Result<()> {
     for vip in VIPS {
-        eventually(GENEROUS, "an owner", || {
+        eventually(SETTLE_TIMEOUT, "an owner", || {
             let found = lab.name_of(owner(lab.host("c1"), vip)?);
             ensure!(found == host, "{host} should answer for {vip}, {found} does");
             Ok(())
@@ -53,28 +53,28 @@ fn start(lab: &Lab, host: &str, leads: bool) -> Result<Agent> {
 #[test]
 fn two_hosts_never_answer_while_agents_come_and_go() -> Result<()> {
     let lab = Lab::bridge(3, 2)?;
-    // The watcher is not the client that asks at certain moments: each hears its own answers.
+    // Watch from c2, so that the replies to c1's requests are not counted.
     let watches = VIPS.map(|vip| Watch::start(lab.host("c2"), vip));
     let story = || -> Result<()> {
         let _bystander = start(&lab, "n3", false)?;
         let mut first = start(&lab, "n1", true)?;
         let mut second = start(&lab, "n2", false)?;
         answered_by(&lab, "n1")?;
-        ensure!(first.stop()?.success(), "n1 ended badly:\n{}", first.log());
+        ensure!(first.stop()?.success(), "n1 exited with an error:\n{}", first.log());
         for vip in VIPS {
-            silent_within(&lab, vip, GENEROUS)?;
+            silent_within(&lab, vip, SETTLE_TIMEOUT)?;
         }
         second.stop()?;
         let mut second = start(&lab, "n2", true)?;
         answered_by(&lab, "n2")?;
-        // Nobody takes leave now: the address stays on the link, the programs stay attached.
+        // SIGKILL skips cleanup: the address and the eBPF programs stay in place.
         second.process().kill()?;
         for vip in VIPS {
-            silent_within(&lab, vip, LEASE + GENEROUS)?;
+            silent_within(&lab, vip, LEASE + SETTLE_TIMEOUT)?;
         }
         let _third = start(&lab, "n1", true)?;
         answered_by(&lab, "n1")?;
-        // What was killed comes back, and no longer leads.
+        // The killed agent returns as a standby.
         let _fourth = start(&lab, "n2", false)?;
         std::thread::sleep(Duration::from_secs(1));
         answered_by(&lab, "n1")
@@ -111,7 +111,7 @@ fn vip_goes_silent_when_agent_is_stopped() -> Result<()> {
     std::thread::sleep(Duration::from_secs(2));
     for (vip, watch) in VIPS.into_iter().zip(watches) {
         let heard = watch?.finish()?;
-        // What is asked just before the thaw may be answered just after it.
+        // A request sent just before the thaw may be answered just after it.
         let end = thawed - Duration::from_millis(500);
         let during = heard.iter().filter(|heard| heard.at > frozen && heard.at < end);
         let last = during.filter(|heard| !heard.answered.is_empty()).map(|heard| heard.at).max();
@@ -120,7 +120,7 @@ fn vip_goes_silent_when_agent_is_stopped() -> Result<()> {
         let back = back.with_context(|| format!("{vip} never came back"))?.at - thawed;
         println!("{vip}: answered for {went_on:?} after the freeze, again {back:?} after the thaw");
         ensure!(went_on <= LEASE + Duration::from_secs(1), "{vip}: {went_on:?}");
-        // A frozen agent's lease does not end at once either, or every hiccup would be an outage.
+        // The lease must not expire immediately, or every brief stall would cause an outage.
         ensure!(went_on >= Duration::from_millis(500), "{vip}: silent after {went_on:?}");
     }
     Ok(())
@@ -131,7 +131,7 @@ fn vip_goes_silent_on_time_in_a_time_namespace_too() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
-    // There the machine seems to have booted twelve days earlier.
+    // Shift `CLOCK_BOOTTIME` by about twelve days.
     let launch = Launch::default().through(&["unshare", "--time", "--boottime", "1000000"]);
     let mut agent = Agent::start_as(node, &config, &launch)?;
     agent.wait_ready()?;
@@ -206,7 +206,7 @@ fn an_agent_ended_after_a_kill_leaves_nothing_either() -> Result<()> {
     agent.process().kill()?;
     agent.restart()?;
     agent.wait_ready()?;
-    ensure!(agent.stop()?.success(), "ended badly:\n{}", agent.log());
+    ensure!(agent.stop()?.success(), "exited with an error:\n{}", agent.log());
     before.expect_same(&lab.host("n1").snapshot()?)
 }
 

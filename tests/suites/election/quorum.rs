@@ -1,4 +1,4 @@
-//! The hosts agree among themselves who owns each VIP, and never two at once.
+//! Raft election gives each VIP at most one owner.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use lab::{
     by_quorum, electing, eventually, expect_one_answer, outage, owner, web,
 };
 
-/// What is added where a machine may be busy.
-const GENEROUS: Duration = Duration::from_secs(5);
+/// Timeout with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Something happens to the owner of the first VIP; how long nobody answered.
+/// Disrupts the owner of the first VIP, and returns the outage duration.
 fn lose_owner(
     cluster: &mut Cluster,
     lose: impl FnOnce(&mut Cluster, &str) -> Result<()>,
@@ -36,8 +36,8 @@ fn an_owner_that_is_killed_is_replaced_and_one_that_ends_hands_over() -> Result<
         for round in 0..3 {
             let killed =
                 lose_owner(cluster, |cluster, name| cluster.agents.on(name).process().kill())?;
-            println!("round {round}: killed, nobody answered for {killed:?}");
-            ensure!(killed < GENEROUS, "nobody answered for {killed:?}");
+            println!("round {round}: killed, outage of {killed:?}");
+            ensure!(killed < SETTLE_TIMEOUT, "outage of {killed:?}");
             for agent in cluster.agents.all() {
                 if agent.process().ended()?.is_some() {
                     agent.restart()?;
@@ -49,8 +49,8 @@ fn an_owner_that_is_killed_is_replaced_and_one_that_ends_hands_over() -> Result<
                 ensure!(status.success(), "{name} ended with {status}");
                 Ok(())
             })?;
-            println!("round {round}: ended, nobody answered for {ended:?}");
-            ensure!(ended < Duration::from_secs(1), "nobody answered for {ended:?}");
+            println!("round {round}: ended, outage of {ended:?}");
+            ensure!(ended < Duration::from_secs(1), "outage of {ended:?}");
             for agent in cluster.agents.all() {
                 if agent.process().ended()?.is_some() {
                     agent.restart()?;
@@ -68,14 +68,14 @@ fn a_frozen_owner_is_silent_and_replaced_and_comes_back_as_nobody() -> Result<()
         let frozen = cluster.lab.owner_of(VIPS[0])?;
         let outage =
             lose_owner(cluster, |cluster, name| cluster.agents.on(name).process().freeze())?;
-        println!("frozen, nobody answered for {outage:?}");
-        ensure!(outage < GENEROUS, "nobody answered for {outage:?}");
+        println!("frozen, outage of {outage:?}");
+        ensure!(outage < SETTLE_TIMEOUT, "outage of {outage:?}");
         let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
         cluster.agents.on(&frozen).process().thaw()?;
         std::thread::sleep(Duration::from_secs(2));
         expect_one_answer(&questions.finish()?)?;
         let address = VIPS[0].to_string();
-        eventually(GENEROUS, "the address to be gone from the thawed host", || {
+        eventually(SETTLE_TIMEOUT, "the address to be gone from the thawed host", || {
             let addresses = cluster.host(&frozen).run(&["ip", "addr", "show", "dev", "eth0"])?;
             ensure!(!addresses.contains(&address) || cluster.lab.owner_of(VIPS[0])? == frozen);
             Ok(())
@@ -105,7 +105,7 @@ fn connections_to_other_hosts_outlive_their_vips_owner() -> Result<()> {
         };
         transfer.download(1_000_000)?;
         let began = Instant::now();
-        // The whole host: its link is down, and with it its backends.
+        // Simulate the loss of the whole host, including its backends.
         cluster.host(&lost).run(&["ip", "link", "set", "eth0", "down"])?;
         transfer.download(20_000_000)?;
         println!("a transfer through another host went on {:?} after the loss", began.elapsed());
@@ -137,7 +137,7 @@ fn without_a_majority_nobody_owns() -> Result<()> {
             cluster.agents.on(name).process().freeze()?;
         }
         let began = Instant::now();
-        eventually(GENEROUS, "silence", || {
+        eventually(SETTLE_TIMEOUT, "silence", || {
             let answers = lab::who_has(cluster.host("c1"), VIPS[0])?;
             ensure!(answers.is_empty(), "{answers:?} answers without a majority");
             Ok(())
@@ -146,7 +146,7 @@ fn without_a_majority_nobody_owns() -> Result<()> {
         for name in ["n1", "n2", "n3"].into_iter().filter(|name| *name != keeper) {
             cluster.agents.on(name).process().thaw()?;
         }
-        eventually(2 * GENEROUS, "an owner", || owner(cluster.host("c1"), VIPS[0]))?;
+        eventually(2 * SETTLE_TIMEOUT, "an owner", || owner(cluster.host("c1"), VIPS[0]))?;
         Ok(())
     })
 }
@@ -199,10 +199,10 @@ fn whoever_does_not_know_the_secret_changes_nothing() -> Result<()> {
 fn a_host_that_nothing_would_silence_votes_and_owns_nothing() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let agent = cluster.agents.on("n3");
-        ensure!(agent.stop()?.success(), "n3 ended badly");
+        ensure!(agent.stop()?.success(), "n3 exited with an error");
         let mut config = Config::of(&cluster.lab, cluster.lab.host("n3"), &web(&cluster.lab));
         by_quorum(&mut config);
-        // Enough for addresses and announcements, not for programs; nor is there a packet filter.
+        // Allow addresses and announcements, but neither eBPF nor nftables.
         let two = "-all,+net_admin,+net_raw";
         let launch = Launch::default()
             .through(&["setpriv", "--inh-caps", two, "--bounding-set", two])
@@ -211,10 +211,10 @@ fn a_host_that_nothing_would_silence_votes_and_owns_nothing() -> Result<()> {
         third.wait_until("n3 votes", |status| status["quorum"]["role"] == "voter")?;
         let notices = third.status()?["notices"].to_string();
         ensure!(notices.contains("this host votes and owns nothing"), "{notices}");
-        // With n2 alone it is a majority, and n2 owns everything.
+        // n2 and n3 still form a majority, and only n2 can own VIPs.
         cluster.agents.on("n1").process().kill()?;
         for vip in VIPS {
-            eventually(GENEROUS, "n2 to own everything", || {
+            eventually(SETTLE_TIMEOUT, "n2 to own everything", || {
                 let name = cluster.lab.owner_of(vip)?;
                 ensure!(name == "n2", "{name} owns {vip}");
                 Ok(())

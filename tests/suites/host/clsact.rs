@@ -47,7 +47,7 @@ fn replies_are_rewritten_at_clsact() -> Result<()> {
             report.expect_even(&["n1", "n2"], 0.25)?;
             for name in ["n1", "n2"] {
                 let there = report.held.iter_mut().find(|(who, _)| who.host == name);
-                let (_, connection) = there.context("nobody")?;
+                let (_, connection) = there.context("no connection to this host")?;
                 connection.upload(10_000_000)?;
                 connection.download(10_000_000)?;
             }
@@ -73,9 +73,9 @@ fn the_fence_holds_at_clsact() -> Result<()> {
     agent.wait_until("attached", |status| status["uplinks"][0]["egress"] == "clsact")?;
     let watch = lab::Watch::start(lab.host("c1"), VIPS[0])?;
     let [std::net::IpAddr::V4(vip), _] = VIPS else { unreachable!("the first VIP is IPv4") };
-    // What a thawed agent might send.
+    // Send the stale announcements that a thawed agent might send.
     for _ in 0..20 {
-        ensure!(node.send_frame("eth0", &arp_request(node.mac(), vip, vip)).is_err(), "it left");
+        ensure!(node.send_frame("eth0", &arp_request(node.mac(), vip, vip)).is_err(), "the frame was not fenced");
     }
     std::thread::sleep(Duration::from_millis(300));
     let heard = watch.finish()?;
@@ -83,7 +83,7 @@ fn the_fence_holds_at_clsact() -> Result<()> {
     let fenced = agent.status()?["counters"]["arp_fenced"].as_u64();
     ensure!(fenced == Some(20), "{fenced:?} frames were fenced");
 
-    // And where it does own the VIPs, it is not in its way.
+    // The fence passes the owner's announcements.
     config.start_as_leader = true;
     agent.rewrite(&config)?;
     agent.wait_until("held", clsact)?;
@@ -176,14 +176,14 @@ fn two_instances_have_a_filter_each() -> Result<()> {
     second.restart()?;
     second.wait_until("held", clsact)?;
     ensure!(filters(node)? == 2, "{} filters", filters(node)?);
-    // Whose qdisc it is does not matter to the one that stays.
+    // The second instance keeps working after the qdisc's creator exits.
     ensure!(first.stop()?.success());
     ensure!(filters(node)? == 1, "{} filters", filters(node)?);
     ensure!(owner(lab.host("c1"), "10.77.0.99".parse()?)? == node.mac());
     ensure!(second.stop()?.success());
     ensure!(filters(node)? == 0);
     let left = has_qdisc(node)?;
-    // The one that came second cannot know that the first one would have removed it.
+    // The second instance did not create the qdisc, so it may leave it behind.
     if left {
         node.shell("tc qdisc del dev eth0 clsact")?;
     }

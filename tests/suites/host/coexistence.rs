@@ -1,4 +1,4 @@
-//! The agent beside everything else: stale caches, NAT rules, other services, other programs.
+//! Coexistence with stale neighbour caches, NAT rules, local services and foreign XDP programs.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +11,7 @@ use lab::{
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-const SOON: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
 fn a_client_that_believes_in_another_host_gets_through() -> Result<()> {
@@ -41,18 +41,18 @@ fn a_port_nobody_serves_is_refused_by_whichever_host_is_asked() -> Result<()> {
                 client.believe(vip, cluster.host(asked).mac(), Entry::Permanent)?;
                 let capture = Capture::of_host(&cluster.lab, asked)?;
                 let began = Instant::now();
-                let attempt = Attempt::to(client, (vip, 9999).into(), SOON)?;
+                let attempt = Attempt::to(client, (vip, 9999).into(), CONNECT_TIMEOUT)?;
                 let took = began.elapsed();
                 ensure!(attempt == Attempt::Refused, "{vip}:9999 asked of {asked}: {attempt:?}");
-                // Not at the second try: the first SYN is answered.
+                // The first SYN must be answered, not its retransmission.
                 ensure!(took < Duration::from_millis(900), "{asked} took {took:?}");
                 let circling = capture.finish()?.into_iter().filter(|frame| {
                     !frame.sent && frame.seen.addresses().is_some_and(|(_, to)| to == vip)
                 });
                 ensure!(circling.count() == 0, "{asked} sent on what was for {vip}:9999");
                 let datagram = lab::ask_by_datagram(client, (vip, 9999).into(), 0);
-                let error = datagram.expect_err("nobody serves this port");
-                // Which of the ICMP codes is the agent's choice; silence is not.
+                let error = datagram.expect_err("the port is closed");
+                // Any ICMP error is acceptable, but a timeout is not.
                 let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
                 ensure!(
                     !matches!(kind, None | Some(ErrorKind::WouldBlock | ErrorKind::TimedOut)),
@@ -108,11 +108,11 @@ fn direct_beside_vip(cluster: &Cluster, vip: IpAddr) -> Result<()> {
     for port in 5000..5040 {
         let from = |target: SocketAddr| -> Result<String> {
             let source = Some(SocketAddr::new(mine, port));
-            let mut connection = Connection::open_from(client, target, source, SOON)?;
+            let mut connection = Connection::open_from(client, target, source, CONNECT_TIMEOUT)?;
             let who = connection.who()?;
             ensure!(who.client == SocketAddr::new(mine, port), "{target} saw {}", who.client);
             connection.download(100_000)?;
-            // RST leaves nothing behind at either end that would be in the way of the next.
+            // Close with RST, so that TIME-WAIT does not block the port's reuse.
             connection.reset()?;
             std::thread::sleep(Duration::from_millis(2));
             Ok(who.host)
@@ -176,10 +176,10 @@ fn a_frontend_on_the_hosts_own_addresses_works_on_every_host() -> Result<()> {
                 report.expect_all(1500).with_context(|| format!("{address}:6443 of {name}"))?;
                 report.expect_even(&NODES, 0.2)?;
                 report.expect_client(cluster.host("c1").address_like(like))?;
-                // What does not match is the kernel's business, as ever.
+                // Other ports pass to the kernel unchanged.
                 let report = cluster.client.connect(Burst::new((address, BACKEND_PORT), 50))?;
                 report.expect_even(&[name], 0.0)?;
-                let other = Attempt::to(cluster.host("c1"), (address, 6444).into(), SOON)?;
+                let other = Attempt::to(cluster.host("c1"), (address, 6444).into(), CONNECT_TIMEOUT)?;
                 ensure!(other == Attempt::Refused, "{address}:6444: {other:?}");
                 cluster.host("c1").run(&["ping", "-c1", "-W1", &address.to_string()])?;
             }

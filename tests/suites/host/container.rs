@@ -1,4 +1,4 @@
-//! What a container takes from an agent, and what a kubelet asks it.
+//! Running in a container: a read-only root and the liveness probe.
 
 use anyhow::{Context, Result, ensure};
 use lab::{
@@ -18,11 +18,11 @@ fn a_read_only_root_is_enough() -> Result<()> {
     let config = Config::of(&lab, node, &web(&lab)).to_string();
     let mut agent = Agent::start_as(node, &config, &launch)?;
     let answered = eventually(lab::PATIENCE, "an answer for the VIP", || {
-        ensure!(owner(client, VIPS[0])? == node.mac(), "from somebody else");
+        ensure!(owner(client, VIPS[0])? == node.mac(), "wrong owner");
         Ok(())
     });
     answered.with_context(|| agent.log())?;
-    // As `kubectl exec` does it.
+    // Enter the container as `kubectl exec` does.
     let (program, pid) = (program()?, agent.process().pid().to_string());
     let program = program.to_str().context("a path that is not UTF-8")?;
     let status = node.run(&["nsenter", "--target", &pid, "--mount", program, "status"])?;
@@ -38,14 +38,14 @@ fn an_agent_that_hangs_fails_its_liveness_probe() -> Result<()> {
     let mut agent = Agent::start(node, &Config::of(&lab, node, &web(&lab)))?;
     agent.wait_ready()?;
     let probe = ["status", "--alive"];
-    ensure!(agent.cli(&probe)?.is_empty(), "nobody reads it");
+    ensure!(agent.cli(&probe)?.is_empty(), "the probe should print nothing");
     agent.process().freeze()?;
-    let hangs = agent.cli(&probe).expect_err("it stands still");
+    let hangs = agent.cli(&probe).expect_err("the agent is frozen");
     ensure!(format!("{hangs:#}").contains("nothing came for"), "{hangs:#}");
     agent.process().thaw()?;
     agent.cli(&probe)?;
     ensure!(agent.stop()?.success(), "{}", agent.log());
-    // One that has yet to begin may be waiting for an API server.
+    // The probe passes without a status socket, since a starting agent may be waiting for the API server.
     agent.cli(&probe)?;
     Ok(())
 }

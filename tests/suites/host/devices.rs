@@ -76,7 +76,7 @@ fn a_recreated_uplink_is_balanced_by_nftables_again() -> Result<()> {
     recreate_uplink(Launch::default().without_programs())
 }
 
-/// As a bond with `fail_over_mac=active` does it, which announces the host's own addresses.
+/// Mimics a bond with `fail_over_mac=active`, which announces only the host's own addresses.
 #[test]
 fn a_changed_mac_address_is_answered_with_and_announced() -> Result<()> {
     electing(3)?.explain(|cluster| {
@@ -90,7 +90,7 @@ fn a_changed_mac_address_is_answered_with_and_announced() -> Result<()> {
                 other.forget(node.v6().into())?;
             }
             if name == "n1" {
-                // On a busy machine the others may have given up on n1 before they forgot its old address.
+                // On a loaded machine the VIPs may fail over before the peers learn n1's new MAC address.
                 let owners = [mac, Mac([0x02, 0x77, 0xee, 0, 0, 2]), cluster.host("n3").mac()];
                 VIPS.into_iter()
                     .try_for_each(|vip| expect_neighbour(cluster.host("c1"), vip, &owners))?;
@@ -170,7 +170,7 @@ fn a_vip_and_its_interface_change_in_one_edit() -> Result<()> {
     .with_context(|| agent.log())
 }
 
-/// Waits until n1, n2 and n3 have so many backends in each table.
+/// Waits until n1, n2 and n3 have `counts` ready backends in each table.
 fn expect_ready_backends(cluster: &mut Cluster, counts: [usize; 3]) -> Result<()> {
     ["n1", "n2", "n3"].into_iter().zip(counts).try_for_each(|(node, count)| {
         let has_them = |frontend: &Value| {
@@ -192,7 +192,7 @@ fn a_client_that_was_cut_off_with_the_owner_is_served_after_the_partition() -> R
         VIPS.into_iter().try_for_each(visit)?;
         cluster.lab.partition(&["n1", "c2"], &["n2", "n3"])?;
         VIPS.into_iter().try_for_each(|vip| cluster.lab.owner_other_than("n1", vip).map(drop))?;
-        // The new owner's burst of announcements passes unheard.
+        // Let the partitioned client miss the new owner's announcement burst.
         sleep(Duration::from_secs(3));
         expect_ready_backends(cluster, [1, 2, 2])?;
         cluster.lab.heal()?;
@@ -203,7 +203,7 @@ fn a_client_that_was_cut_off_with_the_owner_is_served_after_the_partition() -> R
     })
 }
 
-/// Linux answers ARP for any of its addresses on any interface, and that one has no programs.
+/// Linux answers ARP for any local address on any interface, including one without our eBPF programs.
 #[test]
 fn a_second_card_on_the_same_switch_does_not_answer_for_the_vip() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;

@@ -1,4 +1,4 @@
-//! Where the host does not offer everything the agent does without, and says so.
+//! The agent degrades gracefully, and reports why, when kernel features or capabilities are missing.
 
 use anyhow::{Context, Result, ensure};
 use lab::{
@@ -18,7 +18,8 @@ fn text<'a>(value: &'a Value, what: &str) -> Result<&'a str> {
     value.as_str().with_context(|| format!("no {what}: {value}"))
 }
 
-/// The kernel answers for the VIPs, and what listens there is reached. `balancer` is who balances.
+/// Asserts that the kernel answers for the VIPs and local listeners are reachable. `balancer` is the expected data
+/// plane.
 fn held_by_the_kernel(lab: &Lab, agent: &Agent, reason: &str, balancer: &str) -> Result<()> {
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let status = agent.status()?;
@@ -81,7 +82,7 @@ fn a_veth_is_served_at_tc_with_a_reason_and_everything_works() -> Result<()> {
             report.expect_client(client.address_like(vip))?;
             for name in NODES {
                 let there = report.held.iter_mut().find(|(who, _)| who.host == name);
-                let (_, connection) = there.context("nobody")?;
+                let (_, connection) = there.context("no connection to this host")?;
                 connection.upload(20_000_000).with_context(|| format!("{vip} to {name}"))?;
                 connection.download(20_000_000).with_context(|| format!("{vip} from {name}"))?;
             }
@@ -111,10 +112,10 @@ fn without_xdp_the_kernel_answers_and_status_says_that_nothing_is_balanced() -> 
     held_by_the_kernel(&lab, &agent, "xdpMode: none", "none")?;
     ensure!(!node.has_balancer("eth0")?);
     ensure!(agent.log().contains("xdpMode: none"), "{}", agent.log());
-    // The fence stands all the same: what the file gives up is XDP.
+    // `xdpMode: none` leaves the egress fence attached.
     ensure!(agent.status()?["uplinks"][0]["egress"] == "tcx");
 
-    // Taken up without a restart, there and back.
+    // The mode can be switched in both directions without a restart.
     config.xdp_mode = "native";
     agent.rewrite(&config)?;
     agent.wait_until("native", |status| status["uplinks"][0]["xdp"] == "native")?;
@@ -126,7 +127,7 @@ fn without_xdp_the_kernel_answers_and_status_says_that_nothing_is_balanced() -> 
     before.expect_same(&node.snapshot()?)
 }
 
-/// Numbers of the kernel programs a process has open.
+/// IDs of the eBPF programs that a process has open.
 fn programs_of(pid: u32) -> Result<std::collections::BTreeSet<u32>> {
     let mut found = std::collections::BTreeSet::new();
     for entry in std::fs::read_dir(format!("/proc/{pid}/fdinfo"))? {
@@ -138,7 +139,7 @@ fn programs_of(pid: u32) -> Result<std::collections::BTreeSet<u32>> {
     Ok(found)
 }
 
-/// From Linux 6.8 on the agent then loads the form of its programs that needs no BTF.
+/// On Linux 6.8 and later the agent falls back to a program variant that needs no kernel BTF.
 #[test]
 fn where_the_kernel_shows_no_btf_xdp_balances() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
@@ -186,7 +187,7 @@ fn without_bpffs_everything_works_and_ends_with_the_agent() -> Result<()> {
         ensure!(programs.len() >= 2, "XDP and egress should be loaded: {programs:?}");
 
         agent.process().kill()?;
-        // The kernel lets go of them when the last descriptor is closed, a moment later.
+        // The kernel unloads the programs shortly after their last descriptor is closed.
         eventually(lab::PATIENCE, "the programs gone", || {
             ensure!(!node.has_balancer("eth0")?);
             for id in &programs {
@@ -207,12 +208,12 @@ fn without_bpffs_everything_works_and_ends_with_the_agent() -> Result<()> {
 /// Starts a program without these capabilities.
 fn without(capabilities: &[&str]) -> Launch {
     let dropped = capabilities.iter().map(|name| format!("-{name}")).collect::<Vec<_>>().join(",");
-    // Root gets back at exec whatever the bounding set leaves it.
+    // On exec, root regains every capability in the bounding set.
     Launch::default().through(&["setpriv", "--inh-caps", &dropped, "--bounding-set", &dropped])
 }
 
-/// What kube-vip's manifests of old do not grant.
-const KERNEL_PROGRAMS: [&str; 3] = ["sys_admin", "bpf", "perfmon"];
+/// Capabilities for eBPF, which Go kube-vip's manifests do not grant.
+const BPF_CAPABILITIES: [&str; 3] = ["sys_admin", "bpf", "perfmon"];
 
 #[test]
 fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent() -> Result<()> {
@@ -223,7 +224,7 @@ fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent
     for vip in VIPS {
         lab.host("c1").believe(vip, lab.host("c1").mac(), lab::Entry::Stale)?;
     }
-    let mut agent = Agent::start_as(node, &config, &without(&KERNEL_PROGRAMS))?;
+    let mut agent = Agent::start_as(node, &config, &without(&BPF_CAPABILITIES))?;
     agent.wait_until("held", held)?;
     for vip in VIPS {
         eventually(lab::PATIENCE, "the announcement at the client", || {
@@ -250,7 +251,7 @@ fn where_nothing_keeps_deadlines_the_address_goes_by_itself_after_a_crash() -> R
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
     let config = Config::of(&lab, node, &web(&lab)).to_string();
-    let launch = without(&KERNEL_PROGRAMS).environment("KUBE_VIP_FENCE", "none");
+    let launch = without(&BPF_CAPABILITIES).environment("KUBE_VIP_FENCE", "none");
     let mut agent = Agent::start_as(node, &config, &launch)?;
     agent.wait_until("held", held)?;
     // Longer than the address would live without the agent.
@@ -278,9 +279,9 @@ fn programs_of_a_killed_agent_do_not_outlive_a_start_without_the_right_to_load_a
     first.wait_until("held", held)?;
     first.process().kill()?;
     ensure!(node.has_balancer("eth0")?, "nothing was pinned");
-    let mut second = Agent::start_as(node, &config, &without(&KERNEL_PROGRAMS))?;
+    let mut second = Agent::start_as(node, &config, &without(&BPF_CAPABILITIES))?;
     second.wait_until("held", held)?;
-    // They would fall silent, and the host with them.
+    // The old programs would block the VIP once their lease expired.
     eventually(lab::PATIENCE, "the old programs gone", || {
         ensure!(!node.has_balancer("eth0")?);
         Ok(())

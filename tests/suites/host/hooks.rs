@@ -143,7 +143,7 @@ fn auto_leaves_xdp_to_other_products() -> Result<()> {
     wait_for_hook(&mut agent, "tc", "Calico")?;
     ensure!(node.xdp_program("tap0")?.is_none(), "Calico would keep trying to remove the program");
 
-    // All that Felix shows of itself on a Canal node without Pods.
+    // This directory is the only sign of Felix on a Canal node without Pods.
     agent.process().kill()?;
     node.shell("ip link del cali0123; mkdir -p /sys/fs/bpf/calico/xdp")?;
     agent.restart()?;

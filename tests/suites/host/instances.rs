@@ -11,7 +11,7 @@ use lab::{
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// As somebody runs one for the control plane and one for Services.
+/// One instance across all nodes, such as that for the control plane or for Services.
 struct Instance {
     name: &'static str,
     vips: [IpAddr; 2],
@@ -20,7 +20,7 @@ struct Instance {
 }
 
 impl Instance {
-    /// `number` tells its ports from the other's: backends, too, belong to one instance.
+    /// `number` offsets the peer and backend ports, which instances cannot share.
     fn start(lab: &Lab, name: &'static str, vips: [IpAddr; 2], number: u16) -> Result<Self> {
         let backends = backends(lab.nodes(), BACKEND_PORT + number);
         let balancers = [Balancer::new("web", Transport::Tcp, 80, backends)];
@@ -45,7 +45,7 @@ impl Instance {
         found.unwrap_or_else(|| panic!("no agent on {node}"))
     }
 
-    /// Its ports are there for everybody, spread over all hosts.
+    /// Waits until connections to the instance's VIPs are spread over all hosts.
     fn serves(&self, client: &Client) -> Result<()> {
         for vip in self.vips {
             eventually(PATIENCE, "connections to all backends", || {
@@ -58,12 +58,11 @@ impl Instance {
         Ok(())
     }
 
-    /// Opens connections that go to backends directly. While a host counts as one without agent they are
-    /// translated, and end when it counts as one with.
+    /// Opens directly forwarded connections. NAT connections to a host would break once its agent is detected.
     fn hold(&mut self, client: &Client, at: &Host) -> Result<()> {
         self.held.clear();
         for vip in self.vips {
-            self.held.extend(eventually(PATIENCE, "connections by way of agents alone", || {
+            self.held.extend(eventually(PATIENCE, "connections through agents alone", || {
                 let report = client.connect(Burst::new((vip, 80), 300).hold())?;
                 report.expect_all(300)?;
                 let direct = |(who, _): &(Who, _)| who.client.ip() == at.address_like(vip);
@@ -74,7 +73,7 @@ impl Instance {
         Ok(())
     }
 
-    /// What was opened is where it was.
+    /// Asserts that held connections still reach their original backends.
     fn goes_on(&mut self) -> Result<()> {
         for (who, connection) in &mut self.held {
             let now = connection.who().with_context(|| format!("{}: {who:?}", self.name))?;
@@ -110,7 +109,7 @@ fn two_instances(lab: &Lab, hook: &str) -> Result<()> {
         }
         first.serves(&client)?;
         second.serves(&client)?;
-        // Each is in front of the other at some time: who has left comes back behind.
+        // A restarted instance attaches behind the other one, so both orders are covered.
         for node in ["n1", "n2", "n1"].into_iter().take(brief_or(2, 3)) {
             for turn in 0..2 {
                 let (goes, stays) = if turn == 0 {
@@ -120,17 +119,17 @@ fn two_instances(lab: &Lab, hook: &str) -> Result<()> {
                 };
                 let what = format!("{} leaves {node}", goes.name);
                 stays.hold(&client, lab.host("c1"))?;
-                // What nobody can end any more would be in the way of whoever gets its port next.
+                // Close the connections first; orphaned server sockets would collide with reused ports.
                 goes.held.clear();
                 std::thread::sleep(Duration::from_millis(200));
-                ensure!(goes.on(node).stop()?.success(), "{what}, and badly");
+                ensure!(goes.on(node).stop()?.success(), "{what}: the agent failed");
                 stays.goes_on().with_context(|| what.clone())?;
                 stays.serves(&client).with_context(|| what.clone())?;
                 goes.on(node).restart()?;
                 goes.serves(&client).with_context(|| format!("{what}, and returns"))?;
                 stays.goes_on().with_context(|| format!("{what}, and returns"))?;
 
-                // Whoever is killed loses nothing either.
+                // A killed instance keeps its own connections too.
                 goes.hold(&client, lab.host("c1"))?;
                 goes.on(node).process().kill()?;
                 goes.on(node).restart()?;

@@ -20,7 +20,7 @@ fn a_removed_egress_filter_is_attached_again() -> Result<()> {
     })
 }
 
-/// The hidden pins hold the old programs, whose tables have a backend too few.
+/// The hidden pins keep the old programs attached, whose tables lack one backend.
 #[test]
 fn rules_balance_while_a_mount_over_bpffs_hides_the_programs() -> Result<()> {
     let launch = Launch::default().through(&["setpriv", "--bounding-set=-sys_admin"]);
@@ -48,7 +48,7 @@ fn rules_balance_while_a_mount_over_bpffs_hides_the_programs() -> Result<()> {
     })
 }
 
-/// As `sysctl --system` and network managers do it.
+/// `sysctl --system` and network managers can reset forwarding.
 #[test]
 fn forwarding_that_is_switched_off_is_switched_on_again() -> Result<()> {
     let lab = Lab::bridge(2, 1)?;

@@ -1,4 +1,4 @@
-//! Troubles around the agent that must not stop it: its log, its watchers, its file.
+//! The agent survives an unwritable log, idle HTTP clients and an unreadable configuration file.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use anyhow::{Result, ensure};
 use lab::{Agent, Config, Lab, Launch, PATIENCE, VIPS, eventually, owner};
 
-const PAGES: &str = "127.0.0.1:2112";
+const METRICS_ADDRESS: &str = "127.0.0.1:2112";
 
 /// Runs a test on an owner, which must end cleanly afterwards.
 fn with_owner(launch: &Launch, test: impl FnOnce(&mut Agent) -> Result<()>) -> Result<()> {
@@ -14,13 +14,13 @@ fn with_owner(launch: &Launch, test: impl FnOnce(&mut Agent) -> Result<()>) -> R
     let node = lab.host("n1");
     let before = node.snapshot()?;
     let mut config = Config::of(&lab, node, &[]);
-    config.extra = format!("prometheusServer: \"{PAGES}\"\n");
+    config.extra = format!("prometheusServer: \"{METRICS_ADDRESS}\"\n");
     let mut agent = Agent::start_as(node, &config.to_string(), launch)?;
     agent.wait_ready()?;
     test(&mut agent)?;
-    ensure!(node.page(PAGES.parse()?, "/healthz")?.0 == 200, "it is not healthy");
+    ensure!(node.page(METRICS_ADDRESS.parse()?, "/healthz")?.0 == 200, "it is not healthy");
     eventually(PATIENCE, "an owner", || owner(lab.host("c1"), VIPS[0]))?;
-    ensure!(agent.stop()?.success(), "it ended badly");
+    ensure!(agent.stop()?.success(), "the agent exited with an error");
     before.expect_same(&node.snapshot()?)
 }
 
@@ -38,7 +38,7 @@ fn a_log_that_cannot_be_written_is_dropped() -> Result<()> {
 #[test]
 fn idle_watchers_keep_no_other_out() -> Result<()> {
     with_owner(&Launch::default(), |agent| {
-        let pages: SocketAddr = PAGES.parse()?;
+        let pages: SocketAddr = METRICS_ADDRESS.parse()?;
         let open = |sent: &str| {
             let mut stream = TcpStream::connect_timeout(&pages, PATIENCE)?;
             stream.write_all(sent.as_bytes())?;

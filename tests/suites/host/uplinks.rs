@@ -1,5 +1,5 @@
-//! Uplinks that are not one device of its own: several, bridges, macvlans; and replies that leave
-//! through an overlay. (Bonds and VLAN devices this kernel may not have: the plan's tests have them.)
+//! Multiple uplinks, bridges, macvlans, and replies through an overlay. The planner's tests cover bonds and VLANs,
+//! which the test kernel may lack.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ fn text<'a>(value: &'a Value, what: &str) -> Result<&'a str> {
     value.as_str().with_context(|| format!("no {what}: {value}"))
 }
 
-/// Everything a frontend does, through whatever the nodes' uplinks are.
+/// Checks neighbour discovery, ping, TCP, UDP and closed ports on each VIP.
 fn everything_works(cluster: &mut Cluster) -> Result<()> {
     let client = cluster.host("c1").clone();
     for vip in VIPS {
@@ -35,7 +35,7 @@ fn everything_works(cluster: &mut Cluster) -> Result<()> {
         report.expect_client(client.address_like(vip))?;
         for name in NODES {
             let there = report.held.iter_mut().find(|(who, _)| who.host == name);
-            let (_, connection) = there.context("nobody")?;
+            let (_, connection) = there.context("no connection to this host")?;
             connection.upload(10_000_000).with_context(|| format!("{vip} to {name}"))?;
             connection.download(10_000_000).with_context(|| format!("{vip} from {name}"))?;
         }
@@ -129,11 +129,11 @@ fn where_one_uplink_turns_out_to_take_no_native_program_none_keeps_one() -> Resu
     let status = agent.wait_until("TC", both)?;
     let reason = text(&status["uplinks"][0]["reason"], "reason")?;
     ensure!(reason.contains("vx0 uses TC"), "{reason}");
-    // Nor after a restart, whichever is attached to first.
+    // Both stay on TC after a restart, regardless of attach order.
     agent.process().kill()?;
     agent.restart()?;
     agent.wait_until("TC", both)?;
-    // Alone it has a native one again.
+    // As the only uplink, tap0 returns to native XDP.
     config.interface = "tap0";
     agent.rewrite(&config)?;
     agent.wait_until("native", |status| status["uplinks"][0]["xdp"] == "native")?;
@@ -172,13 +172,13 @@ fn two_uplinks(adapt: fn(&mut lab::Config), mode: &str) -> Result<()> {
         };
         ensure!(!strict(&mut agents)?);
         lab.host("n1").sysctl(&[("net.ipv4.conf.eth1.rp_filter", "1")])?;
-        ensure!(strict(&mut agents)?, "a strict rp_filter is not told");
+        ensure!(strict(&mut agents)?, "a strict rp_filter is not reported");
         lab.host("n1").sysctl(&[("net.ipv4.conf.eth1.rp_filter", "2")])?;
         let (near, far) = (lab.host("c1"), lab.host("c2"));
-        // A host answers no ARP of somebody it has no route to, and backends ask by their addresses.
+        // Backends send ARP requests from the second network, and c1 answers only senders that it has a route to.
         near.shell("ip route add default dev eth0")?;
         for vip in VIPS {
-            // This one looks for the VIP on the second network.
+            // c2 reaches the VIP over the second network.
             let length = if vip.is_ipv4() { 32 } else { 128 };
             far.shell(&format!("ip route replace {vip}/{length} dev eth1"))?;
             let [v4, v6] = far.side_addresses();
@@ -212,15 +212,15 @@ fn both_protocols(host: &lab::Host, vip: IpAddr, seen: IpAddr) -> Result<()> {
     report.expect_client(seen)?;
     for name in NODES {
         let there = report.held.iter_mut().find(|(who, _)| who.host == name);
-        let (_, connection) = there.context("nobody")?;
+        let (_, connection) = there.context("no connection to this host")?;
         connection.upload(5_000_000).with_context(|| format!("to {name}"))?;
         connection.download(5_000_000).with_context(|| format!("from {name}"))?;
     }
     client.send(Burst::new((vip, 53), 300))?.expect_all(300)
 }
 
-/// Hosts are reached by their addresses on the second network, where their backends are too. Those
-/// on the first one are named for the owner's announcements there.
+/// Puts peers and backends on the second network. The first network's addresses stay listed for the owner's
+/// announcements there.
 fn on_both(config: &mut lab::Config) {
     config.interface = "eth0,eth1";
     let side = |address: &IpAddr| match address {
@@ -264,7 +264,7 @@ fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> 
     let lab = Lab::bridge(3, 1)?;
     lab.side_network(&NODES)?;
     let balancers = web(&lab);
-    // The hosts agree by way of the second network; clients are on the first.
+    // Raft runs over the second network; clients are on the first.
     let adapt = |config: &mut lab::Config| {
         on_both(config);
         by_quorum(config);
@@ -278,7 +278,7 @@ fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> 
             cluster.lab.unplug(&lost)?;
             let next = cluster.lab.owner_other_than(&lost, vip)?;
             let to = Instant::now();
-            // It takes part as before: only its uplink is gone.
+            // The host remains a healthy Raft member.
             let status = cluster.agents.on(&lost).status()?;
             ensure!(status["quorum"]["trouble"].is_null(), "{}", status["quorum"]);
             cluster.lab.plug_in(&lost)?;
@@ -286,7 +286,7 @@ fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> 
             let questions = questions.finish()?;
             expect_one_answer(&questions)?;
             println!("{vip} went from {lost} to {next}: {:?}", outage(&questions, from, to)?);
-            // On a busy machine it may move once more, to the third.
+            // On a loaded machine the VIP may move again, to the third host.
             ensure!(cluster.lab.owner_of(vip)? != lost, "{vip} went back");
         }
         Ok(())
@@ -303,7 +303,7 @@ fn what_a_killed_agent_left_on_an_uplink_that_is_none_any_more_goes() -> Result<
     config.interface = "eth0,eth1";
     let mut agent = lab::Agent::start(node, &config)?;
     agent.wait_until("both", |status| status["uplinks"][1]["xdp"] == "tc")?;
-    // Taken up and given up while it runs.
+    // Remove and add eth1 at runtime.
     config.interface = "eth0";
     agent.rewrite(&config)?;
     agent.wait_until("one", |status| {

@@ -1,4 +1,4 @@
-//! The lab itself, with nothing but the kernel in it.
+//! Connectivity and throughput of the lab, without agents.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Faults, captures and observation, with nothing but the kernel in the lab.
+//! The lab's fault injection, packet capture and cleanup, without agents.
 
 use std::fs;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use lab::{
     Attempt, Capture, Connection, Entry, Foreign, Lab, Server, VIPS, What, eventually, experiment,
 };
 
-const BRIEFLY: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 fn both(lab: &Lab, host: &str) -> [IpAddr; 2] {
     [lab.host(host).v4().into(), lab.host(host).v6().into()]
@@ -22,7 +22,7 @@ fn cuts_and_losses_are_as_told() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
     let _servers = lab.nodes().map(|node| Server::on_port(node, 80)).collect::<Result<Vec<_>>>()?;
     let reach = |from: &str, to: &str| -> Result<[Attempt; 2]> {
-        let one = |address| Attempt::to(lab.host(from), (address, 80).into(), BRIEFLY);
+        let one = |address| Attempt::to(lab.host(from), (address, 80).into(), SHORT_TIMEOUT);
         let [v4, v6] = both(&lab, to);
         Ok([one(v4)?, one(v6)?])
     };
@@ -137,7 +137,7 @@ fn a_believed_neighbour_is_sent_to() -> Result<()> {
     for (vip, entry) in [(VIPS[0], Entry::Permanent), (VIPS[1], Entry::Stale)] {
         client.believe(vip, lab.host("n2").mac(), entry)?;
         let capture = Capture::of_host(&lab, "n2")?;
-        Attempt::to(client, (vip, 80).into(), BRIEFLY)?;
+        Attempt::to(client, (vip, 80).into(), SHORT_TIMEOUT)?;
         let frames = capture.finish()?;
         let there = |frame: &&lab::Captured| {
             frame.sent
@@ -183,7 +183,7 @@ fn processes_are_frozen_and_killed_by_number() -> Result<()> {
     let mut process = lab.host("n1").spawn("sh", command)?;
     std::thread::sleep(Duration::from_millis(50));
     process.freeze()?;
-    ensure!(process.terminate(BRIEFLY).is_err(), "a frozen process does not end");
+    ensure!(process.terminate(SHORT_TIMEOUT).is_err(), "a frozen process does not end");
     process.thaw()?;
     let status = process.wait(Duration::from_secs(5))?.context("thawed, it ends")?;
     ensure!(status.code() == Some(3) && process.log() == "ending\n");
@@ -195,7 +195,7 @@ fn processes_are_frozen_and_killed_by_number() -> Result<()> {
     Ok(())
 }
 
-/// Not a test: the victim of the next one.
+/// Helper process that the tests below kill.
 #[test]
 #[ignore = "runs forever; the test below starts it and kills it"]
 fn a_lab_that_waits_to_die() -> Result<()> {
@@ -269,7 +269,7 @@ fn a_lab_whose_reaper_is_killed_too_goes_when_the_next_one_starts() -> Result<()
     let reaper = victim.left[2].rsplit('-').next().context("no number")?.parse::<i32>()?;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(reaper), nix::sys::signal::Signal::SIGKILL)?;
     victim.kill()?;
-    // The holders see to the processes; directories are left.
+    // The namespace holders kill the processes; directories remain until the next lab starts.
     victim.expect_gone(&victim.left[..2])?;
     let _next = Lab::bridge(1, 0)?;
     victim.expect_gone(&victim.left)

@@ -1,5 +1,4 @@
-//! What agents leave on a host never makes it worse off than it would be without them: not for itself, and not for
-//! whoever comes after them.
+//! State that an exited agent leaves behind harms neither the host nor a successor.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +12,16 @@ use lab::{
 };
 use nix::sys::signal::Signal;
 
-/// Programs notice within seconds that their agent is gone; the rest is for a busy machine.
-const SOON: Duration = Duration::from_secs(20);
+/// Time for the eBPF programs to detect a missing agent, with margin for a loaded machine.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What the manifests of the Go program grant, and ours with `--noBPF`: no programs, and nothing of the host's files.
-const WITHOUT: &str = "mount -t tmpfs none /run; mount -t tmpfs none /sys/fs/bpf; \
+/// A container as in Go kube-vip's manifests or with `--noBPF`: no eBPF capabilities and no host mounts.
+const UNPRIVILEGED: &str = "mount -t tmpfs none /run; mount -t tmpfs none /sys/fs/bpf; \
                        exec setpriv --inh-caps -all,+net_admin,+net_raw \
                        --bounding-set -all,+net_admin,+net_raw \"$@\"";
 
-/// A container that is granted all it needs. Its `/run` is its own.
-const WITH: &str = "mount -t tmpfs none /run; exec \"$@\"";
+/// A fully privileged container with a private `/run`.
+const PRIVILEGED: &str = "mount -t tmpfs none /run; exec \"$@\"";
 
 fn container(script: &str) -> Launch {
     Launch::default().through(&["unshare", "--mount", "sh", "-ec", script, "container"])
@@ -41,7 +40,7 @@ fn connects(client: &Client, vip: IpAddr, count: usize) -> Result<()> {
 fn a_host_whose_agent_is_gone_follows_the_vips_to_their_next_owner() -> Result<()> {
     let lab = Lab::bridge(3, 1)?;
     let balancers = web(&lab);
-    // Its own processes find the VIPs as any other host does.
+    // Make local processes reach the VIPs over the network.
     let adapt = |config: &mut Config| {
         by_quorum(config);
         keeping(config);
@@ -53,7 +52,7 @@ fn a_host_whose_agent_is_gone_follows_the_vips_to_their_next_owner() -> Result<(
         ensure!(cluster.agents.on(left).stop()?.success());
         let here = Client::start(cluster.host(left))?;
         for vip in VIPS {
-            eventually(SOON, "another owner", || {
+            eventually(SETTLE_TIMEOUT, "another owner", || {
                 ensure!(cluster.lab.owner_of(vip)? != left);
                 connects(&here, vip, 50)
             })?;
@@ -61,7 +60,7 @@ fn a_host_whose_agent_is_gone_follows_the_vips_to_their_next_owner() -> Result<(
             let to = if from == "n1" { "n2" } else { "n1" };
             cluster.agents.on(&from).cli(&["move", &vip.to_string(), to])?;
             let moved = Instant::now();
-            eventually(SOON, "the next owner, from where no agent is", || {
+            eventually(SETTLE_TIMEOUT, "the next owner, from where no agent is", || {
                 ensure!(cluster.lab.owner_of(vip)? == to);
                 connects(&here, vip, 50)
             })?;
@@ -86,17 +85,17 @@ fn sockets_of_a_host_without_agent_are_not_led_to_backends_that_have_died_since(
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     cluster.explain(|cluster| {
         ensure!(cluster.agents.on("n3").stop()?.success());
-        // n1 and n2 notice that; n3's tables have it for ever.
+        // n1 and n2 detect the dead backend, but n3's tables keep it.
         cluster.servers.remove(1);
         let here = Client::start(cluster.host("n3"))?;
         for vip in VIPS {
-            eventually(2 * SOON, "only backends that live", || connects(&here, vip, 100))?;
+            eventually(2 * SETTLE_TIMEOUT, "only backends that live", || connects(&here, vip, 100))?;
         }
         Ok(())
     })
 }
 
-/// Until an address that an agent has left is gone, and some seconds more.
+/// The lifetime of a leftover address, plus a margin.
 const EXPIRED: Duration = Duration::from_secs(25);
 
 #[test]
@@ -106,14 +105,14 @@ fn an_agent_that_is_killed_while_it_gives_up_a_vip_makes_no_second_owner() -> Re
     let cluster =
         Cluster::start_as(lab, &balancers, Setup { adapt: by_quorum, ..Setup::default() })?;
     cluster.explain(|cluster| {
-        let from = eventually(SOON, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
+        let from = eventually(SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
         let to = if from == "n1" { "n2" } else { "n1" };
         cluster.agents.on(&from).cli(&["move", &VIPS[0].to_string(), to])?;
         cluster.lab.owner_other_than(&from, VIPS[0])?;
         let client = cluster.host("c1");
         let questions = VIPS.map(|vip| Questions::start(client, vip));
         cluster.agents.on(&from).process().kill()?;
-        // Its programs know already that the VIP is given up. What it would have taken away next is there still.
+        // Simulate a kill after the agent released the VIP in its maps, but before it removed the address.
         for vip in VIPS {
             let length = if vip.is_ipv4() { 32 } else { 128 };
             let lifetime = "valid_lft 15 preferred_lft 0 nodad";
@@ -125,7 +124,7 @@ fn an_agent_that_is_killed_while_it_gives_up_a_vip_makes_no_second_owner() -> Re
     })
 }
 
-/// Ends an agent, and waits until its lease is over: until then its programs answer for it.
+/// Stops or kills an agent, and waits for its lease to expire so that its programs stop answering.
 fn end(agent: &mut Agent, killed: bool) -> Result<()> {
     if killed {
         agent.process().kill()?;
@@ -136,7 +135,7 @@ fn end(agent: &mut Agent, killed: bool) -> Result<()> {
     Ok(())
 }
 
-/// Takes the VIPs as the Go program does: an address on the interface, and announcements every three seconds.
+/// Takes the VIPs as Go kube-vip does: an address on the interface, and announcements every three seconds.
 struct Successor {
     host: Host,
     _server: Server,
@@ -167,7 +166,7 @@ impl Successor {
 
 #[test]
 fn another_program_that_takes_the_vips_is_reached() -> Result<()> {
-    // Whether the agent has taken leave, or its addresses are there still.
+    // Cover a graceful exit, and a kill that leaves the addresses behind.
     for killed in [false, true] {
         let lab = Lab::bridge(2, 1)?;
         let balancers = web(&lab);
@@ -177,7 +176,7 @@ fn another_program_that_takes_the_vips_is_reached() -> Result<()> {
             end(agent, killed)?;
             let began = Instant::now();
             let successor = Successor::start(cluster.host("n1"))?;
-            eventually(SOON, "the program in the agent's place", || {
+            eventually(SETTLE_TIMEOUT, "the program in the agent's place", || {
                 successor.announce()?;
                 for vip in VIPS {
                     ensure!(owner(cluster.host("c1"), vip)? == cluster.host("n1").mac());
@@ -201,7 +200,7 @@ fn another_program_that_takes_the_vips_is_reached() -> Result<()> {
 fn an_agent_that_may_not_load_programs_is_not_silenced_by_those_of_the_one_before() -> Result<()> {
     let with_bpffs = "exec setpriv --inh-caps -all,+net_admin,+net_raw \
                       --bounding-set -all,+net_admin,+net_raw \"$@\"";
-    for (script, killed) in [(WITHOUT, false), (WITHOUT, true), (with_bpffs, true)] {
+    for (script, killed) in [(UNPRIVILEGED, false), (UNPRIVILEGED, true), (with_bpffs, true)] {
         let lab = Lab::bridge(2, 1)?;
         let balancers = web(&lab);
         let setup = Setup { adapt: keeping, ..Setup::default() };
@@ -211,7 +210,7 @@ fn an_agent_that_may_not_load_programs_is_not_silenced_by_those_of_the_one_befor
             let began = Instant::now();
             let config = Config::of(&cluster.lab, cluster.host("n1"), &balancers).to_string();
             let next = Agent::start_as(cluster.host("n1"), &config, &container(script))?;
-            let served = eventually(2 * SOON, "the agent without programs", || {
+            let served = eventually(2 * SETTLE_TIMEOUT, "the agent without programs", || {
                 for vip in VIPS {
                     ensure!(owner(cluster.host("c1"), vip)? == cluster.host("n1").mac());
                     connects(&cluster.client, vip, 50)?;
@@ -233,7 +232,7 @@ fn an_agent_that_may_not_load_programs_is_not_silenced_by_those_of_the_one_befor
 fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     let node = lab.host("n1");
-    for script in [WITH, WITHOUT] {
+    for script in [PRIVILEGED, UNPRIVILEGED] {
         let mut config = Config::of(&lab, node, &web(&lab));
         config.extra = "instance: control-plane\n".to_owned();
         let launch = container(script).instance("control-plane");
@@ -244,12 +243,12 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
                 Ok(())
             })
         };
-        eventually(2 * SOON, "an owner", answers).with_context(|| agent.log())?;
+        eventually(2 * SETTLE_TIMEOUT, "an owner", answers).with_context(|| agent.log())?;
         let pid = agent.process().pid();
         for line in [&["cleanup", "--instance", "control-plane"][..], &["cleanup", "--all"]] {
             let said = match agent.cli(line) {
-                // Without anything on the host it is none that has left something.
-                Ok(said) if script == WITHOUT && line.contains(&"--all") => said,
+                // This container leaves no files on the host, so `--all` finds nothing.
+                Ok(said) if script == UNPRIVILEGED && line.contains(&"--all") => said,
                 Ok(said) => anyhow::bail!("{line:?} was done: {said}"),
                 Err(error) => error.to_string(),
             };
@@ -258,7 +257,7 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
             ensure!(named, "{line:?} does not say how to end it: {said}");
             answers().with_context(|| format!("after {line:?}"))?;
         }
-        if script == WITH {
+        if script == PRIVILEGED {
             let said = agent.cli(&["cleanup"])?;
             ensure!(said.contains("kube-vip cleanup --instance control-plane"), "{said}");
         }
@@ -268,12 +267,12 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
     Ok(())
 }
 
-/// Opens connections again and again until it is told to stop; how many, and how many of them were lost.
+/// Opens connections until `stop` is set. Returns the total and failed counts.
 fn keep_connecting(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(usize, usize)> {
     const PART: usize = 30;
     let (mut count, mut lost) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
-        // A segment that is lost is sent again after a second: nothing is to be lost.
+        // Time out before the first retransmission, so that any lost segment counts.
         let burst = Burst::new((vip, 80), PART).patience(Duration::from_millis(900));
         let report = client.connect(burst.reset())?;
         for failure in &report.failures {
@@ -303,7 +302,7 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
             Ok(())
         };
         change(cluster, "n1")?;
-        eventually(SOON, "the new addresses", || {
+        eventually(SETTLE_TIMEOUT, "the new addresses", || {
             new.iter().try_for_each(|vip| {
                 ensure!(owner(cluster.host("c1"), *vip)? == cluster.host("n1").mac());
                 Ok(())
@@ -350,7 +349,7 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
 fn what_an_agent_opens_and_may_do_is_for_it_alone_whatever_was_there() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
     let node = lab.host("n1");
-    // Of an earlier version, and of somebody who was quicker. The lab mounts bpffs for all to write.
+    // Create an earlier version's files and another user's directory. The lab's bpffs is world-writable.
     node.shell(
         "mkdir -m 755 /run/kube-vip; umask 022; echo default 1 >/run/kube-vip/default.lock; \
          setpriv --reuid 65534 --clear-groups mkdir -p /sys/fs/bpf/kube-vip/default",

@@ -1,4 +1,4 @@
-//! Agents that elect are restarted, one after the other: nothing that works is lost.
+//! Rolling restarts of Raft members break no connections.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
             if round.is_multiple_of(4) {
                 agent.process().kill()?;
             } else {
-                ensure!(agent.stop()?.success(), "an agent ended badly");
+                ensure!(agent.stop()?.success(), "an agent exited with an error");
             }
             transfer.download(5_000_000)?;
             agent.restart()?;
@@ -59,7 +59,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
         let questions = questions.finish()?;
         expect_one_answer(&questions)?;
         let unanswered = questions.iter().filter(|asked| asked.answered.is_empty()).count();
-        println!("{unanswered} of {} questions unanswered", questions.len());
+        println!("{unanswered} of {} requests unanswered", questions.len());
         expect_one_owner(&intervals.finish()?)?;
         let mut lost = Vec::new();
         for (who, connection) in &mut held {
@@ -80,7 +80,7 @@ fn an_agent_that_has_only_begun_to_start_ends_soon_too() -> Result<()> {
         let mut slowest = Duration::ZERO;
         for moment in (0..20).step_by(brief_or(3, 1)).map(|step| step * Duration::from_millis(50)) {
             let agent = cluster.agents.on("n1");
-            // Where its data plane stays, it is loaded beside that at the next start.
+            // SIGKILL leaves the data plane in place, so the next start loads its programs alongside it.
             agent.process().kill()?;
             agent.restart()?;
             std::thread::sleep(moment);

@@ -1,4 +1,4 @@
-//! A new agent goes on where a killed one stopped, and a running one follows its file.
+//! A new agent takes over a killed agent's data plane, and a running agent applies VIP changes.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use serde_json::Value;
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const PINS: &str = "/sys/fs/bpf/kube-vip/default/v1";
 
-/// Number and size of a pinned map.
+/// ID and capacity of a pinned map.
 fn map(host: &Host, name: &str) -> Result<(u64, u64)> {
     let path = format!("{PINS}/{name}");
     let text = host.run(&["bpftool", "-j", "map", "show", "pinned", &path])?;
@@ -66,7 +66,7 @@ fn connections_outlive_the_agent_on_the_owner_and_elsewhere() -> Result<()> {
 #[test]
 fn slots_remember_where_they_led_when_agents_are_killed() -> Result<()> {
     const HELD: usize = 300;
-    // No more than is asked for: not enough to open a map by its number.
+    // Grant only the documented capabilities, which do not allow opening a map by ID.
     let four = "-all,+net_admin,+net_raw,+bpf,+perfmon";
     let through = ["setpriv", "--inh-caps", four, "--bounding-set", four];
     let setup = Setup { launch: Launch::default().through(&through), ..Setup::default() };
@@ -93,7 +93,7 @@ fn slots_remember_where_they_led_when_agents_are_killed() -> Result<()> {
             restart(cluster.agents.on(name))?;
             all_go_on(&format!("after {name} was restarted"))?;
         }
-        // Nor is that forgotten when the next change comes.
+        // The slots' previous backends must also survive the next change.
         thread::sleep(Duration::from_secs(4));
         let last = backends([cluster.host("n2")], BACKEND_PORT);
         let web = Balancer::new("web", Transport::Tcp, 80, last);
@@ -102,8 +102,7 @@ fn slots_remember_where_they_led_when_agents_are_killed() -> Result<()> {
     })
 }
 
-/// Downloads again and again until it is told to stop; the number of bytes. With pauses: a veth that
-/// is never empty drops what is not the agent's to lose.
+/// Transfers data until `stop` is set, and returns the byte count. Pauses keep the veth from dropping packets.
 fn transfer(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
     const PART: u64 = 100_000;
     let mut bytes = 0;
@@ -116,7 +115,7 @@ fn transfer(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Opens connections again and again until it is told to stop; how many, and the slowest.
+/// Opens connections until `stop` is set. Returns their count and the longest duration.
 fn connect(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(usize, Duration)> {
     const PART: usize = 50;
     let (mut count, mut slowest) = (0, Duration::ZERO);
@@ -130,8 +129,7 @@ fn connect(client: &Client, vip: IpAddr, stop: &AtomicBool) -> Result<(usize, Du
     Ok((count, slowest))
 }
 
-/// Has transfers under way and connections being opened while something happens to the agents; none
-/// of them may fail.
+/// Disrupts the agents during transfers and new connections, none of which may fail.
 fn under_load(
     cluster: &mut Cluster,
     happens: impl FnOnce(&mut lab::Agents) -> Result<()>,
@@ -198,7 +196,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
                 Ok(())
             })
         })?;
-        // SIGINT is another matter.
+        // SIGINT removes the data plane despite `keepOnExit`.
         let agent = cluster.agents.on("n3");
         agent.process().signal(Signal::SIGINT)?;
         let status = agent.process().wait(lab::PATIENCE)?.context("n3 did not end")?;
@@ -211,7 +209,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
 
 #[test]
 fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
-    // The ranges are taken over too, so that nobody is kept out meanwhile.
+    // Source ranges must be migrated too, or clients would be blocked during the takeover.
     let ranges = "sourceRanges: '10.77.0.0/24, fd77::/64'";
     let web = |lab: &Lab| web(lab).into_iter().map(|it| it.with(ranges)).collect::<Vec<_>>();
     Cluster::run(2, web, |cluster| {
@@ -231,7 +229,7 @@ fn maps_of_other_sizes_are_taken_over_with_all_connections() -> Result<()> {
             agent.rewrite(&config)?;
             agent.restart()?;
             agent.wait_for(&web(lab))?;
-            // Without its programs for too long it was no peer meanwhile.
+            // After a slow restart, n1 has to rediscover n2 as a peer.
             cluster.agents.on("n1").wait_for(&web(lab))?;
             let agent = cluster.agents.on("n2");
             ensure!(agent.log().contains("took over"), "{}", agent.log());
@@ -265,7 +263,7 @@ fn lock_of(host: &Host, vip: IpAddr) -> Result<bool> {
     Ok(host.shell("ls /run/kube-vip")?.lines().any(|name| name == format!("vip-{vip}.lock")))
 }
 
-/// Gives both nodes these VIPs and waits until they are what is held.
+/// Configures these VIPs on both nodes, and waits until they are applied.
 fn take_up(cluster: &mut Cluster, vips: &[IpAddr]) -> Result<()> {
     let balancers = web(&cluster.lab);
     for agent in cluster.agents.all() {
@@ -327,7 +325,7 @@ fn vips_that_are_added_and_removed_by_a_change_of_the_file_follow() -> Result<()
                 Ok(())
             })?;
         }
-        // The first ones come back, beside what stays.
+        // Add a removed VIP back alongside the remaining ones.
         take_up(cluster, &all[1..])?;
         serves(cluster, &all[1..])?;
         ensure!(cluster.agents.on("n1").stop()?.success());

@@ -1,5 +1,4 @@
-//! Agents are restarted, killed and replaced by builds with another map layout, and back, while packets
-//! come: nothing that works is lost.
+//! Restarts, upgrades and downgrades between map layouts lose no connection or datagram.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,20 +12,20 @@ use lab::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Sockets that datagrams come from, at each VIP.
+/// UDP client sockets per VIP.
 const SOCKETS: usize = 100;
 
 /// Backends of each host listen here.
 const PORT: u16 = 9001;
-/// The port that datagrams go to.
-const NUMBERS: u16 = 53;
+/// UDP frontend port.
+const UDP_PORT: u16 = 53;
 
-/// How much is done: `KUBE_VIP_UPGRADE=full` for all of it.
+/// Test size; `KUBE_VIP_UPGRADE=full` selects the long run.
 struct Size {
     restarts: usize,
     /// Connections that are open all the time.
     held: usize,
-    /// From one to the next, at least.
+    /// Minimum time between restarts.
     pace: Duration,
     /// Datagrams a second, to each VIP.
     rate: u32,
@@ -42,7 +41,7 @@ impl Size {
     }
 }
 
-/// How an agent ends, and whether another build follows it.
+/// Restart scenarios: name, whether the agent is killed, and whether the build changes.
 const KINDS: [(&str, bool, bool); 4] = [
     ("ended, upgraded", false, true),
     ("killed", true, false),
@@ -58,7 +57,7 @@ fn cluster() -> Result<(Vec<Worker>, Cluster)> {
     let backends = backends(lab.nodes(), PORT);
     let balancers = [
         Balancer::new("web", Transport::Tcp, 80, backends.clone()),
-        Balancer::new("numbers", Transport::Udp, NUMBERS, backends),
+        Balancer::new("numbers", Transport::Udp, UDP_PORT, backends),
     ];
     let adapt = |config: &mut lab::Config| {
         by_quorum(config);
@@ -71,7 +70,7 @@ fn cluster() -> Result<(Vec<Worker>, Cluster)> {
     Ok((servers, cluster))
 }
 
-/// Opens connections all the time; how many there were.
+/// Opens connections until `stopped` is set, and returns their count.
 fn open(client: &Client, stopped: &AtomicBool) -> Result<usize> {
     let (began, mut opened) = (Instant::now(), 0);
     while !stopped.load(Ordering::Relaxed) {
@@ -100,7 +99,7 @@ fn upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet() -> Res
         }
         let mut transfer = Connection::open(cluster.host("c1"), (VIPS[0], 80).into())?;
         let streams = VIPS.map(|vip| {
-            Stream::start(cluster.host("c1"), (vip, NUMBERS).into(), SOCKETS, size.rate)
+            Stream::start(cluster.host("c1"), (vip, UDP_PORT).into(), SOCKETS, size.rate)
         });
         let (stopped, other) = (AtomicBool::new(false), Client::start(cluster.host("c2"))?);
         let began = Instant::now();
@@ -116,7 +115,7 @@ fn upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet() -> Res
                     if killed {
                         agent.process().kill()?;
                     } else {
-                        ensure!(agent.stop()?.success(), "an agent ended badly");
+                        ensure!(agent.stop()?.success(), "an agent exited with an error");
                     }
                     transfer.download(5_000_000)?;
                     if upgraded {

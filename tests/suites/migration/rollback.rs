@@ -115,7 +115,7 @@ fn nftables_rules_fence_until_the_address_expires_and_then_admit_a_successor() -
         let requests = VIPS.map(|vip| Questions::start(cluster.host("c1"), vip));
         cluster.agents.on(&frozen).process().freeze()?;
         sleep(RULE_LIFETIME);
-        // It restores its addresses before it learns that it has lost them.
+        // The thawed agent restores its addresses before it learns that it has lost them.
         cluster.agents.on(&frozen).process().thaw()?;
         sleep(Duration::from_secs(2));
         for node in ["n1", "n2", "n3"] {

@@ -1,4 +1,4 @@
-//! `kube-vip explain` says where a connection will end before there is one.
+//! `kube-vip explain` predicts the backend of a connection.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,21 +31,21 @@ fn explained(
     serde_json::from_str(&text).with_context(|| format!("no JSON: {text}"))
 }
 
-/// The host that serves the connection, by what an explanation says.
+/// The backend host that an explanation predicts.
 fn server<'a>(cluster: &'a Cluster, said: &Value) -> Result<&'a Host> {
     let address = match said["way"]["kind"].as_str() {
         Some("delivered") => &said["way"]["backend"],
         Some("translated") => &said["way"]["destination"],
         Some("forwarded") => &said["frontend"]["backend"]["address"],
-        _ => anyhow::bail!("nobody serves it: {said:#}"),
+        _ => anyhow::bail!("no backend: {said:#}"),
     };
     let address: SocketAddr = address.as_str().context("no address")?.parse()?;
     let mut hosts = ["n1", "n2", "n3", "x1"].iter().map(|name| cluster.host(name));
     let found = hosts.find(|host| host.address_like(address.ip()) == address.ip());
-    found.with_context(|| format!("{address} is nobody's"))
+    found.with_context(|| format!("no host has {address}"))
 }
 
-/// What n1 has counted for its frontends.
+/// n1's packet counter for each frontend.
 fn packets(cluster: &mut Cluster) -> Result<Vec<Value>> {
     let status = cluster.agents.on("n1").status()?;
     let frontends = status["frontends"].as_array().context("no frontends")?;
@@ -62,7 +62,7 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
         {
             let (vip, from) =
                 (SocketAddr::new(vip, 80), SocketAddr::new(client.address_like(vip), port));
-            // The last connection's end may still be under way, and is counted.
+            // Retry, since the previous connection's last packets may still change the counters.
             let mut counted = 0;
             let said = loop {
                 let before = packets(cluster)?;
@@ -71,7 +71,7 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
                     break said;
                 }
                 counted += 1;
-                ensure!(counted < 20, "every question was counted");
+                ensure!(counted < 20, "explain changes the packet counters");
             };
             ensure!(said["record"].is_null(), "there is no connection yet: {said:#}");
             let kind = said["way"]["kind"].as_str().unwrap_or_default();
@@ -86,14 +86,14 @@ fn a_connection_ends_where_it_was_said_to() -> Result<()> {
             let who = connection.who()?;
             ensure!(who.host == expected, "{from} got to {}: {said:#}", who.host);
 
-            // Whoever has it on record says so, and where the next packet goes is still the same.
+            // The flow is now recorded, and its path is unchanged.
             let next = explained(cluster, "n1", from, vip)?;
             ensure!(next["way"] == said["way"], "{next:#}\nbefore:\n{said:#}");
             let (there, record) = match kind {
                 "forwarded" => (explained(cluster, &expected, from, vip)?, "delivered"),
                 _ => (next, kind),
             };
-            ensure!(there["record"][record].is_string(), "nobody knows it: {there:#}");
+            ensure!(there["record"][record].is_string(), "no flow record: {there:#}");
             connection.echo("and it goes on")?;
         }
         ensure!(kinds.len() == 3, "some ways were not taken: {kinds:?}");

@@ -1,4 +1,4 @@
-//! What the kernel and the agent show to people who look inside.
+//! Output of `bpftool` and `kube-vip status`, and data-plane logging.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ fn values(formatted: &Value) -> Vec<&Value> {
     }
 }
 
-/// What has to be seen, at least, in maps that have more than a plain number.
+/// Field names that the dump of each structured map must contain.
 fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
     let tuple: &[&str] = &["source", "destination", "source_port", "destination_port", "backend"];
     BTreeMap::from([
@@ -63,8 +63,7 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
     ])
 }
 
-/// What holds no elements to be formatted: rings, records of a moment, numbers of other maps and of
-/// programs, a text, a program.
+/// Pins without formatted elements: ring buffers, transient records, map and program IDs, text and a program.
 const BARE: [&str; 10] = [
     "EVENTS",
     "HALF4",
@@ -78,8 +77,8 @@ const BARE: [&str; 10] = [
     "TABLES_SIZED",
 ];
 
-/// Maps that nothing in this cluster fills: no backend is translated to, no client is
-/// limited or kept out, no packet is cut, no slot has moved, the uplink is plain.
+/// Maps that stay empty because this test uses no NAT, rate limits, source ranges, fragments or other optional
+/// features.
 const UNFILLED: [&str; 12] = [
     "AFFINITIES",
     "DEVICES",
@@ -151,7 +150,7 @@ fn the_tables_inside_the_outer_map_show_their_fields_too() -> Result<()> {
         let tables = dump(host, &["pinned", &outer.context("TABLES is not pinned")?])?;
         ensure!(tables.len() == VIPS.len(), "{} tables", tables.len());
         for table in tables {
-            // bpftool has no names for numbers of maps.
+            // bpftool prints inner map IDs as raw bytes.
             let bytes = table["value"].as_array().context("no number")?.iter();
             let bytes = bytes.filter_map(|byte| byte.as_str()?.strip_prefix("0x"));
             let mut id = bytes.rev().map(|byte| u32::from_str_radix(byte, 16));
@@ -186,7 +185,7 @@ fn status_can_be_read_in_every_form() -> Result<()> {
             let json: Value = serde_json::from_str(&agent.cli(&["status", "-o", "json"])?)?;
             let yaml = agent.cli(&["status", "-o", "yaml"])?;
             let mut yaml: Value = serde_saphyr::from_str(&yaml).with_context(|| yaml.clone())?;
-            // What moves while nothing happens; probes are answered in between, but not always.
+            // Ignore the timers, which change between the two calls.
             for (peer, same) in yaml["peers"].as_array_mut().into_iter().flatten().zip(0..) {
                 peer["answered_ms"] = json["peers"][same]["answered_ms"].clone();
             }
@@ -217,7 +216,7 @@ fn status_can_be_read_in_every_form() -> Result<()> {
     })
 }
 
-/// Lines the kernel programs wrote themselves, about a frame from there.
+/// Counts the data-plane log lines about frames from `mac`.
 fn lines(log: &str, mac: lab::Mac) -> usize {
     let ours = format!("from {mac} on interface");
     log.lines().filter(|line| line.contains("reason") && line.contains(&ours)).count()
@@ -230,7 +229,7 @@ fn the_kernel_programs_write_log_lines_where_that_is_switched_on() -> Result<()>
         let [std::net::IpAddr::V4(vip), _] = VIPS else { unreachable!("the first VIP is IPv4") };
         let claim = arp_request(stranger.mac(), vip, vip);
         let balancers = web(&cluster.lab);
-        // A port only n1 knows, served by n2: n2 hears of it from n1 first.
+        // Configure a frontend on n1 only, so that n2 receives packets for a port it does not know.
         let mut known = balancers.clone();
         let own = (cluster.host("n2").v4(), BACKEND_PORT).into();
         known.push(Balancer::new("early", Transport::Tcp, 81, vec![own]));
@@ -270,5 +269,25 @@ fn the_kernel_programs_write_log_lines_where_that_is_switched_on() -> Result<()>
             before = found;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn verdicts_are_traced_only_on_request() -> Result<()> {
+    Cluster::run(1, web, |cluster| {
+        let (client, balancers) = (cluster.host("c1").clone(), web(&cluster.lab));
+        let agent = cluster.agents.on("n1");
+        client.shell(&format!("ping -c1 -W5 {}", VIPS[0]))?;
+        ensure!(!agent.log().contains("ifindex="));
+        agent.restart_with("RUST_LOG", "info,kube_vip_ebpf=trace")?;
+        agent.wait_for(&balancers)?;
+        VIPS.into_iter().try_for_each(|vip| {
+            eventually(lab::PATIENCE, "the echo reply in the log", || {
+                client.shell(&format!("ping -c1 -W1 {vip}"))?;
+                let line = format!("{vip} > {} ifindex=", client.address_like(vip));
+                ensure!(agent.log().contains(&line));
+                Ok(())
+            })
+        })
     })
 }

@@ -1,4 +1,4 @@
-//! What programs that watch an agent are told over HTTP.
+//! Prometheus metrics and health endpoints.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -59,7 +59,7 @@ fn metrics_tell_what_has_happened() -> Result<()> {
         ensure!(page.contains("xdp=\"tc\"} 1"), "{page}");
         ensure!(value(&page, "kube_vip_quorum_term")? >= 1.0);
 
-        // The same over IPv6; and the VIP moves.
+        // Check the endpoint over IPv6, then move the VIP.
         let (status, _) = client.page((owner.v6(), METRICS).into(), "/")?;
         ensure!(status == 200, "the index: {status}");
         let next = ["n1", "n2", "n3"].into_iter().find(|name| *name != first);
@@ -68,7 +68,7 @@ fn metrics_tell_what_has_happened() -> Result<()> {
             format!("kube_vip_leader_election_transitions_total{{lease_name=\"{vip}\"}}");
         let before = value(&page, &transitions)?;
         cluster.agents.on(next).cli(&["move", &vip.to_string(), next])?;
-        eventually(PATIENCE, "the move to be told", || {
+        eventually(PATIENCE, "the move to be reported", || {
             let (old, new) = (metrics(&client, &owner)?, metrics(&client, cluster.host(next))?);
             ensure!(value(&old, &lease("kube_vip_is_leader"))? == 0.0);
             ensure!(value(&old, &transitions)? == before + 1.0);
@@ -104,7 +104,7 @@ fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
         let directory = "/sys/fs/bpf/kube-vip/default/v1";
         for (pin, what) in links {
             let detach = format!("bpftool link detach pinned {directory}/{pin}-*");
-            // The agent may look just then.
+            // Retry, since the agent may reattach the program before `/healthz` is read.
             let said = eventually(PATIENCE, "/healthz to say so", || {
                 node.shell(&detach)?;
                 let (status, said) = health(&node, "/healthz")?;
@@ -120,7 +120,7 @@ fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
                 Ok(())
             })?;
             println!("{what}: attached again after {:?}", detached.elapsed());
-            ensure!(node.has_balancer("eth0")?, "it says so, and there is none");
+            ensure!(node.has_balancer("eth0")?, "healthy, but no program is attached");
         }
         cluster.client.connect(Burst::new((VIPS[0], 80), 100))?.expect_all(100)?;
         Ok(())
@@ -144,12 +144,12 @@ fn a_port_that_is_taken_is_told_and_changes_nothing_else() -> Result<()> {
     ensure!(health(&node, "/healthz")?.0 == 200);
     drop(taken);
     eventually(2 * PATIENCE, "metrics once the port is free", || metrics(&node, &node))?;
-    // And gone with the next change of the file.
+    // Removing the settings closes the listeners.
     agent.rewrite(&Config::of(&lab, &node, &web(&lab)))?;
-    eventually(PATIENCE, "no pages any more", || {
+    eventually(PATIENCE, "the listeners to close", || {
         for port in [METRICS, HEALTH] {
             let server: SocketAddr = (node.v4(), port).into();
-            ensure!(node.page(server, "/").is_err(), "somebody answers at {server}");
+            ensure!(node.page(server, "/").is_err(), "unexpected reply at {server}");
         }
         Ok(())
     })?;

@@ -1,4 +1,4 @@
-//! Wishes that change later, or are spelt nearly right.
+//! Changed address requests and misspelt annotations.
 
 use anyhow::{Result, ensure};
 use lab::{Services, eventually};

@@ -11,10 +11,10 @@ use super::{NODES, PATIENCE, WEB, addresses, annotated};
 
 const CLIENTS: u8 = 40;
 
-/// The Pod that each client comes to.
-type Led = BTreeMap<IpAddr, String>;
+/// The Pod that each client reaches.
+type PodByClient = BTreeMap<IpAddr, String>;
 
-/// An address of the client's for each family.
+/// The IPv4 and IPv6 address of each client.
 fn clients() -> impl Iterator<Item = [IpAddr; 2]> {
     let v6 = |number| Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 9, number);
     (0..CLIENTS).map(move |number| {
@@ -22,8 +22,8 @@ fn clients() -> impl Iterator<Item = [IpAddr; 2]> {
     })
 }
 
-fn visit(cluster: &Services) -> Result<Led> {
-    let mut led = Led::new();
+fn visit(cluster: &Services) -> Result<PodByClient> {
+    let mut led = PodByClient::new();
     for (client, address) in clients().flat_map(|both| both.into_iter().zip(addresses())) {
         let report = cluster.client.connect(Burst::new((address, 80), 2).source(client))?;
         report.expect_all(2).with_context(|| format!("{client}"))?;
@@ -35,13 +35,13 @@ fn visit(cluster: &Services) -> Result<Led> {
     Ok(led)
 }
 
-/// How many clients came to other Pods than before, though theirs is there still.
-fn moved(before: &Led, now: &Led, gone: Option<&str>) -> usize {
+/// Counts clients that changed Pods although their previous Pod still exists.
+fn moved(before: &PodByClient, now: &PodByClient, gone: Option<&str>) -> usize {
     let stays = |pod: &String| gone != Some(pod.as_str());
     now.iter().filter(|(client, pod)| before[*client] != **pod && stays(&before[*client])).count()
 }
 
-/// All nodes lead to so many Pods.
+/// Waits until all nodes balance over `count` Pods.
 fn expect_shares(cluster: &Services, count: usize) -> Result<()> {
     eventually(PATIENCE, &format!("{count} Pods in all tables"), || {
         for node in NODES {
@@ -83,7 +83,7 @@ fn a_client_keeps_its_pod_while_pods_come_and_go_and_the_owner_changes() -> Resu
         ensure!(now == before, "{now:?}\ninstead of {before:?}");
 
         let owner = cluster.lab.owner_of(addresses()[0])?;
-        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         eventually(PATIENCE, "another owner", || {
             let now = cluster.lab.owner_of(addresses()[0])?;
             ensure!(now != owner, "still {owner}");

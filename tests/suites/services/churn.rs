@@ -1,8 +1,7 @@
-//! Services, Pods and agents come, go and change at random. At quiet moments everything is where the API
-//! says: each address with one owner, behind it all ready Pods and no other, and all agents agree. A
-//! connection ends with its Pod and with nothing else.
+//! Random changes to Services, Pods and agents. After each round, every address has one owner and reaches exactly its
+//! ready Pods, and all agents agree. Connections break only when their Pod ends.
 //!
-//! `KUBE_VIP_CHURN` is for how many seconds (60, or 20 in a brief run), `KUBE_VIP_SEED` repeats a run.
+//! `KUBE_VIP_CHURN` sets the duration in seconds (default: 60, or 20 in a brief run); `KUBE_VIP_SEED` repeats a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,28 +12,28 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Connection, Dice, Services, Who, brief_or, eventually, who_has};
 use nix::sys::signal::Signal;
 
-/// A lease, and an agent's start. What takes longer is stuck: by a fault that this has found it was 15 seconds.
+/// Covers a lease and an agent's startup. Keep it below 15 s, the length of a stall that this test once found.
 const PATIENCE: Duration = Duration::from_secs(12);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const APPS: [&str; 3] = ["a", "b", "c"];
 
-/// More would only make it slower.
-const MOST_SERVICES: usize = 6;
-const MOST_PODS: usize = 8;
+/// More Services would only slow the test down.
+const MAX_SERVICES: usize = 6;
+const MAX_PODS: usize = 8;
 
-/// Changes between two quiet moments.
+/// Changes per round.
 const CHANGES: usize = 8;
 
-/// Connections that are held from one quiet moment to the next, to each Service.
+/// Connections per Service that stay open for a round.
 const HELD: usize = 20;
 
-/// A Service, as it was told to the API.
+/// A Service as applied to the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Wanted {
+struct ServiceSpec {
     app: &'static str,
     address: IpAddr,
-    /// Tells it from the same before.
+    /// Distinguishes successive versions of a Service.
     number: usize,
 }
 
@@ -47,10 +46,10 @@ struct Pod {
 struct Churn<'a> {
     cluster: &'a mut Services,
     dice: Dice,
-    services: BTreeMap<String, Wanted>,
+    services: BTreeMap<String, ServiceSpec>,
     pods: BTreeMap<String, Pod>,
-    /// With the Service that each came by.
-    held: Vec<(String, Wanted, Who, Connection)>,
+    /// Open connections, each with its Service.
+    held: Vec<(String, ServiceSpec, Who, Connection)>,
     numbers: usize,
 }
 
@@ -77,7 +76,7 @@ fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
             churn.hold()?;
             rounds += 1;
         }
-        println!("{rounds} quiet moments, {outlived} connections outlived one");
+        println!("{rounds} rounds, {outlived} connections outlived one");
         ensure!(outlived > 0, "too little has happened");
         Ok(())
     })
@@ -88,11 +87,11 @@ impl Churn<'_> {
         let pause = Duration::from_millis(self.dice.below(400) as u64);
         std::thread::sleep(pause);
         match self.dice.below(12) {
-            0..=2 if self.services.len() < MOST_SERVICES => {
+            0..=2 if self.services.len() < MAX_SERVICES => {
                 let name = format!("s{}", self.numbers);
                 self.serve(&name)
             }
-            // Another address, or other Pods.
+            // Change a Service's address or selector.
             0..=3 => match self.any_service() {
                 Some(name) => self.serve(&name),
                 None => Ok(()),
@@ -105,7 +104,7 @@ impl Churn<'_> {
                 }
                 None => Ok(()),
             },
-            5..=7 if self.pods.len() < MOST_PODS => {
+            5..=7 if self.pods.len() < MAX_PODS => {
                 let (node, app) = (*self.dice.pick(&NODES), *self.dice.pick(&APPS));
                 let name = self.cluster.run_pod(node, app)?;
                 self.pods.insert(name, Pod { app, ready: true });
@@ -119,11 +118,11 @@ impl Churn<'_> {
     fn serve(&mut self, name: &str) -> Result<()> {
         const FIRST: usize = 120;
         let taken: BTreeSet<IpAddr> = self.services.values().map(|it| it.address).collect();
-        let free = (FIRST..FIRST + 2 * MOST_SERVICES).map(|it| IpAddr::from([10, 77, 0, it as u8]));
+        let free = (FIRST..FIRST + 2 * MAX_SERVICES).map(|it| IpAddr::from([10, 77, 0, it as u8]));
         let free: Vec<IpAddr> = free.filter(|it| !taken.contains(it)).collect();
         self.numbers += 1;
         let (app, address) = (*self.dice.pick(&APPS), *self.dice.pick(&free));
-        let wanted = Wanted { app, address, number: self.numbers };
+        let wanted = ServiceSpec { app, address, number: self.numbers };
         let policy = *self.dice.pick(&["Cluster", "Local"]);
         let own = if self.dice.below(3) == 0 {
             ", kube-vip.io/forcePerServiceElection: 'true'"
@@ -143,7 +142,7 @@ impl Churn<'_> {
         (!names.is_empty()).then(|| (*self.dice.pick(&names)).clone())
     }
 
-    /// A Pod fails or recovers, or ends after it has.
+    /// Changes a Pod's readiness, or deletes an unready Pod.
     fn change_pod(&mut self) -> Result<()> {
         let names: Vec<&String> = self.pods.keys().collect();
         if names.is_empty() {
@@ -159,7 +158,7 @@ impl Churn<'_> {
         self.cluster.set_ready(&name, pod.ready)
     }
 
-    /// Its data plane goes on meanwhile.
+    /// Restarts an agent while its data plane keeps forwarding.
     fn restart_agent(&mut self) -> Result<()> {
         let node = *self.dice.pick(&NODES);
         let killed = self.dice.below(2) == 0;
@@ -168,7 +167,7 @@ impl Churn<'_> {
             agent.process().kill()?;
         } else {
             let status = agent.stop()?;
-            // One that has only just been started may not have begun.
+            // A freshly started agent may not have installed its signal handler yet.
             let is_early = status.signal() == Some(Signal::SIGTERM as i32);
             ensure!(status.success() || is_early, "the agent on {node} ended with {status}");
         }
@@ -180,7 +179,7 @@ impl Churn<'_> {
         ready.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Everything is as the API says, soon.
+    /// Waits until owners and backends match the API objects.
     fn expect_all(&self) -> Result<()> {
         for (name, wanted) in &self.services {
             let pods = self.ready_pods(wanted.app);
@@ -203,7 +202,7 @@ impl Churn<'_> {
         eventually(PATIENCE, "agents that agree", || self.expect_agreement())
     }
 
-    /// All agents serve the same addresses. That packets come to the right Pods was seen before.
+    /// Asserts that all agents serve the same addresses.
     fn expect_agreement(&self) -> Result<()> {
         let served = self.services.values().filter(|it| !self.ready_pods(it.app).is_empty());
         let addresses: BTreeSet<String> = served.map(|it| it.address.to_string()).collect();
@@ -217,7 +216,7 @@ impl Churn<'_> {
         Ok(())
     }
 
-    /// Connections that nothing was done to go on; how many.
+    /// Asserts that unaffected connections have survived, and returns their count.
     fn expect_held(&mut self) -> Result<usize> {
         let mut outlived = 0;
         for (service, wanted, who, mut connection) in std::mem::take(&mut self.held) {
@@ -237,7 +236,7 @@ impl Churn<'_> {
         Ok(outlived)
     }
 
-    /// What each node would do with the next packet of a connection.
+    /// Each node's `kube-vip explain` output for a connection.
     fn explained(&mut self, client: SocketAddr, address: IpAddr) -> String {
         let question = ["explain", "tcp", &client.to_string(), &format!("{address}:80")];
         let of = |node: &str| {

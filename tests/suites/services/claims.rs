@@ -1,4 +1,4 @@
-//! Whose an address is. A tenant who may edit Services, and nothing else, takes nobody's.
+//! A tenant who can edit Services cannot take addresses or ports that are already in use.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,8 +12,8 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 const WEB: &str = "10.77.0.110";
 
-/// The control plane's.
-const PLANE: &str = "10.77.0.200";
+/// The control-plane VIP.
+const CONTROL_PLANE_VIP: &str = "10.77.0.200";
 
 fn annotated(address: &str) -> String {
     format!("annotations: {{kube-vip.io/loadbalancerIPs: \"{address}\"}}")
@@ -23,7 +23,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// Answers of so many connections.
+/// Opens `count` connections to `address`.
 fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
     let target = SocketAddr::new(ip(address), 80);
     let report = cluster.client.connect(Burst::new(target, count).patience(PATIENCE / 30))?;
@@ -38,14 +38,14 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
         let node = cluster.lab.host("n2").clone();
         let settings = [
             ("svc_enable", "false"),
-            ("address", PLANE),
+            ("address", CONTROL_PLANE_VIP),
             ("prometheus_server", ":2114"),
             ("vip_peerport", "10005"),
         ];
         let launch = managing(&node, &cluster.server.kubeconfig(), &settings);
         let plane = Agent::start_as(&node, "", &launch.instance("control-plane"))?;
         eventually(PATIENCE, "an owner of the control plane's address", || {
-            let owner = cluster.lab.owner_of(ip(PLANE))?;
+            let owner = cluster.lab.owner_of(ip(CONTROL_PLANE_VIP))?;
             ensure!(owner == "n2", "{owner}");
             Ok(())
         })
@@ -62,18 +62,18 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
             ("ends", "10.77.0.255", "is the broadcast address"),
             ("begins", "10.77.0.0", "is the address of its network"),
             ("all", "255.255.255.255", "is a broadcast address"),
-            ("plane", PLANE, "is the control plane's virtual IP"),
+            ("plane", CONTROL_PLANE_VIP, "is the control plane's virtual IP"),
             ("router", &*address, &*mac),
         ] {
             cluster.serve(name, "web", &annotated(wish))?;
             cluster.expect_event(name, "AddressRefused", note)?;
-            ensure!(cluster.told(name)?.is_empty(), "{name} is told to be somewhere");
+            ensure!(cluster.told(name)?.is_empty(), "{name} has an address in its status");
         }
-        // Nobody else's goes on as if nothing had been asked for.
+        // A Service with a free address is unaffected.
         cluster.serve("web", "web", &annotated(WEB))?;
         cluster.expect_told("web", &[WEB])?;
         visit(cluster, WEB, 50)?;
-        for (address, owner) in [(PLANE, &node), ("10.77.0.12", &node), (&*address, &router)] {
+        for (address, owner) in [(CONTROL_PLANE_VIP, &node), ("10.77.0.12", &node), (&*address, &router)] {
             let answers = who_has(cluster.lab.host("c1"), ip(address))?;
             ensure!(answers == [owner.mac()].into(), "{address}: {answers:?}");
         }
@@ -83,11 +83,11 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
 
 #[test]
 fn an_agent_with_both_jobs_gives_no_service_its_control_planes_address() -> Result<()> {
-    Services::start(&[("cp_enable", "true"), ("address", PLANE)])?.explain(|cluster| {
+    Services::start(&[("cp_enable", "true"), ("address", CONTROL_PLANE_VIP)])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
-        cluster.serve("plane", "web", &annotated(PLANE))?;
+        cluster.serve("plane", "web", &annotated(CONTROL_PLANE_VIP))?;
         cluster.expect_event("plane", "AddressRefused", "is the control plane's virtual IP")?;
-        ensure!(cluster.told("plane")?.is_empty(), "the Service is told to be somewhere");
+        ensure!(cluster.told("plane")?.is_empty(), "the Service has an address in its status");
         Ok(())
     })
 }
@@ -116,9 +116,9 @@ fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()>
             Ok(())
         };
         is_kept(cluster)?;
-        // Ownership moves, and each agent begins without a memory.
+        // Restart each agent, so that ownership moves and in-memory state is lost.
         for node in NODES {
-            ensure!(cluster.agent(node).stop()?.success(), "{node} ended badly");
+            ensure!(cluster.agent(node).stop()?.success(), "{node} exited with an error");
             cluster.agent(node).restart()?;
             cluster.agent(node).wait_until("ready", |status| status["ready"] == true)?;
             eventually(PATIENCE, "an owner", || cluster.lab.owner_of(ip(WEB)))?;
@@ -128,7 +128,7 @@ fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()>
             ensure!(connection.who()?.host == who.host, "a connection has another end");
         }
 
-        // What it may have is what nobody has.
+        // The older Service gets the port once it is free.
         cluster.end_pod(&pod)?;
         cluster.admin.delete("/api/v1/namespaces/default/services/b-younger")?;
         cluster.expect_told("a-older", &[WEB])
@@ -145,7 +145,7 @@ fn pods_that_are_to_see_their_clients_see_them_or_get_none() -> Result<()> {
         let local = "externalTrafficPolicy: Local";
         cluster.serve_with("web", "web", &annotated(WEB), local)?;
         cluster.expect_all_pods(ip(WEB))?;
-        ensure!(cluster.agent("n3").stop()?.success(), "n3 ended badly");
+        ensure!(cluster.agent("n3").stop()?.success(), "n3 exited with an error");
         let client = cluster.lab.host("c1").address_like(ip(WEB));
         eventually(PATIENCE, "only Pods that see clients", || {
             let report = visit(cluster, WEB, 200)?;
@@ -153,7 +153,7 @@ fn pods_that_are_to_see_their_clients_see_them_or_get_none() -> Result<()> {
             ensure!(report.by_host.keys().eq(&seen), "{:?}, and {lost} is without", report.by_host);
             Ok(())
         })?;
-        // Without that wish the third is reached all the same, and sees the virtual IP.
+        // With policy Cluster the third Pod is reached through NAT.
         cluster.serve_with("web", "web", &annotated(WEB), "externalTrafficPolicy: Cluster")?;
         eventually(PATIENCE, "all Pods", || {
             let report = visit(cluster, WEB, 200)?;

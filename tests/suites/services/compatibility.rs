@@ -1,5 +1,5 @@
-//! What the Go program's own tests ask of Services by ARP, on three nodes with a real API server.
-//! `docs/develop.md` maps its tests to the suites here.
+//! Scenarios from Go kube-vip's tests of Services in ARP mode, on three nodes with a real API server.
+//! `docs/develop.md` maps its tests to these suites.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -9,10 +9,10 @@ use lab::{Burst, Services, eventually, has_bpf, who_has};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What stays as it is has done so for this long.
-const STAYS: Duration = Duration::from_secs(2);
+/// How long a state must last to count as stable.
+const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
-/// The Pods of most cases.
+/// The `app` label used by most cases.
 const APP: &str = "all";
 
 #[test]
@@ -80,7 +80,7 @@ fn delete(cluster: &Services, name: &str) -> Result<()> {
     cluster.admin.delete(&format!("/api/v1/namespaces/default/services/{name}"))
 }
 
-/// Connections are answered there; the node that owns the address.
+/// Waits until connections to `address` succeed, and returns its owner.
 fn served(cluster: &Services, address: IpAddr) -> Result<String> {
     eventually(PATIENCE, &format!("answers at {address}"), || {
         let burst = Burst::new(SocketAddr::new(address, 80), 20).patience(PATIENCE / 60);
@@ -89,13 +89,13 @@ fn served(cluster: &Services, address: IpAddr) -> Result<String> {
     })
 }
 
-/// No connection is lost at the moment.
+/// Asserts that a burst of connections succeeds without retries.
 fn all_answered(cluster: &Services, address: IpAddr) -> Result<()> {
     cluster.client.connect(Burst::new(SocketAddr::new(address, 80), 100))?.expect_all(100)
 }
 
 fn nobody(cluster: &Services, address: IpAddr) -> Result<()> {
-    eventually(PATIENCE, &format!("nobody at {address}"), || {
+    eventually(PATIENCE, &format!("no owner of {address}"), || {
         let owners = who_has(cluster.lab.host("c1"), address)?;
         ensure!(owners.is_empty(), "{owners:?}");
         Ok(())
@@ -128,7 +128,7 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
         ensure!(at_port(80).is_err(), "port 80 is served still");
         at_port(81)
     })?;
-    std::thread::sleep(STAYS);
+    std::thread::sleep(STABLE_PERIOD);
     at_port(81)?;
     delete(cluster, "second")?;
     nobody(cluster, address)
@@ -198,7 +198,7 @@ fn other_classes(cluster: &mut Services) -> Result<()> {
     serve(cluster, "ignored", ignored, ", kube-vip.io/ignore: 'True'")?;
     serve_with(cluster, "ours", ours, "", "loadBalancerClass: kube-vip.io/kube-vip-class")?;
     served(cluster, ours)?;
-    std::thread::sleep(STAYS);
+    std::thread::sleep(STABLE_PERIOD);
     nobody(cluster, other)?;
     nobody(cluster, ignored)?;
     ["other", "ignored", "ours"].iter().try_for_each(|name| delete(cluster, name))
@@ -214,7 +214,7 @@ fn lease_on_demand(cluster: &mut Services) -> Result<()> {
     ensure!(holder(cluster, "kube-system/leases/plndr-svcs-lock")? == by_common);
     ensure!(holder(cluster, "default/leases/kubevip-own")? == by_own);
 
-    // Those that name one Lease are owned together.
+    // Services that share a Lease have the same owner.
     let pair = [at(131), at(132)];
     for (name, address) in ["left", "right"].iter().zip(pair) {
         serve(cluster, name, address, &format!("{FORCED}, kube-vip.io/leaseName: pair"))?;
@@ -273,14 +273,14 @@ fn wavering_policy(cluster: &mut Services) -> Result<()> {
 }
 
 fn flushed_conntrack(cluster: &mut Services) -> Result<()> {
-    // Nothing is tracked where no rule asks for it.
+    // Conntrack is inactive until a rule uses it.
     const RULES: &str = "table inet tracking { chain c { \
                          type filter hook output priority 0; ct state new; }; }";
     run_pods(cluster)?;
     let addresses = [at(136), at(137)];
     for node in cluster.lab.nodes() {
         node.run(&["nft", RULES])?;
-        // A datagram that nobody answers is forgotten after half a minute by itself.
+        // Unanswered UDP entries would otherwise expire after 30 s.
         node.sysctl(&[("net.netfilter.nf_conntrack_udp_timeout", "600")])?;
         node.in_net(|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -311,8 +311,8 @@ fn status_written_once(cluster: &mut Services) -> Result<()> {
     cluster.expect_told("quiet", &["10.77.0.138"])?;
     let before = cluster.service("quiet")?;
     ensure!(before["status"]["loadBalancer"]["ingress"][0]["ipMode"] == "VIP", "{before:#}");
-    // A status that has not come through is written again after five seconds.
-    std::thread::sleep(3 * STAYS + STAYS / 2);
+    // Wait past the 5 s retry interval of status updates.
+    std::thread::sleep(3 * STABLE_PERIOD + STABLE_PERIOD / 2);
     let after = cluster.service("quiet")?;
     ensure!(after == before, "{before:#}\n{after:#}");
     delete(cluster, "quiet")
@@ -337,8 +337,8 @@ spec: {policyName: no-statuses, validationActions: [Deny]}
     run_pods(cluster)?;
     let address = at(133);
     cluster.admin.apply(POLICY)?;
-    // It takes the API server a moment to go by it.
-    std::thread::sleep(STAYS);
+    // The admission policy takes a moment to apply.
+    std::thread::sleep(STABLE_PERIOD);
     serve(cluster, "mute", address, "")?;
     // kube-proxy learns the address from the status.
     if has_bpf() {
@@ -349,7 +349,7 @@ spec: {policyName: no-statuses, validationActions: [Deny]}
     let told = |cluster: &Services| -> Result<bool> {
         Ok(cluster.service("mute")?["status"]["loadBalancer"]["ingress"].is_array())
     };
-    std::thread::sleep(STAYS);
+    std::thread::sleep(STABLE_PERIOD);
     ensure!(!told(cluster)?, "the API server has taken the status");
     let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
     cluster.admin.delete(&format!("{policies}/no-statuses"))?;

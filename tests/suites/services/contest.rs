@@ -1,4 +1,4 @@
-//! Somebody else who writes what kube-vip writes.
+//! Write conflicts with another controller over a Service's status.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn a_status_that_somebody_changes_back_is_written_seldom_and_he_is_named() -> Re
         let (began, mut undone) = (Instant::now(), 0);
         while began.elapsed() < Duration::from_secs(20) {
             let service = cluster.service("web")?;
-            // Another program for load balancers, which knows of no ports there.
+            // Mimic another load balancer controller, which drops the `ports` field.
             if service["status"]["loadBalancer"]["ingress"][0]["ports"] != Value::Null {
                 let status = json!({ "loadBalancer": { "ingress": [{ "ip": ADDRESS }] } });
                 cluster.admin.merge(path, &json!({ "status": status }))?;
@@ -32,7 +32,7 @@ fn a_status_that_somebody_changes_back_is_written_seldom_and_he_is_named() -> Re
         println!("undone {undone} times in 20 s");
         ensure!((5..=14).contains(&undone), "{undone} times in 20 s");
         cluster.expect_event("web", "ChangedByOthers", "has been written by gitops")?;
-        // Once he leaves it alone it is as it should be.
+        // The status is restored once the other controller stops.
         cluster.expect_told("web", &[ADDRESS])
     })
 }

@@ -22,7 +22,7 @@ fn flows_follow_their_pods_and_outlive_their_owner() -> Result<()> {
     ])
 }
 
-/// Who answers each of the same flows.
+/// The backend of each UDP flow from a fixed set of source ports.
 fn flows(cluster: &Services, target: SocketAddr) -> Result<Vec<String>> {
     let ask = |port| Ok(ask_by_datagram(cluster.lab.host("c1"), target, port)?.host);
     (5000..5030).map(ask).collect()
@@ -48,7 +48,7 @@ fn replaced_pod(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// Its process may have closed the socket long before the Pod is gone.
+/// A terminating Pod may close its socket long before it is deleted.
 fn terminating_pod(cluster: &mut Services) -> Result<()> {
     let target = at("10.77.0.111", 80);
     let pods = [
@@ -93,10 +93,10 @@ fn beside_another_proxy(cluster: &mut Services) -> Result<()> {
     connected_socket(cluster, "n2", "10.96.0.1:443", "10.77.0.114")
 }
 
-/// As clients of tracing and metrics daemons have it, which never connect again.
+/// Mimics tracing and metrics clients, which never reconnect their UDP socket.
 fn connected_socket(cluster: &mut Services, node: &str, proxy: &str, vip: &str) -> Result<()> {
     let target = at(vip, 80);
-    eventually(PATIENCE, "word of the service proxy", || {
+    eventually(PATIENCE, "detection of the service proxy", || {
         let word = format!("a service proxy answers at {proxy}");
         ensure!(cluster.agent(node).log().contains(&word), "none in the log");
         Ok(())

@@ -1,4 +1,4 @@
-//! Services on a second network of the nodes: clients there reach them, whatever becomes of an owner or its link.
+//! Services on a second node network stay reachable when their owner or its link fails.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,16 +10,15 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// On the second network.
+/// VIPs on the second network.
 const FAR: [&str; 2] = ["10.77.200.110", "fd77:0:0:c8::110"];
 const AUTO: &str = "10.77.200.111";
 const WRONG: &str = "10.77.200.112";
 
-/// On the nodes' own.
+/// VIP on the primary network.
 const NEAR: &str = "10.77.0.110";
 
-/// Three nodes on two networks with a Pod each, and c2 on the second network alone. The nodes take nothing that
-/// comes by another link than the answer would leave through.
+/// Starts three dual-homed nodes with strict `rp_filter` and a Pod each. c2 is on the second network only.
 fn start(more: &[(&str, &str)]) -> Result<(Services, Client)> {
     let lab = Lab::new(&Topology::bridge(3, 2)?.and("x1")?)?;
     lab.side_network(&["n1", "n2", "n3", "c2"])?;
@@ -47,7 +46,7 @@ fn address(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// Who answers for an address, as the nodes say, and on which interface.
+/// The owner and interface of a VIP, according to the nodes' status.
 fn owner(cluster: &Services, vip: &str) -> Result<(String, String)> {
     let claim = |node: &str| {
         let status = cluster.status_of(node).ok()?;
@@ -63,8 +62,7 @@ fn owner(cluster: &Services, vip: &str) -> Result<(String, String)> {
     owners.pop().with_context(|| format!("no node owns {vip}"))
 }
 
-/// Waits until all nodes know of an address: they learn of it one after the other, and whoever connects before
-/// that may come to one that does not.
+/// Waits until all nodes know the VIP; earlier connections could reach a node that does not.
 fn expect_known(cluster: &Services, vip: &str) -> Result<()> {
     eventually(PATIENCE, "an address that all nodes know", || {
         NODES.iter().try_for_each(|node| {
@@ -77,7 +75,7 @@ fn expect_known(cluster: &Services, vip: &str) -> Result<()> {
     })
 }
 
-/// Pods on all nodes serve c2 at this address, and see its own.
+/// Asserts that Pods on all nodes serve c2 through `vip` and see c2's address.
 fn expect_far(cluster: &Services, client: &Client, vip: &str) -> Result<()> {
     expect_known(cluster, vip)?;
     let [v4, v6] = client.host().side_addresses();
@@ -108,15 +106,15 @@ fn each_service_is_found_on_the_interface_that_it_names() -> Result<()> {
         cluster.expect_event("outside", "NotOnThisNode", "eth1 10.77.200.0/24")?;
         for node in NODES {
             let log = cluster.agent(node).log();
-            ensure!(!log.contains("address conflict"), "{node} takes another agent for a stranger");
+            ensure!(!log.contains("address conflict"), "{node} reports a peer as an address conflict");
         }
 
-        // Connections do not end with their owner, and an address moves to another link at a word.
+        // Connections survive a failover, and changing the annotation moves an address to another interface.
         let target = SocketAddr::new(address(FAR[0]), 80);
         let opened = client.connect(Burst::new(target, 200).hold())?;
         opened.expect_all(200)?;
         let (before, _) = owner(cluster, FAR[0])?;
-        ensure!(cluster.agent(&before).stop()?.success(), "the owner ended badly");
+        ensure!(cluster.agent(&before).stop()?.success(), "the owner exited with an error");
         eventually(PATIENCE, "another owner", || {
             let (now, _) = owner(cluster, FAR[0])?;
             ensure!(now != before, "still {before}");
@@ -175,9 +173,9 @@ fn without_kernel_programs_the_address_is_on_that_interface_too() -> Result<()> 
          kube-vip.io/allow-reconcile-without-endpoints: \"true\"}}}}, \
          spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}"
     );
-    // It has no addresses for Services in its first moments.
+    // A new API server cannot allocate cluster IPs immediately.
     eventually(PATIENCE, "a Service", || admin.apply(&service))?;
-    // What manifests of the Go program do not grant.
+    // Capabilities that Go kube-vip's manifests do not grant.
     const DROPPED: &str = "-sys_admin,-bpf,-perfmon";
     let through = ["setpriv", "--inh-caps", DROPPED, "--bounding-set", DROPPED];
     let settings = [("cp_enable", "false"), ("vip_servicesinterface", "auto")];

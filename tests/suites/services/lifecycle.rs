@@ -1,4 +1,4 @@
-//! What becomes of Services in the course of their lives, as people have told of programs of this kind.
+//! Service updates and deletions, based on bug reports against other load balancers.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
     Ok(report)
 }
 
-/// Only this Pod answers, soon.
+/// Waits until only `pod` answers.
 fn expect_pod(cluster: &Services, address: &str, pod: &str) -> Result<()> {
     eventually(PATIENCE, pod, || {
         let report = visit(cluster, address, 20)?;
@@ -30,7 +30,7 @@ fn expect_pod(cluster: &Services, address: &str, pod: &str) -> Result<()> {
     })
 }
 
-/// Nobody answers for an address, and no node has it.
+/// Waits until no node has or answers for `address`.
 fn expect_gone(cluster: &Services, address: &str) -> Result<()> {
     eventually(PATIENCE, &format!("nothing of {address}"), || {
         let answers = who_has(cluster.lab.host("c1"), ip(address))?;
@@ -69,7 +69,7 @@ fn a_service_is_served_whatever_is_changed_in_it_and_leaves_nothing() -> Result<
         expect_pod(cluster, SECOND, &second).context("another address")?;
         expect_gone(cluster, FIRST)?;
 
-        // Two at one address: what one leaves is the other one's still.
+        // Deleting one of two Services that share an address keeps the address.
         let dns = json!({
             "apiVersion": "v1",
             "kind": "Service",
@@ -95,7 +95,7 @@ fn a_service_is_served_whatever_is_changed_in_it_and_leaves_nothing() -> Result<
     })
 }
 
-/// As k3s has it: a load balancer of another make tells of the nodes' own addresses.
+/// Mimics the built-in load balancer of k3s, which publishes the nodes' addresses in the status.
 #[test]
 fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_them() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
@@ -105,7 +105,7 @@ fn a_service_that_another_program_serves_at_the_nodes_addresses_takes_none_of_th
         let ingress: Vec<_> = nodes.iter().map(|node| json!({ "ip": node.v4() })).collect();
         let path = "/api/v1/namespaces/default/services/other";
         cluster.admin.set_status(path, &json!({ "loadBalancer": { "ingress": ingress } }))?;
-        // By then the agents have seen it.
+        // Once this later Service is served, the agents have seen the first one.
         cluster.serve("web", "web", &annotated(&[FIRST]))?;
         cluster.expect_told("web", &[FIRST])?;
         visit(cluster, FIRST, 20)?;

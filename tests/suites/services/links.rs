@@ -1,4 +1,4 @@
-//! Nodes whose links fail and come back, as people have told of programs of this kind.
+//! Link failure and recovery, based on bug reports against other load balancers.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -12,13 +12,13 @@ use super::switches::expect_served;
 use super::{NODES, WEB, addresses, annotated};
 
 /// Longer than a Lease of the lab lasts.
-const LONG: Duration = Duration::from_secs(7);
+const LONG_OUTAGE: Duration = Duration::from_secs(7);
 
 fn take_down(node: &Host) -> Result<()> {
     node.shell("ip link set eth0 down; ip addr flush dev eth0").map(drop)
 }
 
-/// What whoever manages the network sets up, and the routes of the network plugin.
+/// Restores the addresses and routes that a network manager and a network plugin would set up.
 fn bring_up(lab: &Lab, node: &Host) -> Result<()> {
     let mut line = format!(
         "ip link set eth0 up; ip addr replace {}/24 dev eth0; \
@@ -48,9 +48,9 @@ fn an_address_is_answered_for_again_whatever_has_happened_to_the_nodes_links() -
         let [v4, v6] = WEB;
         let by_hand = format!("ip addr del {v4}/32 dev eth0; ip addr del {v6}/128 dev eth0");
         owner(cluster)?.shell(&by_hand)?;
-        expect_served(cluster).context("after somebody has deleted them")?;
+        expect_served(cluster).context("after manual deletion")?;
 
-        // As a restart of the network's service does it, and somebody who tries a cable.
+        // Mimic a restart of the network service, then a replugged cable.
         for pause in [Duration::ZERO, Duration::from_secs(1)] {
             let node = owner(cluster)?;
             take_down(&node)?;
@@ -59,19 +59,19 @@ fn an_address_is_answered_for_again_whatever_has_happened_to_the_nodes_links() -
             expect_served(cluster).with_context(|| format!("after {pause:?} without a link"))?;
         }
 
-        // First where the addresses are not, then where they are.
+        // Take down a standby first, then the owner.
         let first = owner(cluster)?;
         let other = cluster.lab.nodes().find(|node| node.name() != first.name()).cloned();
         for node in [other.context("no other node")?, first] {
             take_down(&node)?;
-            sleep(LONG);
+            sleep(LONG_OUTAGE);
             bring_up(&cluster.lab, &node)?;
             expect_served(cluster).with_context(|| format!("{} was away", node.name()))?;
         }
 
-        // The switch starts again.
+        // Mimic a switch reboot.
         NODES.iter().try_for_each(|node| cluster.lab.unplug(node))?;
-        sleep(LONG);
+        sleep(LONG_OUTAGE);
         NODES.iter().try_for_each(|node| cluster.lab.plug_in(node))?;
         expect_served(cluster).context("after the switch was away")
     })

@@ -1,8 +1,8 @@
-//! One Service among hundreds, where agents go by what has changed and send their status in parts.
+//! Changes to one Service among hundreds, which exercise incremental updates and chunked status.
 
 use super::*;
 
-/// More than fit into one part of a status, or than `FILTER` is written whole for.
+/// Exceeds both one status chunk and the size up to which `FILTER` is rewritten in full.
 const OTHERS: usize = 260;
 
 fn other(number: usize) -> String {
@@ -49,7 +49,7 @@ fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
         };
         expect_held(first, true)?;
         owner.run(&["ip", "address", "del", &format!("{first}/32"), "dev", "eth0"])?;
-        expect_held(first, true).context("after somebody has removed it")?;
+        expect_held(first, true).context("after manual deletion")?;
 
         let agent = cluster.agent(&name);
         let one = agent.cli(&["status", "--service", "default/web", "-o", "json"])?;

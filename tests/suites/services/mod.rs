@@ -53,7 +53,7 @@ fn expect_answers_inside(cluster: &Services) -> Result<()> {
     Ok(())
 }
 
-/// A process there is answered at this address so many times.
+/// Asserts that `count` requests from a process on `from` succeed.
 fn visit(from: &Host, kind: &str, address: IpAddr, count: usize) -> Result<()> {
     let (target, number) = (SocketAddr::new(address, 80).to_string(), count.to_string());
     let answers = from.run(&[VISITOR, kind, &target, &number])?;
@@ -105,7 +105,7 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
         let opened = cluster.client.connect(Burst::new(target, 200).hold())?;
         opened.expect_all(200)?;
         let mut held = opened.held;
-        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         eventually(PATIENCE, "another owner", || {
             let now = cluster.lab.owner_of(addresses()[0])?;
             ensure!(now != owner, "still {owner}");
@@ -121,11 +121,11 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
         cluster.agent(&owner).restart()?;
         cluster.agent(&owner).wait_until("ready", |status| status["ready"] == true)?;
 
-        // Nobody serves it: nobody answers for its address.
+        // A Service without endpoints is not announced.
         for node in NODES {
             cluster.end_pods(node)?;
         }
-        eventually(PATIENCE, "nobody at the address", || {
+        eventually(PATIENCE, "no owner of the address", || {
             let owners = lab::who_has(cluster.lab.host("c1"), addresses()[0])?;
             ensure!(owners.is_empty(), "{owners:?}");
             Ok(())
@@ -143,7 +143,7 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
         cluster.run_pod("n1", "all")?;
         for (number, name) in NAMES.iter().enumerate() {
             let more = annotated(&[&address(number)?.to_string()]);
-            // The last two are owned together.
+            // The last two Services share a Lease.
             let more = match number {
                 2.. => more.replace('}', ", kube-vip.io/leaseName: pair}"),
                 _ => more,
@@ -160,7 +160,7 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
             let path = format!("/apis/coordination.k8s.io/v1/namespaces/default/leases/{lease}");
             let held = cluster.admin.get(&path)?["spec"]["holderIdentity"].take();
             ensure!(held == **owner, "{lease} is {held}'s, not {owner}'s");
-            // It goes with its Service.
+            // The Lease is garbage-collected with its Service.
             let object = cluster.admin.get(&path)?;
             let of = &object["metadata"]["ownerReferences"][0]["uid"];
             let service = lease.strip_prefix("kubevip-").map(|name| cluster.service(name));
@@ -170,12 +170,12 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
         }
         ensure!(before[2] == before[3], "{before:?}");
 
-        // Somebody else has its Lease for five seconds: the others stay where they are.
+        // A foreign holder takes one Lease for five seconds; the other Services must not move.
         cluster.admin.apply(
             "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: kubevip-a, \
              namespace: default}, spec: {holderIdentity: stranger, leaseDurationSeconds: 5}}",
         )?;
-        eventually(PATIENCE, "nobody at the address", || {
+        eventually(PATIENCE, "no owner of the address", || {
             let owners = lab::who_has(cluster.lab.host("c1"), address(0)?)?;
             ensure!(owners.is_empty(), "{owners:?}");
             Ok(())
@@ -217,7 +217,7 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         stranger.send_frame("eth0", &claim)?;
         cluster.expect_event("web", "VirtualIPConflict", &stranger.mac().to_string())?;
 
-        // One has an address that another instance on the owner's node has, one a port that is taken.
+        // One Service requests another instance's VIP, and one requests a port that is in use.
         let mut config = Config::of(&cluster.lab, &node, &[]);
         (config.remotes, config.vips) = (Vec::new(), vec![HELD.parse()?]);
         config.extra = "instance: other\nsingleNode: true\n".to_owned();
@@ -230,14 +230,14 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.expect_event("late", "PortTaken", "TCP port 80 of 10.77.0.110 is default/web's")?;
         let status = cluster.agent(&owner).cli(&["status"])?;
         println!("{status}");
-        ensure!(status.contains("is default/web's"), "a Service without its trouble");
-        ensure!(other.stop()?.success(), "the other instance ended badly");
+        ensure!(status.contains("is default/web's"), "the conflict is not reported");
+        ensure!(other.stop()?.success(), "the other instance exited with an error");
         let target = SocketAddr::new(HELD.parse()?, 80);
         eventually(PATIENCE, "an answer at the address that is free again", || {
             cluster.client.connect(Burst::new(target, 20).patience(PATIENCE / 60))?.expect_all(20)
         })?;
 
-        // An address that stands nowhere but in the status stays there.
+        // An address that appears only in the status is retained.
         cluster.serve("own", "web", "labels: {}")?;
         let ingress = json!({ "loadBalancer": { "ingress": [{ "ip": OWN }] } });
         cluster.admin.set_status("/api/v1/namespaces/default/services/own", &ingress)?;
@@ -251,11 +251,11 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.expect_event("own", "NoEndpoints", OWN)?;
         cluster.expect_told("own", &[OWN])?;
 
-        // While only the owner changes, everybody is told the same. The port would be whose Pod is heard of first.
+        // A failover must not change the status. Delete `late` first, since it would race `web` for the port.
         cluster.admin.delete("/api/v1/namespaces/default/services/late")?;
         cluster.run_pod("n3", "web")?;
         cluster.expect_told("web", &WEB[..1])?;
-        ensure!(cluster.agent(&owner).stop()?.success(), "the owner ended badly");
+        ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         let mut told = BTreeSet::new();
         eventually(PATIENCE, "another owner's name", || {
             told.insert(cluster.told("web")?);
@@ -264,7 +264,7 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
             ensure!(*host != *owner, "still {owner}");
             Ok(())
         })?;
-        ensure!(told.len() == 1, "it was told to be at {told:?}, one after the other");
+        ensure!(told.len() == 1, "the status changed during the failover: {told:?}");
         cluster.expect_event("web", "VirtualIPReleased", &owner)
     })
 }
@@ -295,7 +295,7 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
             ensure!(answer.contains("ConnectionRefused"), "{} got {answer}", node.name());
         }
 
-        // Nodes and Pods, and not the client any more.
+        // Allow nodes and Pods, but no longer the client.
         allow(cluster, "10.77.0.0/28, 10.244.0.0/16")?;
         eventually(PATIENCE, "no answer", || silent(80))?;
         for from in cluster.pods().iter().map(Pod::host).chain(cluster.lab.nodes()) {
@@ -317,7 +317,7 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
             ensure!(counted(name)? > 0, "no {name}");
         }
 
-        // A first IPv6 address: other kernel programs take over, and the connections go on.
+        // The first IPv6 address reloads the eBPF programs; connections must survive.
         cluster.serve("new", "web", &annotated(&WEB[1..]))?;
         cluster.expect_all_pods(addresses()[1])?;
         for node in NODES {

@@ -23,7 +23,7 @@ fn namespaces_share_an_address_without_bpf() -> Result<()> {
     lab::without_bpf(leases_of_several_namespaces_give_each_address_one_owner)
 }
 
-/// A Service that leads to the newest Pod.
+/// Creates a Service whose endpoint is the newest Pod.
 fn serve(
     cluster: &Services,
     [namespace, name]: [&str; 2],

@@ -1,4 +1,4 @@
-//! Nodes and addresses that are not on one plain network.
+//! Services in unusual network topologies.
 
 use anyhow::{Result, ensure};
 use lab::{Burst, Client, Lab, Server, Services, Topology, eventually, who_has};

@@ -10,16 +10,16 @@ use serde_json::Value;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The Lease that says who gives addresses out.
+/// The Lease that elects the allocator.
 const LEASE: &str = "kube-vip-cloud-controller";
 
-/// All that are free in [`POOL`]: four end in 0 or 255.
+/// Usable addresses in [`POOL`], excluding the four that end in 0 or 255.
 const FREE: usize = 508;
 const POOL: &str = "10.77.8.0/23";
 
-/// So many are made at once, by so many hands.
+/// Number of Services created concurrently.
 const SERVICES: usize = 500;
-const HANDS: usize = 8;
+const WRITERS: usize = 8;
 
 struct Cluster {
     agents: Vec<Agent>,
@@ -29,7 +29,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Two nodes with what `kube-vip manifest` writes for this, and its rights.
+    /// Starts two nodes from the DaemonSet and RBAC that `kube-vip manifest` prints.
     fn start() -> Result<Self> {
         let lab = Lab::bridge(2, 0)?;
         let node = lab.host("n1");
@@ -57,7 +57,6 @@ impl Cluster {
         })
     }
 
-    /// Writes the pools.
     fn set_pools(&self, pools: &str) -> Result<()> {
         self.admin.apply(&format!(
             "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: kubevip, namespace: kube-system}}, \
@@ -65,10 +64,10 @@ impl Cluster {
         ))
     }
 
-    /// The agent that gives addresses out, once it is on another node than this.
+    /// Waits for an allocator on a node other than `but`.
     fn allocator(&mut self, but: &str) -> Result<&mut Agent> {
-        let holder = eventually(PATIENCE, "somebody who gives addresses out", || {
-            let holder = self.server.holder(LEASE)?.context("nobody")?;
+        let holder = eventually(PATIENCE, "an allocator", || {
+            let holder = self.server.holder(LEASE)?.context("no holder")?;
             ensure!(but.is_empty() || !holder.starts_with(but), "still {holder}");
             Ok(holder)
         })?;
@@ -77,9 +76,9 @@ impl Cluster {
         found.with_context(|| format!("{holder} is none of the agents"))
     }
 
-    /// The addresses of those that have one.
+    /// Allocated addresses by Service name.
     fn given(&self) -> Result<BTreeMap<String, Ipv4Addr>> {
-        // To list hundreds of Services without a pause would take the API server from those who write them.
+        // Throttle polling, so that large lists do not starve the writers.
         std::thread::sleep(Duration::from_millis(200));
         let services = self.admin.get("/api/v1/namespaces/default/services")?;
         let address = |service: &Value| {
@@ -92,7 +91,7 @@ impl Cluster {
         Ok(services["items"].as_array().into_iter().flatten().filter_map(address).collect())
     }
 
-    /// Waits until so many have an address, each one of its own.
+    /// Waits until `count` Services have distinct addresses.
     fn wait_given(&self, count: usize) -> Result<BTreeMap<String, Ipv4Addr>> {
         let given = eventually(PATIENCE, "an address for each", || {
             let given = self.given()?;
@@ -104,7 +103,7 @@ impl Cluster {
         Ok(given)
     }
 
-    /// What is told of Services.
+    /// Waits for a Service event with this reason whose note contains `words`.
     fn expect_event(&self, namespace: &str, reason: &str, words: &str) -> Result<()> {
         let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
         eventually(PATIENCE, "an event", || {
@@ -121,7 +120,7 @@ impl Cluster {
     }
 }
 
-/// What this program prints.
+/// Runs `kube-vip` with these arguments and returns its output.
 fn printed(host: &Host, line: &str) -> Result<String> {
     let program = program()?;
     let program = program.to_str().context("a path that is not UTF-8")?;
@@ -129,7 +128,7 @@ fn printed(host: &Host, line: &str) -> Result<String> {
     host.run(&words)
 }
 
-/// As the Go program's cloud provider leaves one, by whose leave it ends.
+/// The label and finalizer that Go kube-vip's cloud provider leaves on a Service.
 const OLD: &str = "labels: {implementation: kube-vip}, \
                    finalizers: [service.kubernetes.io/load-balancer-cleanup]";
 
@@ -147,12 +146,12 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
         cluster.set_pools(&format!("cidr-global: {POOL}, cidr-kube-public: 10.77.8/24"))?;
         let first = cluster.allocator("")?.host().name().to_owned();
 
-        // The one that gives them out ends in the midst of it.
-        let admins = (0..HANDS).map(|_| Admin::new(&cluster.server, cluster.lab.host("n1")));
+        // Stop the allocator while Services are being created.
+        let admins = (0..WRITERS).map(|_| Admin::new(&cluster.server, cluster.lab.host("n1")));
         let admins = admins.collect::<Result<Vec<_>>>()?;
         std::thread::scope(|scope| {
             let hands = admins.into_iter().enumerate().map(|(hand, admin)| {
-                let mut own = (hand..SERVICES).step_by(HANDS);
+                let mut own = (hand..SERVICES).step_by(WRITERS);
                 let make = move |number| serve(&admin, "default", number);
                 scope.spawn(move || own.try_for_each(make))
             });
@@ -161,13 +160,13 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
                 ensure!(cluster.given()?.len() >= SERVICES / 10, "too few");
                 Ok(())
             })?;
-            ensure!(cluster.allocator("")?.stop()?.success(), "it ended badly");
-            hands.into_iter().try_for_each(|hand| hand.join().expect("a hand"))
+            ensure!(cluster.allocator("")?.stop()?.success(), "the agent exited with an error");
+            hands.into_iter().try_for_each(|hand| hand.join().expect("a writer panicked"))
         })?;
         let given = cluster.wait_given(SERVICES)?;
 
-        // The next one has none left for the last three, and takes nobody's.
-        ensure!(cluster.allocator(&first)?.stop()?.success(), "it ended badly");
+        // The next allocator runs out of addresses for the last three Services, and reassigns none.
+        ensure!(cluster.allocator(&first)?.stop()?.success(), "the agent exited with an error");
         let agent = cluster.agents.iter_mut().find(|agent| agent.host().name() == first);
         agent.context("no agent")?.restart()?;
         for number in SERVICES..FREE + 3 {
@@ -183,7 +182,7 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
             "\"10.77.8/24\" is neither",
         )?;
 
-        // One goes, and another has its address.
+        // A deleted Service's address is reused.
         cluster.admin.delete("/api/v1/namespaces/default/services/s0")?;
         let next = eventually(PATIENCE, "its address at another", || {
             let now = cluster.wait_given(FREE)?;

@@ -1,4 +1,4 @@
-//! What agents ask the API server for is what `kube-vip manifest rbac` grants them, no less and no more.
+//! `kube-vip manifest rbac` grants exactly the permissions that agents use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "/api/v1/namespaces/default/services/web";
 
-/// What this program prints.
+/// Runs `kube-vip` with these arguments and returns its output.
 fn printed(host: &Host, line: &str) -> Result<String> {
     let program = program()?;
     let program = program.to_str().context("a path that is not UTF-8")?;
@@ -19,7 +19,7 @@ fn printed(host: &Host, line: &str) -> Result<String> {
     host.run(&words)
 }
 
-/// `GROUP/RESOURCE VERB` of each rule, whichever objects it is for.
+/// `GROUP/RESOURCE VERB` of each rule, ignoring `resourceNames`.
 fn granted(manifest: &str) -> Result<BTreeSet<String>> {
     let texts = |list: &Value| -> Vec<String> {
         let texts = list.as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -40,18 +40,18 @@ fn granted(manifest: &str) -> Result<BTreeSet<String>> {
     Ok(all)
 }
 
-/// The same of each request that the agents have made, and those that were refused.
+/// The agents' requests as `GROUP/RESOURCE VERB`, and those that were forbidden.
 fn asked(server: &ApiServer) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
     let (mut all, mut refused) = (BTreeSet::new(), BTreeSet::new());
     for entry in server.audited()? {
         let object = &entry["objectRef"];
-        // Whoever is known may ask for the version.
+        // Skip non-resource requests such as `/version`, which any authenticated user may make.
         let Some(resource) = object["resource"].as_str() else { continue };
         let below = object["subresource"].as_str().map(|it| format!("/{it}")).unwrap_or_default();
         let group = object["apiGroup"].as_str().unwrap_or_default();
         let verb = entry["verb"].as_str().context("no verb")?;
         let request = format!("{group}/{resource}{below} {verb}");
-        // Whether there are any is up to the administrator.
+        // Permission to write events is optional.
         let is_refused = entry["responseStatus"]["code"] == 403;
         if is_refused && resource == "events" {
             continue;
@@ -64,7 +64,7 @@ fn asked(server: &ApiServer) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
     Ok((all, refused))
 }
 
-/// Waits until the agents have made use of all that they may do, and an error if of anything else.
+/// Waits until the agents have used every granted permission and no other.
 fn expect_used(server: &ApiServer, rights: &str) -> Result<()> {
     let granted = granted(rights)?;
     eventually(PATIENCE, "requests of each kind that is granted", || {
@@ -118,7 +118,7 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
                  spec: {type: LoadBalancer, ports: [{port: 80}]}}",
             )
         })?;
-        // What happens again is the same event once more.
+        // Repeat the change so that an existing event is patched.
         for _ in 0..2 {
             serve(true)?;
             told(true)?;

@@ -1,5 +1,4 @@
-//! Services that are made again, or take another one's place at its address, as people have told of programs of
-//! this kind.
+//! Services that are recreated or replaced at the same address, based on bug reports against other load balancers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::{NODES, PATIENCE};
 
-/// The control plane's.
-const PLANE: &str = "10.77.0.100";
+/// The control-plane VIP.
+const CONTROL_PLANE_VIP: &str = "10.77.0.100";
 
 const FIRST: &str = "10.77.0.110";
 const SECOND: &str = "10.77.0.111";
@@ -22,7 +21,7 @@ fn at(address: &str, port: u16) -> SocketAddr {
     SocketAddr::new(address.parse().expect("an address"), port)
 }
 
-/// Connections are answered there, soon.
+/// Waits until connections to the address and port succeed.
 fn expect_served(cluster: &Services, address: &str, port: u16) -> Result<()> {
     eventually(PATIENCE, &format!("answers at {address}:{port}"), || {
         let burst = Burst::new(at(address, port), 20).patience(PATIENCE / 60);
@@ -42,7 +41,7 @@ fn expect_gone(cluster: &Services, address: &str) -> Result<()> {
     })
 }
 
-/// A Service of this type with one port, which is the Pods' port too for one without selector.
+/// A Service of type `kind` with one port.
 fn service(name: &str, kind: &str, address: &str, port: &Value) -> Value {
     json!({
         "apiVersion": "v1",
@@ -60,19 +59,19 @@ fn port(protocol: &str, number: u16) -> Value {
     json!({ "name": "it", "protocol": protocol, "port": number, "targetPort": 8080 })
 }
 
-/// One program is for the control plane too, whose address no Service takes along.
+/// The agents also hold the control-plane VIP, which no Service deletion may remove.
 #[test]
 fn whoever_takes_a_services_place_is_served_there() -> Result<()> {
-    Services::start(&[("cp_enable", "true"), ("address", PLANE)])?.explain(|cluster| {
-        expect_answered(cluster, PLANE).context("the control plane's address")?;
+    Services::start(&[("cp_enable", "true"), ("address", CONTROL_PLANE_VIP)])?.explain(|cluster| {
+        expect_answered(cluster, CONTROL_PLANE_VIP).context("the control plane's address")?;
         cluster.run_pod("n1", "web")?;
         retyped(cluster).context("a Service that becomes a load balancer")?;
         renamed(cluster).context("a Service that is renamed")?;
-        deployed_anew(cluster).context("an application that is deployed anew")?;
+        deployed_anew(cluster).context("an application that is redeployed")?;
         while_nobody_looks(cluster).context("changes while no agent runs")?;
         cluster.admin.delete(&format!("{SERVICES}/web"))?;
         expect_gone(cluster, SECOND)?;
-        expect_answered(cluster, PLANE).context("the control plane's, after the last Service")
+        expect_answered(cluster, CONTROL_PLANE_VIP).context("the control plane's, after the last Service")
     })
 }
 
@@ -84,13 +83,13 @@ fn retyped(cluster: &mut Services) -> Result<()> {
     let of_type = |kind| service("web", kind, FIRST, &port("TCP", 80)).to_string();
     cluster.admin.apply(&of_type("ClusterIP"))?;
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(who_has(cluster.lab.host("c1"), FIRST.parse()?)?.is_empty(), "it is none yet");
+    ensure!(who_has(cluster.lab.host("c1"), FIRST.parse()?)?.is_empty(), "a ClusterIP Service is announced");
     cluster.admin.apply(&of_type("LoadBalancer"))?;
     cluster.expect_told("web", &[FIRST])?;
     expect_served(cluster, FIRST, 80)
 }
 
-/// As `helm upgrade` does it: both are there for a while.
+/// The old and new Service coexist for a while, as in `helm upgrade`.
 fn renamed(cluster: &mut Services) -> Result<()> {
     let new = service("web-new", "LoadBalancer", FIRST, &port("TCP", 80));
     cluster.admin.apply(&new.to_string())?;
@@ -102,7 +101,7 @@ fn renamed(cluster: &mut Services) -> Result<()> {
     expect_gone(cluster, FIRST)
 }
 
-/// One Service for TCP and one for UDP at the same address, again and again.
+/// Repeatedly redeploys a TCP and a UDP Service that share an address.
 fn deployed_anew(cluster: &mut Services) -> Result<()> {
     let client = cluster.lab.host("c1").clone();
     for round in 0..3 {
@@ -110,13 +109,13 @@ fn deployed_anew(cluster: &mut Services) -> Result<()> {
             let object = service(name, "LoadBalancer", FIRST, &port(protocol, 80));
             cluster.admin.apply(&object.to_string())?;
         }
-        // Its Pods alone, then all of it.
+        // Replace the Pods first, then the Services.
         for node in ["n1", "n2"] {
             let pod = cluster.pods().first().map(|pod| pod.name().to_owned());
             cluster.end_pod(&pod.context("no Pod")?)?;
             let next = cluster.run_pod(node, "web")?;
             expect_served(cluster, FIRST, 80).with_context(|| format!("round {round}"))?;
-            // The sender keeps its port, as telephones do.
+            // The client keeps its source port, as SIP phones do.
             eventually(PATIENCE, "an answer by UDP", || {
                 let who = ask_by_datagram(&client, at(FIRST, 80), 5060)?;
                 ensure!(who.host == next, "{who:?} instead of {next}");
@@ -133,13 +132,13 @@ fn deployed_anew(cluster: &mut Services) -> Result<()> {
     expect_gone(cluster, FIRST)
 }
 
-/// What agents leave behind is of the time when they ended.
+/// Changes Services while all agents are stopped, so that their leftover state is stale.
 fn while_nobody_looks(cluster: &mut Services) -> Result<()> {
     let with = |address| service("web", "LoadBalancer", address, &port("TCP", 80)).to_string();
     cluster.admin.apply(&with(FIRST))?;
     expect_served(cluster, FIRST, 80)?;
     for node in NODES {
-        ensure!(cluster.agent(node).stop()?.success(), "the agent of {node} ended badly");
+        ensure!(cluster.agent(node).stop()?.success(), "the agent of {node} exited with an error");
     }
     cluster.admin.delete(&format!("{SERVICES}/web"))?;
     cluster.admin.apply(&with(SECOND))?;
@@ -148,7 +147,7 @@ fn while_nobody_looks(cluster: &mut Services) -> Result<()> {
     expect_gone(cluster, FIRST)
 }
 
-/// Three of two namespaces at one address, with Leases of their own.
+/// Three Services in two namespaces share an address, with per-Service Leases.
 #[test]
 fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Result<()> {
     const OTHERS: &str = "/api/v1/namespaces/other/services";
@@ -174,7 +173,7 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
         let all = [81, 82, 83];
         all.iter().try_for_each(|number| expect_served(cluster, FIRST, *number))?;
 
-        // Only what has an address has a Lease.
+        // Services without an address get no Lease.
         let leases = cluster.admin.get("/apis/coordination.k8s.io/v1/namespaces/default/leases")?;
         let leases = leases["items"].to_string();
         for name in ["kubevip-inside", "kubevip-waits"] {
@@ -191,7 +190,7 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
         cluster.agent(&owner).restart()?;
         all.iter().try_for_each(|number| expect_served(cluster, FIRST, *number))?;
 
-        // The oldest, on whose Lease the address has hung so far.
+        // Delete the oldest Service, whose Lease has decided the address's owner so far.
         cluster.admin.delete(&format!("{OTHERS}/theirs"))?;
         eventually(PATIENCE, "one port less", || {
             let burst = Burst::new(at(FIRST, 81), 1).patience(PATIENCE / 60);
@@ -203,7 +202,7 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
     })
 }
 
-/// Each with a Lease of its own: at one address the oldest goes again and again, at another one the next follows at once.
+/// With per-Service Leases, repeatedly deletes the oldest Service at one address and replaces the Service at another.
 #[test]
 fn an_address_goes_from_service_to_service_and_has_one_owner() -> Result<()> {
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
@@ -229,7 +228,7 @@ fn an_address_goes_from_service_to_service_and_has_one_owner() -> Result<()> {
     })
 }
 
-/// What a node cannot hear of, it goes on owning by the Lease that it has, until that runs out.
+/// A node that misses a Service change keeps the address until its old Lease expires.
 #[test]
 fn an_owner_that_has_not_heard_of_another_service_is_waited_for() -> Result<()> {
     Services::start(&[("svc_election", "true")])?.explain(|cluster| {
@@ -256,7 +255,7 @@ fn an_owner_that_has_not_heard_of_another_service_is_waited_for() -> Result<()> 
         let (late, owner) = (owner, cluster.lab.owner_of(SECOND.parse()?)?);
         cluster.agent(&owner).process().freeze()?;
         cluster.admin.delete(&format!("{SERVICES}/web-c"))?;
-        // It hears at once that the Service is gone and who has had its Lease since.
+        // The thawed agent sees the deletion and the Lease's later holder at the same time.
         cluster.agent(&late).process().thaw()?;
         std::thread::sleep(Duration::from_secs(1));
         cluster.admin.apply(&named("web-d", SECOND))?;
@@ -267,7 +266,7 @@ fn an_owner_that_has_not_heard_of_another_service_is_waited_for() -> Result<()> 
     })
 }
 
-/// What somebody writes for a Service without selector: this address, at the lab's port.
+/// An EndpointSlice for a Service without a selector, with `address` at port 8080.
 fn slice(namespace: &str, name: &str, address: &IpAddr) -> Value {
     json!({
         "apiVersion": "discovery.k8s.io/v1",

@@ -1,6 +1,6 @@
-//! A new version of an app: each Pod is replaced by another one while clients come.
+//! A rolling update of Pods under continuous client traffic.
 //!
-//! `KUBE_VIP_ROLLING` is for how many Pods (24, or 12 in a brief run).
+//! `KUBE_VIP_ROLLING` sets the number of Pods to replace (default: 24, or 12 in a brief run).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -17,11 +17,10 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const PODS: usize = 24;
 const AT_ONCE: usize = 6;
 
-/// What Pods get to finish what they have: far more than one of these connections takes.
+/// Termination grace period, far longer than one test connection.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// So many connections at a time, and each from an address and a port of its own until the kernel lets them be
-/// used again (`TCP_TIMEWAIT_LEN`, a minute).
+/// Connections per burst. Source addresses and ports are not reused within `TCP_TIMEWAIT_LEN` (one minute).
 const BURST: usize = 200;
 const FIRST_PORT: usize = 20_000;
 const CLIENTS: usize = 8;
@@ -37,7 +36,7 @@ fn burst(number: usize) -> Burst {
     Burst::new(SocketAddr::new(ADDRESS, 80), BURST).source(source.into()).ports(ports)
 }
 
-/// Clients come to each of the Pods, and to no other.
+/// Waits until clients reach exactly the current Pods.
 fn expect_all(cluster: &Services) -> Result<()> {
     let pods: BTreeSet<&str> = cluster.pods().iter().map(Pod::name).collect();
     eventually(Duration::from_secs(30), "all Pods behind the address", || {

@@ -1,4 +1,4 @@
-//! Services' addresses spread over the nodes by several Leases, and nodes that give theirs up.
+//! Sharding of Service addresses over several Leases, and handover from cordoned or excluded nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -11,12 +11,12 @@ use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What stays as it is has done so for this long: longer than it takes nodes to find that they have too much.
-const STAYS: Duration = Duration::from_secs(6);
+/// How long a state must last to count as stable; longer than the rebalancing delay.
+const STABLE_PERIOD: Duration = Duration::from_secs(6);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// The addresses of as many Services, which come to all of six Leases.
+/// Enough Services to cover all six Leases.
 const SERVICES: u8 = 18;
 
 fn address(number: u8) -> IpAddr {
@@ -30,7 +30,7 @@ fn serve(cluster: &Services) -> Result<()> {
     })
 }
 
-/// Each address has one owner, who also has its Lease; how many Leases each node has.
+/// Asserts that each address is owned by its Lease's holder. Returns the number of Leases per node.
 fn owners(cluster: &Services, leases: u32) -> Result<BTreeMap<String, usize>> {
     let mut owners: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for number in 0..SERVICES {
@@ -55,7 +55,7 @@ fn expect_shares(cluster: &Services, leases: u32, shares: &[(&str, usize)]) -> R
     })
 }
 
-/// All addresses answer, again and again while something happens; no connection may fail.
+/// Connects to all addresses while `happens` runs; no connection may fail.
 fn while_clients_come(cluster: &Services, happens: impl FnOnce() -> Result<()>) -> Result<usize> {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -94,17 +94,17 @@ fn addresses_are_spread_over_all_nodes_and_those_of_a_lost_one_go_to_the_others(
 
         cluster.agent("n3").process().kill()?;
         expect_shares(cluster, 6, &[("n1", 3), ("n2", 3)])?;
-        std::thread::sleep(STAYS);
+        std::thread::sleep(STABLE_PERIOD);
         expect_shares(cluster, 6, &[("n1", 3), ("n2", 3)])?;
         cluster.agent("n3").restart()?;
         expect_shares(cluster, 6, &[("n1", 2), ("n2", 2), ("n3", 2)])?;
 
-        // Those that have their share keep what they have.
+        // A balanced assignment is stable.
         let of = |cluster: &Services| {
             (0..SERVICES).map(|it| cluster.lab.owner_of(address(it))).collect::<Result<Vec<_>>>()
         };
         let before = of(cluster)?;
-        std::thread::sleep(STAYS);
+        std::thread::sleep(STABLE_PERIOD);
         ensure!(of(cluster)? == before, "addresses have moved without a reason");
         expect_one_owner(&intervals.finish()?)
     })
@@ -127,9 +127,9 @@ fn a_cordoned_node_hands_its_addresses_over_without_a_lost_request() -> Result<(
             expect_shares(cluster, 6, &[("n2", 3), ("n3", 3)])?;
             set_cordoned(cluster, "n2", true)?;
             expect_shares(cluster, 6, &[("n3", 6)])?;
-            // With nobody left to take them, they stay.
+            // When all nodes are cordoned, the addresses stay where they are.
             set_cordoned(cluster, "n3", true)?;
-            std::thread::sleep(STAYS);
+            std::thread::sleep(STABLE_PERIOD);
             expect_shares(cluster, 6, &[("n3", 6)])
         })?;
         println!("{connections} connections, none lost");
@@ -156,7 +156,7 @@ fn the_one_owner_of_all_addresses_is_no_node_that_is_to_be_spared() -> Result<()
             })
         };
         let second = other_than(cluster, &[&first])?;
-        // As a network plugin says it that has still to set up a node which has just booted.
+        // A network plugin sets this condition until it has configured a freshly booted node.
         let conditions = json!({ "conditions": [
             { "type": "Ready", "status": "True" },
             { "type": "NetworkUnavailable", "status": "True" },
@@ -176,7 +176,7 @@ fn nodes_that_count_leases_differently_never_own_one_address_both() -> Result<()
         for (leases, count) in [("6", 6), ("2", 2), ("1", 1)] {
             for node in NODES {
                 let agent = cluster.agent(node);
-                ensure!(agent.stop()?.success(), "the agent of {node} ended badly");
+                ensure!(agent.stop()?.success(), "the agent of {node} exited with an error");
                 agent.restart_with("svc_leases", leases)?;
                 agent.wait_ready()?;
                 let owned = || cluster.lab.owner_of(address(0)).map(drop);
@@ -219,7 +219,7 @@ fn a_service_for_local_pods_is_owned_where_one_is() -> Result<()> {
 
 #[test]
 fn an_agent_that_begins_again_goes_on_with_a_lease_that_it_needs_later() -> Result<()> {
-    // Nobody may have it for want of renewal.
+    // Long timings keep the Lease from expiring during the test.
     let long = [("vip_leaseduration", "60"), ("vip_renewdeadline", "40"), ("vip_retryperiod", "2")];
     let more = [&[("per_service_election_on_demand", "true")], &long[..]].concat();
     Services::start(&more)?.explain(|cluster| {

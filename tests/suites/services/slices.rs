@@ -7,10 +7,10 @@ use super::{PATIENCE, annotated};
 
 const ADDRESS: &str = "10.77.0.110";
 
-/// That of a machine outside the cluster.
+/// VIP of a Service whose endpoint is outside the cluster.
 const OUTSIDE: &str = "10.77.0.111";
 
-/// As operators of databases write them.
+/// Database operators write EndpointSlices without `nodeName`.
 #[test]
 fn pods_are_found_without_the_names_of_their_nodes() -> Result<()> {
     Services::start(&[])?.explain(|cluster| {
@@ -36,7 +36,7 @@ fn pods_are_found_without_the_names_of_their_nodes() -> Result<()> {
     })
 }
 
-/// It is reached unless it is to see its clients, which the way through a node does not let it.
+/// An external endpoint needs NAT, so it is used with policy Cluster but not with Local.
 fn a_machine_outside(cluster: &Services) -> Result<()> {
     let machine = cluster.lab.host("x1").clone();
     let _server = Server::on_port(&machine, 8080)?;
@@ -54,7 +54,7 @@ fn a_machine_outside(cluster: &Services) -> Result<()> {
          endpoints: [{{addresses: [{}]}}], ports: [{{name: web, port: 8080}}]}}",
         machine.v4()
     ))?;
-    eventually(PATIENCE, "word of what is in the way", || {
+    eventually(PATIENCE, "the reason in the status", || {
         let status = cluster.status_of("n1")?.to_string();
         ensure!(status.contains("externalTrafficPolicy: Local promises it to see"), "{status}");
         Ok(())

@@ -1,4 +1,4 @@
-//! Switches that pass on less than the lab's usual one, as people have told of programs of this kind.
+//! Switches with multicast snooping, based on bug reports against other load balancers.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,7 @@ pub(super) fn expect_served(cluster: &Services) -> Result<()> {
     })
 }
 
-/// The ports of the lab's switch behind which somebody listens to the group that an IPv6 address is asked for in.
+/// The switch ports that have joined a solicited-node multicast group.
 fn listening(lab: &Lab, group: &str) -> Result<Vec<String>> {
     let known = lab.wire().run(&["bridge", "-j", "mdb", "show", "dev", "br0"])?;
     let known: Value = serde_json::from_str(&known)?;
@@ -34,8 +34,7 @@ fn listening(lab: &Lab, group: &str) -> Result<Vec<String>> {
     Ok(ours.filter_map(|entry| entry["port"].as_str().map(str::to_owned)).collect())
 }
 
-/// A client's kernel asks the owner alone whether it is there still, by the client's own address, before it
-/// forgets it.
+/// Asserts that the owner answers the unicast probes of neighbour unreachability detection.
 fn expect_confirmed(client: &Host, address: IpAddr) -> Result<()> {
     let text = address.to_string();
     let entry = || -> Result<Value> {
@@ -52,12 +51,12 @@ fn expect_confirmed(client: &Host, address: IpAddr) -> Result<()> {
     })
 }
 
-/// As bridges of hypervisors do it unless told otherwise, and many switches.
+/// Hypervisor bridges and many switches enable MLD snooping by default.
 #[test]
 fn an_address_is_found_behind_a_switch_that_sends_a_group_only_where_somebody_listens() -> Result<()>
 {
     let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
-    // It can ask who listens only by an address of its own; times are in hundredths of a second.
+    // The MLD querier needs an IPv6 address. Intervals are in hundredths of a second.
     lab.wire().sysctl(&[("net.ipv6.conf.br0.disable_ipv6", "0")])?;
     lab.wire().shell(
         "ip link set br0 type bridge mcast_snooping 1 mcast_querier 1 \
@@ -78,7 +77,7 @@ fn an_address_is_found_behind_a_switch_that_sends_a_group_only_where_somebody_li
         for address in addresses() {
             expect_confirmed(&client, address).with_context(|| format!("{address}"))?;
         }
-        ensure!(cluster.agent(&first).stop()?.success(), "{first} ended badly");
+        ensure!(cluster.agent(&first).stop()?.success(), "{first} exited with an error");
         eventually(PATIENCE, "another owner that is found", || {
             let now = cluster.lab.owner_of(addresses()[1])?;
             ensure!(now != first, "still {first}");

@@ -149,7 +149,7 @@ fn requested_ipv6(cluster: &mut Services) -> Result<()> {
     expect_hosts(cluster, By::Tcp, at("fd77::123", 80), &[&pod])
 }
 
-/// kubeadm labels all control-plane nodes so.
+/// kubeadm sets the exclusion label on all control-plane nodes.
 fn excluded_nodes(cluster: &mut Services) -> Result<()> {
     let label = json!({ "node.kubernetes.io/exclude-from-external-load-balancers": "" });
     for node in NODES {

@@ -1,5 +1,4 @@
-//! The Helm chart and the kustomize bases: a real API server knows each field of what they make, and agents
-//! that are started so do their work with the rights that come along.
+//! The Helm chart and kustomize bases pass API server validation, and their agents work with the generated RBAC.
 
 mod helm;
 mod upgrades;
@@ -15,13 +14,13 @@ use lab::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The Lease that says who owns Services.
+/// The Lease of the Services election.
 const SERVICES: &str = "plndr-svcs-lock";
 
 const README: &str = "manifests/README.md";
 
-/// What people have set in the chart's own words: everything that it knows.
-const OURS: &str = "
+/// Sets every value of this chart.
+const ALL_VALUES: &str = "
 image: {repository: registry.local/kube-vip, tag: v1, pullPolicy: Always}
 imagePullSecrets: [{name: registry}]
 env: {vip_interface: eth0, svc_election: true, vip_servicesinterface: auto}
@@ -43,8 +42,8 @@ volumeMounts: [{name: more, mountPath: /more}]
 updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 2}}
 ";
 
-/// What people have set for Services in the Go program's chart: strings, and a prefix length by its old name.
-const OF_SERVICES: &str = "
+/// Typical Services values for Go kube-vip's chart: strings, and the old name of the prefix length.
+const GO_SERVICE_VALUES: &str = "
 image: {repository: ghcr.io/kube-vip/kube-vip, pullPolicy: IfNotPresent, tag: v1.0.1}
 config: {address: ''}
 env:
@@ -62,8 +61,8 @@ resources: {}
 tolerations: [{effect: NoSchedule, key: node-role.kubernetes.io/control-plane, operator: Exists}]
 ";
 
-/// The same for both purposes, on the nodes of the control plane.
-const OF_CONTROL_PLANE: &str = "
+/// Go chart values for both the control plane and Services, on control-plane nodes.
+const GO_CONTROL_PLANE_VALUES: &str = "
 config: {address: 10.77.0.100}
 env:
   vip_interface: eth0
@@ -86,7 +85,7 @@ affinity:
       - matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
 ";
 
-/// An agent on a node that has this DaemonSet.
+/// Starts an agent on `node` from the named DaemonSet.
 fn agent(name: &str, node: &Host, server: &ApiServer, admin: &Admin) -> Result<Agent> {
     let path = format!("/apis/apps/v1/namespaces/kube-system/daemonsets/{name}");
     let manifest = admin.get(&path)?.to_string();
@@ -94,7 +93,7 @@ fn agent(name: &str, node: &Host, server: &ApiServer, admin: &Admin) -> Result<A
 }
 
 fn expect_holder(server: &ApiServer, lease: &str, agent: &Agent) -> Result<()> {
-    let holder = eventually(PATIENCE, "somebody has the Lease", || {
+    let holder = eventually(PATIENCE, "a Lease holder", || {
         let holder = server.holder(lease)?;
         ensure!(holder.as_deref() == Some(agent.host().name()), "{lease} is with {holder:?}");
         Ok(())
@@ -110,7 +109,7 @@ fn the_chart_takes_our_values_and_those_of_the_go_programs_chart() -> Result<()>
     server.register(node, true)?;
     let admin = Admin::new(&server, node)?;
     let reader = Reader::administrator(node, &server)?;
-    for (at, values) in ["", OURS, OF_SERVICES, OF_CONTROL_PLANE].iter().enumerate() {
+    for (at, values) in ["", ALL_VALUES, GO_SERVICE_VALUES, GO_CONTROL_PLANE_VALUES].iter().enumerate() {
         let file = node.directory().join(format!("{at}.yaml"));
         fs::write(&file, values)?;
         let with = format!("manifests/helm/kube-vip --namespace kube-system -f {}", file.display());
@@ -128,13 +127,13 @@ fn the_chart_takes_our_values_and_those_of_the_go_programs_chart() -> Result<()>
     }
     let mut first = agent("kube-vip", node, &server, &admin)?;
     expect_holder(&server, SERVICES, &first)?;
-    ensure!(first.stop()?.success(), "the agent ended badly");
+    ensure!(first.stop()?.success(), "the agent exited with an error");
 
     let file = node.directory().join("3.yaml");
     let with = format!("manifests/helm/kube-vip --namespace kube-system -f {}", file.display());
     reader.types(&format!("helm upgrade kube-vip {with}"))?;
     let second = agent("kube-vip", node, &server, &admin)?;
-    let reached = eventually(PATIENCE, "the API server, by way of the address", || {
+    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
         server.answers(lab.host("c1"), VIPS[0])
     });
     reached.with_context(|| second.log())?;
@@ -160,7 +159,7 @@ fn an_overlay_of_both_bases_holds_both_kinds_of_addresses() -> Result<()> {
         reader.types(&block)?;
     }
     let plane = agent("kube-vip-ds-control-plane", first, &server, &admin)?;
-    let reached = eventually(PATIENCE, "the API server, by way of the address", || {
+    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
         server.answers(lab.host("c1"), address)
     });
     reached.with_context(|| plane.log())?;

@@ -5,7 +5,7 @@ use lab::{Agent, Lab, VIPS, container, eventually};
 use serde_json::{Value, json};
 
 use super::helm::{CHART, Helm, Release};
-use super::{OF_CONTROL_PLANE, OF_SERVICES, OURS, PATIENCE};
+use super::{GO_CONTROL_PLANE_VALUES, GO_SERVICE_VALUES, ALL_VALUES, PATIENCE};
 
 /// Another value for every key of the Go chart.
 const ALL_GO_KEYS: &str = "
@@ -172,12 +172,12 @@ fn from_the_go_chart() -> Result<()> {
     for (key, default) in defaults.as_object().context("the chart has no values")? {
         ensure!(changed.get(key).is_some_and(|it| it != default), "{key} is not covered");
     }
-    for values in ["", ALL_GO_KEYS, OF_SERVICES, REMOVED_DEFAULTS, DUPLICATES] {
+    for values in ["", ALL_GO_KEYS, GO_SERVICE_VALUES, REMOVED_DEFAULTS, DUPLICATES] {
         check_upgrades(&helm, &go, values).with_context(|| format!("values: {values}"))?;
     }
 
     // The token is from before the upgrade, like that of a remaining Go Pod.
-    helm.deploy(&go, OF_CONTROL_PLANE)?;
+    helm.deploy(&go, GO_CONTROL_PLANE_VALUES)?;
     let token = helm.admin.token("kube-system", "kube-vip")?;
     let release = helm.deploy(
         &format!("{CHART} --reuse-values --set profile=go,image.repository=kube-vip"),
@@ -204,7 +204,7 @@ fn from_the_released_chart() -> Result<()> {
     let released = chart_from("KUBE_VIP_RELEASED_CHART")?;
     let helm = Helm::start(Lab::bridge(1, 0)?)?;
     let once_ignored = "{nameOverride: lb, namespaceOverride: network, extraLabels: {team: a}}";
-    for values in ["", OURS, OF_CONTROL_PLANE, REMOVED_DEFAULTS, once_ignored] {
+    for values in ["", ALL_VALUES, GO_CONTROL_PLANE_VALUES, REMOVED_DEFAULTS, once_ignored] {
         check_upgrades(&helm, &released, values).with_context(|| format!("values: {values}"))?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! How much the namespace `other` may ask for.
+//! Limits on the resources that the namespace `other` can consume.
 
 use std::net::{IpAddr, SocketAddr};
 use std::thread::sleep;
@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::{NODES, PATIENCE, WEB, annotated, prepare, serve, slice};
 
-/// Another Service of the others.
+/// VIP of a second Service in the default namespace.
 const NEW: &str = "10.77.0.111";
 
-/// A page of a date that Go prints and hardly anybody reads, as the API server has it in the end.
+/// The API server normalizes this timestamp to the year 10000, which most parsers reject.
 const LATE: &str = "9999-12-31T23:59:59-12:00";
 
 fn expect_event(cluster: &Services, reason: &str, words: &str) -> Result<()> {
@@ -40,13 +40,13 @@ fn what_one_namespace_writes_disturbs_no_other() -> Result<()> {
     })
 }
 
-/// What no Service asks for is not kept, nor are names of nodes that do not exist.
+/// Unused endpoint ports and unknown node names are not retained.
 fn memory(cluster: &mut Services) -> Result<()> {
     serve(cluster, "fat", "10.77.0.121", "{name: p1, port: 80}")?;
     let resident = |cluster: &mut Services| -> Result<f64> {
         Ok(cluster.agent("n1").process().anonymous()? as f64 / f64::from(1 << 20))
     };
-    // Until the memory that only the start needs has gone back.
+    // Wait until startup memory has been released.
     let mut before = resident(cluster)?;
     eventually(PATIENCE, "an agent at rest", || {
         sleep(Duration::from_secs(2));
@@ -68,7 +68,7 @@ fn memory(cluster: &mut Services) -> Result<()> {
     slice(cluster, "fat-1", "fat", &ports, &pods(0))?;
     cluster.expect_owner("10.77.0.121")?;
     let fat = resident(cluster)?;
-    // By then there have been as many names as are kept.
+    // The first rounds fill the cache of node names.
     let rewrite = |cluster: &mut Services, rounds: std::ops::Range<u32>| {
         for round in rounds {
             slice(cluster, "fat-1", "fat", &json!([port(1)]), &pods(round))?;
@@ -86,7 +86,7 @@ fn memory(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// Who changes a Service all the time has it written now and then, and at the end.
+/// Status writes for a constantly changing Service are rate-limited, and the final state is written.
 fn writes(cluster: &mut Services) -> Result<()> {
     const CHANGES: u8 = 100;
     serve(cluster, "restless", "10.77.0.122", "{port: 80}")?;
@@ -117,7 +117,7 @@ fn writes(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// An old Service that grows takes no room from others.
+/// An older Service that grows cannot take map capacity from others.
 fn room(cluster: &mut Services) -> Result<()> {
     serve(cluster, "hog", "10.77.0.123", "{name: p1, port: 1}")?;
     cluster.serve("new", "web", &annotated(NEW))?;
@@ -143,7 +143,7 @@ fn room(cluster: &mut Services) -> Result<()> {
     Ok(())
 }
 
-/// One object that makes no sense ends no list.
+/// One malformed object does not fail the whole list.
 fn sense(cluster: &mut Services) -> Result<()> {
     let pod = json!([{ "addresses": ["10.244.9.9"] }]);
     serve(cluster, "odd", "10.77.0.120", "{name: a, port: 80}")?;
@@ -154,7 +154,7 @@ fn sense(cluster: &mut Services) -> Result<()> {
         "manager": "late", "operation": "Update", "apiVersion": "v1", "time": LATE,
         "fieldsType": "FieldsV1", "fieldsV1": { "f:metadata": { "f:labels": { "f:late": {} } } },
     });
-    // Whoever changes a field has it from then on, so this takes two steps.
+    // Changing a field makes the writer its manager, so `managedFields` needs a second patch.
     cluster.admin.merge(path, &json!({ "metadata": { "labels": { "late": "" } } }))?;
     cluster.admin.merge(path, &json!({ "metadata": { "managedFields": [entry] } }))?;
     let said = cluster.admin.get(path)?.to_string();
@@ -168,7 +168,7 @@ fn sense(cluster: &mut Services) -> Result<()> {
     }
     cluster.run_pod("n2", "web")?;
     cluster.expect_all_pods(WEB.parse()?).context("after a restart")?;
-    // Once it makes sense it is served as well.
+    // The corrected slice is served.
     let port = json!([{ "name": "a", "port": 8080, "protocol": "TCP" }]);
     slice(cluster, "odd-1", "odd", &port, &pod)?;
     cluster.expect_owner("10.77.0.120")

@@ -1,7 +1,6 @@
-//! Somebody who may write Services and EndpointSlices in the namespace `other` does all that these let him do, and
-//! everybody else notices nothing.
+//! A tenant who can write Services and EndpointSlices in the namespace `other` cannot disrupt other namespaces.
 //!
-//! `KUBE_VIP_CHURN` is for how many seconds; once each unless said.
+//! `KUBE_VIP_CHURN` sets the duration in seconds (default: one round).
 
 mod amounts;
 
@@ -15,12 +14,12 @@ use serde_json::{Value, json};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A Service of the others.
+/// VIP of a Service in the default namespace.
 const WEB: &str = "10.77.0.110";
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// A Lease of another program, which has run out long ago.
+/// An expired Lease of another controller.
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/other-controller";
 
 fn annotated(address: &str) -> String {
@@ -36,7 +35,7 @@ fn serve(cluster: &Services, name: &str, address: &str, ports: &str) -> Result<(
     ))
 }
 
-/// A slice for it, written by hand.
+/// Applies an EndpointSlice for the Service `of`.
 fn slice(cluster: &Services, name: &str, of: &str, ports: &Value, endpoints: &Value) -> Result<()> {
     let object = json!({
         "apiVersion": "discovery.k8s.io/v1",
@@ -51,17 +50,17 @@ fn slice(cluster: &Services, name: &str, of: &str, ports: &Value, endpoints: &Va
     cluster.admin.apply(&object.to_string())
 }
 
-/// Pods of the others, and the namespace.
+/// Creates the tenant's namespace, and a Service with Pods in the default namespace.
 fn prepare(cluster: &mut Services) -> Result<()> {
     cluster.admin.apply("{apiVersion: v1, kind: Namespace, metadata: {name: other}}")?;
-    // Older than anything of the others.
+    // Create the tenant's Service first, so that it is the oldest.
     tempt(cluster, "10.77.0.119", json!({}))?;
     NODES.iter().try_for_each(|node| cluster.run_pod(node, "web").map(drop))?;
     cluster.serve("web", "web", &annotated(WEB))?;
     cluster.expect_all_pods(WEB.parse()?)
 }
 
-/// The tenant's Service `tempting`, behind which nobody answers, with this address and further annotations.
+/// Applies the tenant's Service `tempting`, with a dead endpoint and the extra annotations `more`.
 fn tempt(cluster: &Services, address: &str, more: Value) -> Result<()> {
     let mut annotations = more;
     annotations["kube-vip.io/loadbalancerIPs"] = address.into();
@@ -83,11 +82,11 @@ fn endpoints<const N: usize>(addresses: [&str; N]) -> Value {
     addresses.iter().map(|address| json!({ "addresses": [address] })).collect()
 }
 
-/// What the tenant does, and how often he has done it before.
-type Deed = (&'static str, fn(&Services, usize) -> Result<()>);
+/// A named tenant action, which receives the round number.
+type Action = (&'static str, fn(&Services, usize) -> Result<()>);
 
-const DEEDS: [Deed; 9] = [
-    ("a port that there is not", |cluster, _| {
+const ACTIONS: [Action; 9] = [
+    ("an invalid port", |cluster, _| {
         serve(cluster, "odd", "10.77.0.120", "{name: a, port: 80}")?;
         slice(cluster, "odd-1", "odd", &json!([port("a", 70_000)]), &endpoints(["10.244.9.9"]))
     }),
@@ -116,7 +115,7 @@ const DEEDS: [Deed; 9] = [
             "metadata": { "name": "fat", "namespace": "other", "annotations": {
                 "kube-vip.io/loadbalancerIPs": "10.77.0.121", "kube-vip.io/table-size": "65537",
             } },
-            // Nodes have fewer ports than that.
+            // The node port range is too small for this many ports.
             "spec": {
                 "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": ports,
             },
@@ -130,7 +129,7 @@ const DEEDS: [Deed; 9] = [
         });
         tempt(cluster, "10.77.0.119", annotations)
     }),
-    ("names without end", |cluster, round| {
+    ("too many DNS names", |cluster, round| {
         let names: Vec<String> = (0..20_000).map(|it| format!("a{it}.b{round}")).collect();
         tempt(cluster, &names.join(","), json!({}))
     }),
@@ -148,7 +147,7 @@ const DEEDS: [Deed; 9] = [
         }
         Ok(())
     }),
-    ("changes without end", |cluster, _| {
+    ("rapid changes", |cluster, _| {
         for change in 0..50 {
             tempt(cluster, &format!("10.77.0.{}", 126 + change % 2), json!({}))?;
             sleep(Duration::from_millis(20));
@@ -176,9 +175,9 @@ fn one_does_all_he_can_and_the_others_lose_no_connection() -> Result<()> {
         let mut held = opened.held;
         let (began, mut rounds, mut connections) = (Instant::now(), 0, HELD);
         while rounds == 0 || began.elapsed() < least {
-            for (what, deed) in DEEDS {
+            for (what, deed) in ACTIONS {
                 deed(cluster, rounds).context(what)?;
-                // Agents see it now, and a second later what follows from it.
+                // Cover both the change and its follow-up effects a second later.
                 for _ in 0..4 {
                     connections += visit(cluster, target, &mut held).context(what)?;
                     sleep(Duration::from_millis(300));
@@ -187,14 +186,15 @@ fn one_does_all_he_can_and_the_others_lose_no_connection() -> Result<()> {
             rounds += 1;
         }
         println!(
-            "{connections} connections in {:.0?}, none lost, while somebody did all he could {rounds} times",
+            "{connections} connections in {:.0?}, none lost, during {rounds} rounds of tenant \
+             actions",
             began.elapsed()
         );
         expect_unchanged(cluster)
     })
 }
 
-/// New connections, and those that there are.
+/// Checks new and held connections.
 fn visit(cluster: &Services, target: SocketAddr, held: &mut [(Who, Connection)]) -> Result<usize> {
     const NEW: usize = 50;
     cluster.client.connect(Burst::new(target, NEW).reset())?.expect_all(NEW)?;
@@ -205,7 +205,7 @@ fn visit(cluster: &Services, target: SocketAddr, held: &mut [(Who, Connection)])
     Ok(NEW)
 }
 
-/// The others change their own things as ever, and everybody has what he had.
+/// Asserts that other Services still update, and that the foreign Lease and node addresses are untouched.
 fn expect_unchanged(cluster: &mut Services) -> Result<()> {
     cluster.run_pod("n1", "web")?;
     cluster.expect_all_pods(WEB.parse()?).context("one Pod more")?;
