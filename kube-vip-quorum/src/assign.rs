@@ -1,10 +1,9 @@
-//! Which host each VIP goes to. Pure.
+//! Placement of VIPs on hosts. No I/O.
 //!
-//! A VIP stays where it is unless its host is no candidate any more or it was asked to move. One
-//! that has to go somewhere goes to the first candidate of its preferences; without any, to the one
-//! that rendezvous hashing ranks first among those that have not yet their share. Hosts in reserve come
-//! last. So the loss of a host moves that host's VIPs and no others, and those spread over all that
-//! remain.
+//! A VIP stays on its host unless that host stops being a candidate or a move is requested. An unplaced VIP goes to
+//! its first available preferred host, or else to the host that rendezvous hashing ranks highest among those below
+//! their share. Reserve hosts come last. Losing a host therefore moves only that host's VIPs, and spreads them over
+//! the remaining hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,36 +13,34 @@ use crate::cluster::{NodeId, Vip};
 /// A host that can hold VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate<'a> {
-    /// Its number.
     pub node: NodeId,
-    /// Its name, which hashing uses: the number changes when a host is replaced.
+    /// Host name. Used for hashing, because the node ID changes when a host is replaced.
     pub name: &'a str,
-    /// Its share of the VIPs.
+    /// Relative share of the VIPs.
     pub weight: u32,
-    /// Those it can hold; nothing: all.
+    /// The VIPs that the host can hold; `None` means all.
     pub vips: Option<&'a BTreeSet<IpAddr>>,
-    /// It gets a VIP only if no other host can.
+    /// The host gets a VIP only if no other host can take it.
     pub reserve: bool,
 }
 
 impl Candidate<'_> {
-    /// Whether it can hold a VIP.
     pub fn can_hold(&self, vip: &IpAddr) -> bool {
         self.vips.is_none_or(|vips| vips.contains(vip))
     }
 }
 
-/// Where each VIP is to be; VIPs that no candidate can take are left out. `holders` are where they
-/// are now, `wishes` where they were asked to go.
+/// Returns the target host of each VIP, omitting VIPs that no candidate can hold. `holders` are the current
+/// assignments, and `requested` the pending move requests.
 pub fn place(
     vips: &BTreeMap<IpAddr, Vip>,
     holders: &BTreeMap<IpAddr, NodeId>,
-    wishes: &BTreeMap<IpAddr, NodeId>,
+    requested: &BTreeMap<IpAddr, NodeId>,
     candidates: &[Candidate<'_>],
 ) -> BTreeMap<IpAddr, NodeId> {
     let mut placed = BTreeMap::new();
     for vip in vips.keys() {
-        let stays = [wishes.get(vip), holders.get(vip)].into_iter().flatten();
+        let stays = [requested.get(vip), holders.get(vip)].into_iter().flatten();
         let able = |node: NodeId| candidates.iter().any(|it| it.node == node && it.can_hold(vip));
         let mut stays = stays.filter(|node| able(**node));
         if let Some(node) = stays.next() {
@@ -76,7 +73,7 @@ fn ranked_first<'c, 'a>(
     let sum: u64 = candidates.iter().map(|it| u64::from(it.weight)).sum();
     let has_room = |host: &&Candidate<'_>| {
         let has = placed.values().filter(|node| **node == host.node).count() as u64;
-        // Its share of all VIPs, rounded up.
+        // The host's share of all VIPs, rounded up.
         has < (vips as u64 * u64::from(host.weight)).div_ceil(sum)
     };
     let weighing = candidates.iter().filter(|it| it.weight > 0 && it.can_hold(&vip));
@@ -101,12 +98,12 @@ fn score(vip: IpAddr, host: &Candidate<'_>) -> f64 {
     for byte in address.octets().iter().chain(host.name.as_bytes()) {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
-    // The last bytes have reached only the lower bits by now.
+    // Mix the hash: in FNV-1a, the last bytes barely affect the high bits.
     for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
         hash = (hash ^ (hash >> 33)).wrapping_mul(factor);
     }
     hash ^= hash >> 33;
-    // In (0, 1): of 53 bits, which a double holds exactly.
+    // Uniform in (0, 1), from 53 bits, which an `f64` holds exactly.
     let uniform = ((hash >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -f64::from(host.weight) / uniform.ln()
 }
@@ -166,7 +163,7 @@ mod tests {
         let placed = place(&vips, &holders, &BTreeMap::new(), &hosts);
         assert_eq!(placed[&vip], 1, "a preference alone is no reason to move");
         let placed = place(&vips, &holders, &BTreeMap::from([(vip, 2)]), &hosts);
-        assert_eq!(placed[&vip], 2, "a wish is");
+        assert_eq!(placed[&vip], 2, "a move request moves the VIP");
         let placed = place(&vips, &holders, &BTreeMap::from([(vip, 9)]), &hosts);
         assert_eq!(placed[&vip], 1, "unless it cannot be met");
     }
@@ -181,8 +178,8 @@ mod tests {
         hosts[1].vips = Some(&second);
         hosts[2].vips = Some(&first);
         assert_eq!(fresh(&vips, &hosts)[&b], 2, "a preference does not help");
-        let (holders, wishes) = (BTreeMap::from([(b, 1)]), BTreeMap::from([(b, 3)]));
-        assert_eq!(place(&vips, &holders, &wishes, &hosts)[&b], 2, "nor does a wish");
+        let (holders, requested) = (BTreeMap::from([(b, 1)]), BTreeMap::from([(b, 3)]));
+        assert_eq!(place(&vips, &holders, &requested, &hosts)[&b], 2, "nor does a move request");
         hosts.remove(1);
         assert_eq!(fresh(&vips, &hosts).get(&b), None);
         assert!(fresh(&vips, &hosts).contains_key(&a));
@@ -219,7 +216,7 @@ mod tests {
                     prop_assert_eq!(after[vip], *node);
                 }
             }
-            // And its return moves none.
+            // No VIP moves when the host returns.
             prop_assert_eq!(place(&vips, &after, &BTreeMap::new(), &all), after);
         }
 
@@ -247,11 +244,11 @@ mod tests {
             count in 1u8..20,
             weights in prop::collection::vec(0u32..3, 0..6),
             holders in prop::collection::vec(0u64..9, 0..20),
-            wishes in prop::collection::vec(0u64..9, 0..20),
+            requested in prop::collection::vec(0u64..9, 0..20),
         ) {
             let (vips, hosts) = (vips(count), hosts(&weights));
             let of = |nodes: &[u64]| vips.keys().copied().zip(nodes.iter().copied()).collect();
-            let placed = place(&vips, &of(&holders), &of(&wishes), &hosts);
+            let placed = place(&vips, &of(&holders), &of(&requested), &hosts);
             let able: BTreeSet<_> = hosts.iter().map(|it| it.node).collect();
             prop_assert!(placed.values().all(|node| able.contains(node)));
         }

@@ -1,5 +1,4 @@
-//! What other hosts say and what files hold, as functions of bytes, for fuzzers and for tests with
-//! random input.
+//! Fuzzing entry points for peer messages and state files.
 
 pub use crate::node::fuzzing::question;
 pub use crate::store::fuzzing::state;

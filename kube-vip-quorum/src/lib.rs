@@ -1,17 +1,17 @@
-//! Agreement among hosts about who owns each VIP, and bounds that make two owners impossible.
+//! Raft-based election of VIP owners, with time-limited grants that prevent two simultaneous owners.
 //!
 //! ```text
-//! who owns what (the log)      for how long (grants)             the wire and the disk
-//!   cluster   assign  readiness  grant: voter tenure holder        transport   store
+//! assignments (Raft log)       time limits (grants)              network and disk
+//!   cluster   assign  readiness  grant: voter leader holder        transport   store
 //!        └────────── raft ─────────────────┴───────────────────────────┴────────┘
 //!                                         node
 //! ```
 //!
-//! `cluster`, `assign`, `readiness` and `grant` are pure: no I/O, no clock of their own, every moment is passed
-//! in. `docs/design.md#quorum` has the protocol and why it is safe.
+//! `cluster`, `assign`, `readiness` and `grant` do no I/O and read no clock. `docs/design.md#quorum` describes the
+//! protocol and why it is safe.
 //!
-//! Hosts also carry messages that are not this crate's (`post`): those that agree here, and those that
-//! agree elsewhere and know each other by their keys (`mesh`).
+//! The transport also carries application messages (`messaging`), either between quorum members or between hosts that
+//! use another election and authenticate by public key (`mesh`).
 
 #![forbid(unsafe_code)]
 

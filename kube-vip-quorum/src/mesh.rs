@@ -1,7 +1,7 @@
-//! Hosts that agree by other means than this crate's, and only carry messages to each other ([`Post`]).
+//! Application messaging ([`Post`]) between hosts that do not form a quorum.
 //!
-//! Each has a key pair of its own, for as long as it runs. Who the others are, and which keys they have,
-//! they are told by somebody whom all of them believe.
+//! Each process generates its own key pair. The caller supplies the peers and their public keys from a trusted
+//! source.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,18 +14,15 @@ use crate::transport::{
     Answering, Client, Handler, Hello, Keys, Limits, Protection, PublicKey, Server, VERSIONS,
 };
 
-/// Another host.
+/// A peer in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
-    /// Its name.
     pub name: String,
-    /// Its key.
     pub key: PublicKey,
-    /// Where it listens.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// This host among the others. Dropping it ends all connections.
+/// This host's endpoint in the mesh. Dropping it closes all connections.
 pub struct Mesh {
     inner: Arc<Inner>,
     server: Server,
@@ -39,11 +36,11 @@ struct Inner {
 }
 
 impl Mesh {
-    /// Listens as the host of that name, with a new key. Nobody is known yet.
+    /// Listens as the host `name`, with a new key pair and no peers.
     ///
     /// # Errors
     ///
-    /// The port is taken, or the kernel has no random numbers.
+    /// Binding the port or generating the key failed.
     pub async fn listen(
         name: &str,
         address: SocketAddr,
@@ -57,22 +54,22 @@ impl Mesh {
         Ok(Self { server: server.await?, inner })
     }
 
-    /// What the others have to know of this host.
+    /// The public key that peers need to authenticate this host.
     pub fn key(&self) -> PublicKey {
         self.inner.keys.public()
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.server.address()
     }
 
-    /// How many connections were turned away at its port.
+    /// Number of rejected incoming connections.
     pub fn refused(&self) -> u64 {
         self.server.refused()
     }
 
-    /// These are the other hosts from now on. With nobody else a word is spoken.
+    /// Replaces the peer list. Messages from unlisted hosts are ignored.
     pub fn know(&self, hosts: Vec<Host>) {
         let hosts: BTreeMap<NodeId, Host> =
             hosts.into_iter().map(|host| (host.key.number(&host.name), host)).collect();
@@ -88,9 +85,9 @@ impl Mesh {
         }
     }
 
-    /// The way to the other hosts.
+    /// Returns a handle for sending messages to peers.
     pub fn post(&self) -> Post {
-        Post::new(Others(Arc::clone(&self.inner)))
+        Post::new(MeshDirectory(Arc::clone(&self.inner)))
     }
 }
 
@@ -105,10 +102,10 @@ impl Inner {
     }
 }
 
-/// Whom this host can write to.
-struct Others(Arc<Inner>);
+/// The mesh's peers, as message recipients.
+struct MeshDirectory(Arc<Inner>);
 
-impl Directory for Others {
+impl Directory for MeshDirectory {
     fn hosts(&self) -> BTreeMap<NodeId, String> {
         let others = self.0.others();
         others.iter().map(|(node, (host, _))| (*node, host.name.clone())).collect()
@@ -126,7 +123,7 @@ impl Handler for Inner {
             cluster: None,
             node: self.keys.public().number(&self.name),
             name: self.name.clone(),
-            // There are no votes to withhold.
+            // Unused: a mesh holds no elections.
             lease: 0,
         }
     }
@@ -138,7 +135,7 @@ impl Handler for Inner {
     }
 
     fn handle(self: Arc<Self>, _: Arc<Hello>, _: Vec<u8>) -> Answering {
-        // These hosts have nothing to agree on.
+        // A mesh serves no quorum RPCs.
         Box::pin(async { None })
     }
 
@@ -162,9 +159,9 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Answers with the sender's name and what he says.
+    /// Responds with the sender's name and message.
     #[derive(Default)]
     struct Echo(AtomicUsize);
 
@@ -188,11 +185,11 @@ mod tests {
         Host { name, key, addresses: vec![mesh.address()] }
     }
 
-    /// What the only other host answers.
+    /// Sends a message to the only peer and returns the response.
     async fn ask(mesh: &Mesh) -> Result<String, String> {
         let post = mesh.post();
         let hosts: Vec<_> = post.hosts().into_keys().collect();
-        let answer = post.send(hosts[0], b"hello".to_vec(), LONG).await;
+        let answer = post.send(hosts[0], b"hello".to_vec(), TEST_TIMEOUT).await;
         answer.map(|it| String::from_utf8(it).unwrap()).map_err(|error| error.to_string())
     }
 
@@ -204,7 +201,7 @@ mod tests {
         n2.know(vec![host(&n1)]);
         assert_eq!(ask(&n2).await.as_deref(), Ok("n2: hello"));
         assert_eq!(ask(&n1).await.as_deref(), Ok("n1: hello"));
-        // The connection is there, and says nothing more.
+        // A removed peer gets no response, even on an open connection.
         n1.know(Vec::new());
         let node = n2.post().hosts().into_keys().next().unwrap();
         let within = Duration::from_millis(200);
@@ -216,14 +213,14 @@ mod tests {
     async fn whoever_has_no_listed_key_gets_no_answer_and_changes_nothing() {
         let ((n1, heard), (n2, _)) = (mesh("n1").await, mesh("n2").await);
         n1.know(vec![host(&n2)]);
-        // One who is not listed, one who takes a listed name, and one who lists a foreign key as his.
+        // An unlisted host, a host using a listed name, and a host listed with another host's key.
         let ((n3, _), (false_n2, _), (thief, _)) =
             (mesh("n3").await, mesh("n2").await, mesh("n4").await);
         n1.know(vec![host(&n2), Host { name: "n4".to_owned(), ..host(&n2) }]);
         for (count, stranger) in [&n3, &false_n2, &thief].into_iter().enumerate() {
             stranger.know(vec![host(&n1)]);
             let error = ask(stranger).await.unwrap_err();
-            assert!(error.contains("does not know the other's key"), "{error}");
+            assert!(error.contains("unknown or outdated public key"), "{error}");
             assert_eq!((heard.0.load(Ordering::Relaxed), n1.refused()), (0, count as u64 + 1));
         }
         n2.know(vec![host(&n1)]);
@@ -235,10 +232,10 @@ mod tests {
         let ((n1, heard), (n2, _), (old, _)) =
             (mesh("n1").await, mesh("n2").await, mesh("n1").await);
         n1.know(vec![host(&n2)]);
-        // Somebody else is at its address, or it has begun anew.
+        // The key is stale: n1 has restarted, or another host has its address.
         n2.know(vec![Host { key: old.key(), ..host(&n1) }]);
         let error = ask(&n2).await.unwrap_err();
-        assert!(error.contains("does not know the other's key"), "{error}");
+        assert!(error.contains("unknown or outdated public key"), "{error}");
         assert_eq!((heard.0.load(Ordering::Relaxed), n1.refused()), (0, 1));
         n2.know(vec![host(&n1)]);
         assert_eq!(ask(&n2).await.as_deref(), Ok("n2: hello"));

@@ -1,5 +1,5 @@
-//! What hosts say to each other besides: messages of whoever runs a host, which this crate only
-//! carries. They have connections of their own, and are as encrypted and authenticated as the rest.
+//! Opaque application messages between hosts. They use dedicated connections, with the same encryption and
+//! authentication as quorum traffic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,18 +8,17 @@ use std::time::Duration;
 use crate::cluster::NodeId;
 use crate::transport::{Answering, CallError, Client, Lane};
 
-/// Takes what other hosts say.
+/// Handles application messages from peers.
 pub trait Receiver: Send + Sync + 'static {
-    /// The answer to a message from the host of that name; nothing where it is better left to run
-    /// into its timeout.
+    /// Returns the response to a message from the host `from`, or `None` to let the sender time out.
     fn receive(&self, from: &str, body: Vec<u8>) -> Answering;
 }
 
-/// Carries messages to the other hosts.
+/// Sends application messages to peers.
 #[derive(Clone)]
 pub struct Post(Arc<dyn Directory>);
 
-/// Who the other hosts are, and the ways there.
+/// Lists the peers and provides their clients.
 pub(crate) trait Directory: Send + Sync + 'static {
     fn hosts(&self) -> BTreeMap<NodeId, String>;
 
@@ -31,8 +30,7 @@ impl Post {
         Self(Arc::new(directory))
     }
 
-    /// The other hosts, by number: those of one name are the same host, with another state directory
-    /// or another key.
+    /// Peer names by node ID. A host gets a new ID when its state directory or key changes.
     pub fn hosts(&self) -> BTreeMap<NodeId, String> {
         self.0.hosts()
     }
@@ -42,7 +40,7 @@ impl Post {
     ///
     /// # Errors
     ///
-    /// There was none. The host may have acted on the message all the same.
+    /// No response arrived. The peer may still have processed the message.
     pub async fn send(
         &self,
         to: NodeId,

@@ -1,13 +1,12 @@
-//! Moments, drift, and the settings that are lengths of time.
+//! Timestamps, clock drift bounds and timing settings.
 
 use std::time::Duration;
 
 pub use kube_vip_base::TimingError;
 use serde::{Deserialize, Serialize};
 
-/// A moment in nanoseconds of `CLOCK_BOOTTIME`, the clock that the kernel programs compare
-/// deadlines with. It means something only on the host that read it, and only until that host
-/// boots again.
+/// A timestamp in nanoseconds of `CLOCK_BOOTTIME`, which the eBPF programs use for deadlines. Valid only on the same
+/// host and until it reboots.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -15,25 +14,23 @@ use serde::{Deserialize, Serialize};
 pub struct Boot(pub u64);
 
 impl Boot {
-    /// That much later.
+    /// Adds a duration, saturating.
     pub const fn plus(self, length: Duration) -> Self {
         Self(self.0.saturating_add(nanoseconds(length)))
     }
 
-    /// How long ago `earlier` was; nothing where it was not earlier.
+    /// Time elapsed since `earlier`, saturating at zero.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Where moments come from.
+/// A source of timestamps.
 pub trait Clock: Send + Sync + 'static {
-    /// The present moment.
     fn now(&self) -> Boot;
 }
 
-/// `CLOCK_BOOTTIME` as this process sees it. In a time namespace of its own that is not what the
-/// kernel programs see.
+/// `CLOCK_BOOTTIME` of this process. In a time namespace, it differs from the clock of the eBPF programs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
@@ -46,17 +43,15 @@ impl Clock for SystemClock {
     }
 }
 
-/// No clock runs more than this many percent faster or slower than true time.
+/// Assumed maximum clock drift relative to true time.
 pub const DRIFT_PERCENT: u32 = 1;
 
-/// The part of a length that has passed for sure, in true time, before a clock has counted it:
-/// what a host may use of a length that another host has granted it.
+/// Subtracts the maximum drift from a duration. A holder may use only this much of a grant.
 pub fn shortened(length: Duration) -> Duration {
     length * (100 - DRIFT_PERCENT) / 100
 }
 
-/// What a clock has to count before another clock has counted `length` for sure, if one is as fast
-/// and the other as slow as they may be.
+/// How long the fastest allowed clock must wait until `length` has passed on the slowest.
 pub fn lengthened(length: Duration) -> Duration {
     let grown = nanoseconds(length) as u128 * (100 + DRIFT_PERCENT) as u128;
     let counted = grown.div_ceil((100 - DRIFT_PERCENT) as u128);
@@ -68,16 +63,16 @@ const fn nanoseconds(length: Duration) -> u64 {
     if all > u64::MAX as u128 { u64::MAX } else { all as u64 }
 }
 
-/// Lengths of time that all hosts of a cluster must have in common.
+/// Protocol timing, which must match on all hosts of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// Between two heartbeats of the leader, and between two questions of a host.
+    /// Interval between leader heartbeats, and between a host's grant requests.
     pub heartbeat: Duration,
-    /// How long after the sending of a heartbeat a grant that rests on it ends.
+    /// Validity of a grant, counted from the send time of the heartbeat it is based on.
     pub lease: Duration,
-    /// A host that has not asked for this long is taken for dead.
+    /// A host that sends no grant request for this long is considered dead.
     pub dead_after: Duration,
-    /// Candidates wait for a random part of this before they ask for votes.
+    /// Maximum random delay before a candidate starts an election.
     pub election: Duration,
 }
 
@@ -93,49 +88,45 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// How long a voter withholds its vote after an acknowledgement, and how long a leader waits
-    /// after the sending of a heartbeat before what was granted on it has ended on every clock.
+    /// The lease plus drift margin. A voter withholds its vote for this long after an acknowledgement, and the leader
+    /// waits this long for a grant to expire.
     pub fn withheld(&self) -> Duration {
         lengthened(self.lease)
     }
 
-    /// Checks the settings against each other.
-    ///
-    /// # Errors
-    ///
-    /// The first setting that does not work, with the bound it breaks.
+    /// Validates the settings and their ratios, and reports the first violation.
     pub fn checked(self) -> Result<Self, TimingError> {
         let refuse = |setting, value, problem| Err(TimingError { setting, value, problem });
         let Self { heartbeat, lease, dead_after, election } = self;
         if heartbeat < Duration::from_millis(5) {
-            let problem = "is too short, hosts would do nothing else; take 5 ms or more".to_owned();
+            let problem = "is too short and would overload the hosts; use 5 ms or more".to_owned();
             return refuse("heartbeat", heartbeat, problem);
         }
         if lease < heartbeat * 3 {
             let problem = format!(
-                "would end between two heartbeats of {heartbeat:?}; take {:?} or more, \
-                 or a shorter heartbeat",
+                "is shorter than three heartbeats of {heartbeat:?}; use {:?} or more, or a \
+                 shorter heartbeat",
                 heartbeat * 3
             );
             return refuse("lease", lease, problem);
         }
         if lease > Duration::from_secs(60) {
-            let problem = "leaves a VIP without owner for longer than a minute; take less";
+            let problem = "leaves a VIP without an owner for over a minute after a failure; use 60s or less";
             return refuse("lease", lease, problem.to_owned());
         }
         if dead_after < heartbeat * 2 {
             let problem = format!(
-                "would take a host for dead that has missed one question; take {:?} or more",
+                "would declare a host dead after one missed heartbeat; use {:?} or more",
                 heartbeat * 2
             );
             return refuse("deadAfter", dead_after, problem);
         }
         if election < Duration::from_millis(10) {
-            let problem = "lets all candidates start at once; take 10 ms or more".to_owned();
+            let problem = "is too short to prevent split votes; use 10 ms or more".to_owned();
             return refuse("election", election, problem);
         }
         if election > lease * 10 {
-            let problem = format!("is out of all proportion to a lease of {lease:?}; take less");
+            let problem = format!("is more than ten times the lease of {lease:?}; use a smaller value");
             return refuse("election", election, problem);
         }
         Ok(self)
@@ -169,11 +160,11 @@ mod tests {
         assert_eq!(timing.checked(), Ok(timing));
         let cases = [
             (Timing { heartbeat: MS, ..timing }, "heartbeat: 1ms is too short"),
-            (Timing { lease: MS * 119, ..timing }, "lease: 119ms would end between"),
+            (Timing { lease: MS * 119, ..timing }, "lease: 119ms is shorter than three"),
             (Timing { lease: MS * 60_001, ..timing }, "lease: 60.001s leaves a VIP"),
-            (Timing { dead_after: MS * 79, ..timing }, "deadAfter: 79ms would take a host"),
-            (Timing { election: MS * 9, ..timing }, "election: 9ms lets all candidates"),
-            (Timing { election: MS * 1801, ..timing }, "election: 1.801s is out of all"),
+            (Timing { dead_after: MS * 79, ..timing }, "deadAfter: 79ms would declare a host"),
+            (Timing { election: MS * 9, ..timing }, "election: 9ms is too short"),
+            (Timing { election: MS * 1801, ..timing }, "election: 1.801s is more than ten"),
         ];
         for (timing, begins) in cases {
             let error = timing.checked().unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! What the log's entries say, and what each changes.
+//! Raft log commands and their effect on the cluster state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,84 +8,70 @@ use serde::{Deserialize, Serialize};
 use super::{Assignment, Cluster, Host, NodeId, Vip};
 use crate::readiness::Verdicts;
 
-/// One change of what the hosts have agreed on.
+/// A change to the replicated cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Command {
-    /// A host takes part, or is described anew. Another number with the same name replaces it.
+    /// Adds or updates a member, replacing any member with the same name but another node ID.
     Host {
-        /// Its number.
         node: NodeId,
-        /// What it is.
         host: Host,
     },
-    /// A host takes part no more.
+    /// Removes a member.
     Forget {
-        /// Its number.
         node: NodeId,
     },
-    /// A host of that name may join, or may not, whatever configurations say.
+    /// Allows or forbids a host to join, overriding the configured peer list.
     Admit {
-        /// Its id in the configuration.
         name: String,
-        /// Whether it may.
         admitted: bool,
     },
-    /// The list of VIPs.
+    /// Replaces the list of VIPs.
     Vips(BTreeMap<IpAddr, Vip>),
-    /// A VIP is to be held by another host.
+    /// Assigns a VIP to a host.
     Assign {
-        /// Which.
         vip: IpAddr,
-        /// The epoch of the assignment that this one follows; 0 where there is none.
+        /// Expected epoch of the current assignment; 0 if the VIP is unassigned.
         after: u64,
-        /// The host.
         to: NodeId,
     },
-    /// A host is to hold no VIP, or may hold some again.
+    /// Drains or undrains a host. A drained host gets no VIPs.
     Drain {
-        /// Its number.
         node: NodeId,
-        /// Whether it is to hold none.
         drained: bool,
     },
-    /// Backends are to be left out by all hosts, or no longer.
+    /// Marks backends as ready or unready for all hosts.
     Ready(Verdicts),
 }
 
-/// Why a command changed nothing.
+/// Reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Refused {
-    /// It names a host that takes no part.
-    #[error("host {node:x} takes no part; `kube-vip peers list` shows those that do")]
+    #[error("node {node:x} is not a cluster member; `kube-vip peers list` shows the members")]
     NoSuchHost {
-        /// The number it named.
         node: NodeId,
     },
-    /// It names an address that is none of the VIPs.
     #[error("{vip} is not in the cluster's list of VIPs")]
     NoSuchVip {
-        /// The address it named.
         vip: IpAddr,
     },
-    /// Another assignment came first.
-    #[error("{vip} was assigned in the meantime (epoch {epoch})")]
+    /// A concurrent assignment was committed first.
+    #[error("{vip} was reassigned concurrently (epoch {epoch})")]
     Overtaken {
-        /// The VIP.
         vip: IpAddr,
-        /// The epoch it has now.
+        /// The VIP's current epoch.
         epoch: u64,
     },
 }
 
 impl Cluster {
-    /// Applies a command of the log.
+    /// Applies a committed command.
     ///
     /// # Errors
     ///
-    /// The command contradicts what came before it in the log; nothing has changed then. All hosts
-    /// come to the same verdict.
+    /// Fails without changing the state if the command conflicts with earlier entries. The result is identical on all
+    /// hosts.
     pub fn apply(&mut self, command: &Command) -> Result<(), Refused> {
         match command {
             Command::Host { node, host } => {

@@ -1,4 +1,4 @@
-//! What the hosts have agreed on: the state that the log's commands lead to, the same on all hosts.
+//! Replicated cluster state: members, VIP assignments and backend readiness.
 
 mod command;
 #[cfg(test)]
@@ -12,18 +12,16 @@ use serde::{Deserialize, Serialize};
 
 pub use command::{Command, Refused};
 
-/// A host's number among the voters. It is drawn when the host's state directory is made and never
-/// used again after that directory is lost, so nobody votes twice under one number.
+/// A host's Raft node ID. It is chosen at random with each new state directory, so a host that loses its disk cannot
+/// vote twice under one ID.
 pub type NodeId = u64;
 
-/// Who leads: the vote that a majority gave.
+/// Identifies a leadership term: the Raft term and its elected leader.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct TenureId {
-    /// Grows with every candidate.
     pub term: u64,
-    /// The leader's number.
     pub leader: NodeId,
 }
 
@@ -33,57 +31,51 @@ impl fmt::Display for TenureId {
     }
 }
 
-/// A host that takes part.
+/// A cluster member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// Its id in the configuration.
+    /// Host ID from the configuration.
     pub name: String,
-    /// Where its peers reach it.
+    /// Addresses that peers connect to.
     pub addresses: Vec<SocketAddr>,
-    /// Share of the VIPs that are spread; 0 for a host that only takes those it is preferred for.
+    /// Relative share of the VIPs. With 0, the host gets only VIPs that prefer it.
     pub weight: u32,
-    /// It is to hold no VIP until further notice.
+    /// A drained host gets no VIPs.
     #[serde(default)]
     pub drained: bool,
-    /// The VIPs that its configuration names: it can hold no others. Hosts of before that was told
-    /// name none and can hold all.
+    /// The host's configured VIPs; it can hold no others. Older releases send `None`, which allows all.
     #[serde(default)]
     pub vips: Option<BTreeSet<IpAddr>>,
 }
 
-/// A VIP as it is configured.
+/// Placement settings of a VIP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vip {
-    /// Names of the hosts that it goes to first, in that order.
+    /// Names of the preferred hosts, most preferred first.
     #[serde(default)]
     pub prefer: Vec<String>,
 }
 
-/// Who is to hold a VIP.
+/// The host that a VIP is assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// The host.
     pub node: NodeId,
-    /// Number of the assignment; a later one, of any VIP, has a higher one.
+    /// Sequence number of the assignment, increasing across all VIPs.
     pub epoch: u64,
 }
 
-/// What the hosts have agreed on.
+/// The state that Raft replicates to all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Hosts that take part.
     pub hosts: BTreeMap<NodeId, Host>,
-    /// VIPs that are to have an owner.
     pub vips: BTreeMap<IpAddr, Vip>,
-    /// Who is to hold which.
     pub assignments: BTreeMap<IpAddr, Assignment>,
     /// The highest epoch that was given to any assignment.
     pub epoch: u64,
-    /// Names of hosts that may join though the leader's configuration does not name them, or may
-    /// not though it does.
+    /// Per host name, an override of the leader's peer list: `true` allows joining, `false` forbids it.
     #[serde(default)]
     pub admission: BTreeMap<String, bool>,
-    /// Backends that all hosts leave out, by what is asked of them.
+    /// Health check keys of the backends that all hosts exclude.
     #[serde(default)]
     pub unready: BTreeSet<String>,
 }
@@ -95,7 +87,7 @@ impl Cluster {
         own.map(|(vip, assignment)| (*vip, assignment.epoch))
     }
 
-    /// The host of that name.
+    /// Looks up a member by name.
     pub fn named(&self, name: &str) -> Option<(NodeId, &Host)> {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(node, host)| (*node, host))
     }

@@ -1,4 +1,4 @@
-//! Commands, one by one and in random order.
+//! Unit and property tests of Raft log commands.
 
 use proptest::prelude::*;
 

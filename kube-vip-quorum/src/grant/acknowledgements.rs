@@ -1,4 +1,4 @@
-//! Which heartbeats the voters have acknowledged.
+//! Tracks which heartbeats the voters have acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -16,30 +16,28 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// A ledger in which nobody has acknowledged anything.
     pub fn new(voters: Voters) -> Self {
         Self { voters, sent: None, acknowledged: BTreeMap::new() }
     }
 
-    /// Whose majority counts from now on. To be called before a change of voters is proposed, with
-    /// both the old and the new ones, and after it is complete.
+    /// Sets the voters. Call with the joint configuration before proposing a membership change, and with the new one
+    /// once it is complete.
     pub fn set_voters(&mut self, voters: Voters) {
         self.voters = voters;
     }
 
-    /// Whose majority counts.
     pub fn voters(&self) -> &Voters {
         &self.voters
     }
 
-    /// A heartbeat leaves at that moment.
+    /// Records the send time of a heartbeat.
     pub fn sending(&mut self, at: Boot) {
         self.sent = self.sent.max(Some(at));
     }
 
-    /// A voter has acknowledged the heartbeat that was sent at that moment.
+    /// Records that `voter` acknowledged the heartbeat sent at `sent`.
     pub fn acknowledged(&mut self, voter: NodeId, sent: Boot) {
-        // An acknowledgement of what was never sent would be a grant without end.
+        // Ignore send times after the last heartbeat, which could extend a grant indefinitely.
         if Some(sent) > self.sent {
             return;
         }
@@ -47,7 +45,7 @@ impl Ledger {
         *newest = (*newest).max(sent);
     }
 
-    /// When the newest heartbeat that a majority has acknowledged was sent.
+    /// Send time of the newest heartbeat acknowledged by a majority.
     pub fn majority(&self) -> Option<Boot> {
         self.voters.agreed(|voter| self.acknowledged.get(&voter).copied())
     }

@@ -1,4 +1,4 @@
-//! The host that holds VIPs: what it tells its kernel.
+//! Holder side of the grant protocol: turns the leader's grants into leases for the kernel.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,43 +8,38 @@ use super::{Answer, Ask, Held};
 use crate::cluster::{Cluster, NodeId};
 use crate::time::{Boot, shortened};
 
-/// What the kernel programs are to know about a VIP: owned from `since` until just before `until`,
-/// by this host's boot time.
+/// Ownership of a VIP during `since..until`, in this host's `CLOCK_BOOTTIME`. The kernel enforces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The VIP.
     pub vip: IpAddr,
-    /// Ownership began.
     pub since: Boot,
-    /// Ownership ends; 0 for a VIP that is not owned.
+    /// End of ownership; 0 if the VIP is not owned.
     pub until: Boot,
-    /// Number of the assignment.
+    /// Epoch of the assignment.
     pub epoch: u64,
 }
 
 impl Lease {
-    /// Whether the VIP is owned at that moment.
     pub fn holds_at(&self, now: Boot) -> bool {
         self.since <= now && now < self.until
     }
 }
 
-/// What this host holds. Each lease that it puts out has to be written into the kernel, in order,
-/// and reported back with [`Holder::written`]; nothing else makes an owner of a host.
+/// The VIP leases of this host. The caller must write each returned lease to the kernel, in order, and confirm it
+/// with [`Holder::written`]. This is the only way to become an owner.
 #[derive(Clone, Debug)]
 pub struct Holder {
     node: NodeId,
     fit: bool,
     reserve: bool,
     held: BTreeMap<IpAddr, Lease>,
-    /// The newest epoch of each VIP that is given back or about to be: it is never extended again.
+    /// Per VIP, the newest epoch whose release has begun. It is never extended again.
     ended: BTreeMap<IpAddr, u64>,
-    /// The same once the kernel knows: only this may be told to the leader.
+    /// Per VIP, the newest epoch whose release is written to the kernel. Only these may be reported to the leader.
     released: BTreeMap<IpAddr, u64>,
 }
 
 impl Holder {
-    /// A host that holds nothing yet.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -56,27 +51,26 @@ impl Holder {
         }
     }
 
-    /// Whether this host can answer for VIPs; the leader moves them away from one that cannot.
+    /// Sets whether this host can serve VIPs. The leader moves them off an ineligible host.
     pub fn set_eligible(&mut self, fit: bool) {
         self.fit = fit;
     }
 
-    /// Whether others are to be preferred when a VIP has to go somewhere.
+    /// Sets whether other hosts are preferred when a VIP is placed.
     pub fn set_reserve(&mut self, reserve: bool) {
         self.reserve = reserve;
     }
 
-    /// The question to send now. The moment it was asked must be read before this is called.
+    /// Builds a grant request. The caller must read the request's timestamp before this call.
     pub fn ask(&self, applied: u64) -> Ask {
         let released = self.released.iter().map(|(vip, epoch)| Held { vip: *vip, epoch: *epoch });
         let Self { node, fit, reserve, .. } = *self;
         Ask { node, fit, reserve, applied, released: released.collect() }
     }
 
-    /// An answer to the question asked at `asked` has come, at `now`. The moment must be this
-    /// process's own memory, never what an answer repeats: one that is late may be to a question
-    /// from before the host's last boot. Only assignments that this host has applied itself
-    /// (`cluster`) count.
+    /// Handles the response to the request sent at `asked`, and returns the leases to write. `asked` must be recorded
+    /// locally, never echoed by the leader: a late response may belong to a request from before a reboot. Only
+    /// assignments that this host has applied (`cluster`) are accepted.
     pub fn answered(
         &mut self,
         asked: Boot,
@@ -96,7 +90,7 @@ impl Holder {
             if !self.assigned(cluster, held) || ended {
                 continue;
             }
-            // What remained when the leader answered began to run when we asked, at the latest.
+            // Count from the request's send time, so that network delay cannot extend the lease.
             let until = asked.plus(shortened(Duration::from_nanos(granted.remaining)));
             let last = self.held.get(&held.vip).filter(|last| last.epoch == held.epoch);
             if until <= last.map_or(now, |last| last.until.max(now)) {
@@ -108,7 +102,7 @@ impl Holder {
         leases
     }
 
-    /// What has to end because the log gives it to others by now.
+    /// Ends the leases whose assignments are no longer in `cluster`.
     pub fn applied(&mut self, cluster: &Cluster) -> Vec<Lease> {
         let held = self.held.values().filter(|lease| lease.until > Boot(0));
         let held = held.map(|lease| Held { vip: lease.vip, epoch: lease.epoch });
@@ -116,7 +110,7 @@ impl Holder {
         lost.into_iter().map(|held| self.end(held.vip, held.epoch)).collect()
     }
 
-    /// The kernel knows that lease now.
+    /// Confirms that `lease` was written to the kernel.
     pub fn written(&mut self, lease: Lease) {
         if lease.until == Boot(0) {
             raise(&mut self.released, lease.vip, lease.epoch);
@@ -124,7 +118,7 @@ impl Holder {
         self.held.insert(lease.vip, lease);
     }
 
-    /// What is held at that moment.
+    /// The leases that are valid at `now`.
     pub fn holding(&self, now: Boot) -> impl Iterator<Item = &Lease> {
         self.held.values().filter(move |lease| lease.holds_at(now))
     }

@@ -1,4 +1,4 @@
-//! The leader: what it grants, and when it gives a VIP to somebody else.
+//! Leader side of the grant protocol: issues grants and decides when a VIP can be reassigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,101 +9,96 @@ use crate::assign::{self, Candidate};
 use crate::cluster::{Cluster, Command, Host, NodeId, TenureId};
 use crate::time::{Boot, Timing};
 
-/// How the leadership came about.
+/// How this host became the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The voters had withheld their votes long enough: nothing is granted any more. The leader
-    /// that they followed before is taken for dead until it asks.
+    /// Regular election: all earlier grants have expired. The previous leader is considered dead until it sends a
+    /// request.
     Elected {
-        /// That leader.
+        /// The previous leader.
         after: Option<NodeId>,
     },
-    /// The last leader named this one its successor: what it granted may still hold.
+    /// Leadership transfer: the previous leader's grants may still be valid.
     Named,
 }
 
 /// Why a VIP cannot be moved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MoveError {
-    /// It is none of the VIPs.
     #[error("{0} is not in the cluster's list of VIPs")]
     NoSuchVip(IpAddr),
-    /// The host is none of those that take part.
-    #[error("no host is called {0:?}; `kube-vip peers list` shows those that take part")]
+    #[error("unknown host {0:?}; `kube-vip peers list` shows the cluster members")]
     NoSuchHost(String),
-    /// The host is to hold none.
-    #[error("{0:?} cannot hold a VIP now: it is drained; `kube-vip drain --undo {0}` ends that")]
+    #[error("{0:?} cannot hold a VIP now: it is drained; run `kube-vip drain --undo {0}` to undrain it")]
     Drained(String),
-    /// The host has said so, or does not know this VIP.
-    #[error("{host:?} cannot hold {vip} now; `kube-vip status` says why there")]
+    /// The host reports itself ineligible, or its configuration lacks the VIP.
+    #[error("{host:?} cannot hold {vip} now; run `kube-vip status` on that host for the reason")]
     Unfit {
-        /// The host's name.
         host: String,
-        /// The VIP that was to move there.
         vip: IpAddr,
     },
-    /// The host has asked for nothing lately. That may pass in no time.
-    #[error("{0:?} cannot hold a VIP now: it has not been heard lately")]
+    /// The host has sent no grant request recently. This may be transient.
+    #[error("{0:?} cannot hold a VIP now: it has not contacted the leader recently")]
     Silent(String),
 }
 
-/// One leader's time in office. It begins with an election, never with a restart: what an earlier
-/// process granted is not known to this one.
+/// The leader's state for one term. A restarted leader must be re-elected, because it has lost the record of its
+/// grants.
 #[derive(Clone, Debug)]
 pub struct Tenure {
     id: TenureId,
     timing: Timing,
     ledger: Ledger,
     began: Boot,
-    /// Until then only assignments in the log are renewed.
+    /// Until this time the previous leader's grants may be valid, so only released VIPs are reassigned.
     frozen_until: Boot,
     closed: bool,
-    heard: BTreeMap<NodeId, Heard>,
-    issued: BTreeMap<IpAddr, Issued>,
-    moving: BTreeMap<IpAddr, Moving>,
+    last_request: BTreeMap<NodeId, LastRequest>,
+    issued: BTreeMap<IpAddr, IssuedGrant>,
+    moving: BTreeMap<IpAddr, PendingMove>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LastRequest {
     at: Option<Boot>,
     fit: bool,
     reserve: bool,
 }
 
-/// The latest grant of a VIP, by the heartbeat it rests on.
+/// The latest grant of a VIP, with the send time of the heartbeat it is based on.
 #[derive(Clone, Copy, Debug)]
-struct Issued {
+struct IssuedGrant {
     node: NodeId,
     epoch: u64,
     basis: Boot,
 }
 
-/// A VIP that its holder is to lose; nothing is granted under the epoch it has.
+/// A pending reassignment of a VIP. No more grants are issued for its current epoch.
 #[derive(Clone, Copy, Debug)]
-struct Moving {
+struct PendingMove {
     epoch: u64,
     to: NodeId,
-    /// Somebody has asked for this very host.
+    /// The target host was requested explicitly.
     asked: bool,
     released: bool,
     proposed: bool,
     nudge_at: Boot,
 }
 
-impl Moving {
+impl PendingMove {
     fn new(epoch: u64, to: NodeId) -> Self {
         Self { epoch, to, asked: false, released: false, proposed: false, nudge_at: Boot(0) }
     }
 }
 
 impl Tenure {
-    /// A tenure that begins now. `voters` are those of the newest set in the log, in force or not.
+    /// Starts a term. `voters` is the newest membership in the log, committed or not.
     pub fn new(id: TenureId, timing: Timing, voters: Voters, claim: Claim, now: Boot) -> Self {
         let (frozen_until, gone) = match claim {
             Claim::Elected { after } => (now, after.filter(|after| *after != id.leader)),
             Claim::Named => (now.plus(timing.withheld()), None),
         };
-        let silent = Heard { at: None, fit: true, reserve: false };
+        let silent = LastRequest { at: None, fit: true, reserve: false };
         Self {
             id,
             timing,
@@ -111,39 +106,37 @@ impl Tenure {
             began: now,
             frozen_until,
             closed: false,
-            heard: gone.map(|gone| (gone, silent)).into_iter().collect(),
+            last_request: gone.map(|gone| (gone, silent)).into_iter().collect(),
             issued: BTreeMap::new(),
             moving: BTreeMap::new(),
         }
     }
 
-    /// Whose tenure this is.
     pub fn id(&self) -> TenureId {
         self.id
     }
 
-    /// Which heartbeats have been acknowledged.
+    /// The voters' heartbeat acknowledgements.
     pub fn ledger(&mut self) -> &mut Ledger {
         &mut self.ledger
     }
 
-    /// Grants nothing more, ever: the last thing before a successor is named.
+    /// Permanently stops issuing grants. Call before transferring leadership.
     pub fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Until when grants that are given now hold at most, by this host's clock; nothing where none
-    /// can be given.
+    /// Expiry of a grant issued now, by this host's clock; `None` if no grant can be issued.
     pub fn grants_until(&self, now: Boot) -> Option<Boot> {
         let end = self.ledger.majority()?.plus(self.timing.lease);
         (!self.closed && end > now).then_some(end)
     }
 
-    /// Answers a host. `cluster` is the state after an entry of this tenure has been applied;
-    /// before that a leader does not know what is committed, and must not answer.
+    /// Handles a grant request. `cluster` must include an entry of this term; until then the leader does not know
+    /// what is committed, and must not respond.
     pub fn answer(&mut self, ask: &Ask, cluster: &Cluster, now: Boot) -> Answer {
-        let heard = Heard { at: Some(now), fit: ask.fit, reserve: ask.reserve };
-        self.heard.insert(ask.node, heard);
+        let last_request = LastRequest { at: Some(now), fit: ask.fit, reserve: ask.reserve };
+        self.last_request.insert(ask.node, last_request);
         for held in &ask.released {
             self.released(ask.node, held, cluster);
         }
@@ -159,7 +152,7 @@ impl Tenure {
             }
             let Some(end) = end else { continue };
             let basis = self.ledger.majority().unwrap_or_default();
-            self.issued.insert(vip, Issued { node: ask.node, epoch, basis });
+            self.issued.insert(vip, IssuedGrant { node: ask.node, epoch, basis });
             let remaining = u64::try_from(end.since(now).as_nanos()).unwrap_or(u64::MAX);
             answer.granted.push(Granted { held, remaining });
         }
@@ -171,15 +164,15 @@ impl Tenure {
         if !assignment.is_some_and(|it| it.node == node && it.epoch == held.epoch) {
             return;
         }
-        // Given back without having been asked to: it needs a new epoch, if only on the same host.
-        let moving = self.moving.entry(held.vip).or_insert(Moving::new(held.epoch, node));
+        // A VIP that was released unrequested needs a new epoch, even if it stays on the same host.
+        let moving = self.moving.entry(held.vip).or_insert(PendingMove::new(held.epoch, node));
         moving.released |= moving.epoch == held.epoch;
         if self.issued.get(&held.vip).is_some_and(|it| it.node == node && it.epoch <= held.epoch) {
             self.issued.remove(&held.vip);
         }
     }
 
-    /// Moves a VIP to the host of that name.
+    /// Requests that a VIP move to the host `name`.
     ///
     /// # Errors
     ///
@@ -212,15 +205,15 @@ impl Tenure {
             return Ok(());
         }
         let epoch = assignment.map_or(0, |it| it.epoch);
-        let moving = self.moving.entry(vip).or_insert(Moving::new(epoch, to));
+        let moving = self.moving.entry(vip).or_insert(PendingMove::new(epoch, to));
         if !moving.proposed {
             (moving.to, moving.asked) = (to, true);
         }
         Ok(())
     }
 
-    /// What to propose now: assignments whose VIP nobody can hold any more. Each is put out once
-    /// and must then be proposed. `cluster` as for [`Tenure::answer`].
+    /// Returns the reassignments that are safe now, because no grant of the VIP is valid. Each is returned once and
+    /// must be proposed. `cluster` is as for [`Tenure::answer`].
     pub fn plan(&mut self, cluster: &Cluster, now: Boot) -> Vec<Command> {
         if self.closed {
             return Vec::new();
@@ -230,10 +223,10 @@ impl Tenure {
             .retain(|vip, moving| cluster.vips.contains_key(vip) && moving.epoch == epoch_of(vip));
         self.issued.retain(|_, issued| now < issued.basis.plus(self.timing.withheld()));
         let candidates = self.candidates(cluster, now);
-        let wishes = self.moving.iter().filter(|(_, moving)| moving.asked);
-        let wishes: BTreeMap<_, _> = wishes.map(|(vip, moving)| (*vip, moving.to)).collect();
+        let requested = self.moving.iter().filter(|(_, moving)| moving.asked);
+        let requested: BTreeMap<_, _> = requested.map(|(vip, moving)| (*vip, moving.to)).collect();
         let holders = cluster.assignments.iter().map(|(vip, it)| (*vip, it.node)).collect();
-        let targets = assign::place(&cluster.vips, &holders, &wishes, &candidates);
+        let targets = assign::place(&cluster.vips, &holders, &requested, &candidates);
 
         let mut commands = Vec::new();
         for vip in cluster.vips.keys() {
@@ -241,14 +234,14 @@ impl Tenure {
             let target = targets.get(vip).copied();
             match (target, self.moving.get_mut(vip)) {
                 (_, Some(moving)) if moving.proposed => continue,
-                // The host it was to leave may keep it after all, or there is no other.
+                // Cancel the move: the current host is the target again, or there is no candidate.
                 (to, Some(moving)) if (to.is_none() || to == assigned) && !moving.released => {
                     self.moving.remove(vip);
                     continue;
                 }
                 (Some(to), Some(moving)) => moving.to = to,
                 (Some(to), None) if Some(to) != assigned => {
-                    self.moving.insert(*vip, Moving::new(epoch_of(vip), to));
+                    self.moving.insert(*vip, PendingMove::new(epoch_of(vip), to));
                 }
                 _ => continue,
             }
@@ -263,7 +256,7 @@ impl Tenure {
         commands
     }
 
-    /// A proposal of this tenure was applied and changed nothing: it is planned anew.
+    /// Records that the state machine rejected a proposal, so that it is planned again.
     pub fn refused(&mut self, command: &Command) {
         if let Command::Assign { vip, after, .. } = command
             && let Some(moving) = self.moving.get_mut(vip)
@@ -273,8 +266,8 @@ impl Tenure {
         }
     }
 
-    /// Hosts to be told now that they should ask, because they are to give something back; each
-    /// again with every heartbeat.
+    /// Hosts that must release a VIP and should be prompted to send a grant request. Each is returned once per
+    /// heartbeat interval.
     pub fn to_nudge(&mut self, cluster: &Cluster, now: Boot) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (vip, moving) in &mut self.moving {
@@ -287,30 +280,30 @@ impl Tenure {
         nodes
     }
 
-    /// When [`Tenure::plan`] may come to something new without anything having been heard.
+    /// The next time at which a timeout may change the result of [`Tenure::plan`].
     pub fn wake(&self, now: Boot) -> Option<Boot> {
         let ends = self.issued.values().map(|issued| issued.basis.plus(self.timing.withheld()));
-        let deaths = self.heard.values().filter_map(|heard| heard.at);
+        let deaths = self.last_request.values().filter_map(|last_request| last_request.at);
         let deaths = deaths.chain([self.began]).map(|at| at.plus(self.timing.dead_after));
         ends.chain(deaths).chain([self.frozen_until]).filter(|at| *at > now).min()
     }
 
-    /// Whether a host has been heard lately, and says that it can hold VIPs.
+    /// Whether a host has sent a request recently and is eligible to hold VIPs.
     pub fn alive(&self, node: NodeId, now: Boot) -> bool {
-        self.heard.get(&node).is_none_or(|heard| heard.fit) && self.asks(node, now)
+        self.last_request.get(&node).is_none_or(|last_request| last_request.fit) && self.asks(node, now)
     }
 
-    /// Whether a host has been heard lately, whatever it can hold.
+    /// Whether a host has sent a request recently, eligible or not.
     pub fn asks(&self, node: NodeId, now: Boot) -> bool {
         let fresh = |at| now < Boot::plus(at, self.timing.dead_after);
-        match self.heard.get(&node) {
-            Some(heard) => heard.at.is_some_and(fresh),
-            // Not heard yet: every host gets the time in which it would have asked.
+        match self.last_request.get(&node) {
+            Some(last_request) => last_request.at.is_some_and(fresh),
+            // No request yet: count the timeout from the start of the term.
             None => fresh(self.began),
         }
     }
 
-    /// Whether a majority of the voters has been heard lately.
+    /// Whether a majority of the voters has sent a request recently.
     pub fn is_asked(&self, now: Boot) -> bool {
         self.ledger.voters().agree(|node| self.asks(node, now))
     }
@@ -323,12 +316,12 @@ impl Tenure {
             name: &host.name,
             weight: host.weight,
             vips: host.vips.as_ref(),
-            reserve: self.heard.get(node).is_some_and(|heard| heard.reserve),
+            reserve: self.last_request.get(node).is_some_and(|last_request| last_request.reserve),
         };
         able.map(candidate).collect()
     }
 
-    /// How long ago the newest heartbeat was sent that a majority has acknowledged.
+    /// Age of the newest heartbeat acknowledged by a majority.
     pub fn majority_age(&self, now: Boot) -> Option<Duration> {
         Some(now.since(self.ledger.majority()?))
     }

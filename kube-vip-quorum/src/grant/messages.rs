@@ -1,4 +1,4 @@
-//! What a host asks the leader, and what the leader answers.
+//! Grant requests and responses.
 
 use std::net::IpAddr;
 
@@ -6,46 +6,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{NodeId, TenureId};
 
-/// A VIP under one of its assignments.
+/// A VIP and the epoch of its assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
-    /// The VIP.
     pub vip: IpAddr,
-    /// Number of the assignment.
     pub epoch: u64,
 }
 
-/// A host's question: may I go on?
+/// A host's periodic request to renew its grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
-    /// Who asks.
     pub node: NodeId,
-    /// Whether it can answer for VIPs: its uplink works and it is not about to stop.
+    /// Whether the host can serve VIPs: its uplink works and it is not shutting down.
     pub fit: bool,
-    /// It is to get VIPs only if nobody else can: it serves less than the others.
+    /// The host is degraded, and should get a VIP only if no other host can take it.
     pub reserve: bool,
-    /// How far it has applied the log.
+    /// Index of the last log entry that the host has applied.
     pub applied: u64,
-    /// What it has given back and will never hold again under that epoch.
+    /// Assignments that the host has released and will never hold again.
     pub released: Vec<Held>,
 }
 
-/// A VIP that a host may answer for.
+/// Time-limited permission to own a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Granted {
-    /// Which, and under which assignment.
     pub held: Held,
-    /// For how many nanoseconds of the leader's clock from now on.
+    /// Remaining validity, in nanoseconds of the leader's clock.
     pub remaining: u64,
 }
 
-/// The leader's answer.
+/// The leader's response to a grant request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Whose answer it is.
     pub tenure: TenureId,
-    /// What the host may answer for.
     pub granted: Vec<Granted>,
-    /// What the host is to give back.
+    /// Assignments that the host must release.
     pub release: Vec<Held>,
 }

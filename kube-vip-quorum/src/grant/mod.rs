@@ -1,9 +1,8 @@
-//! Grants: who may answer for a VIP, until when. Pure; every moment is passed in.
+//! Grants: time-limited permissions to own a VIP. No I/O; the caller passes in the time.
 //!
-//! A grant ends a fixed length, the lease, after the *sending* of the newest heartbeat that a
-//! majority of the voters has acknowledged. A voter that has acknowledged one withholds its vote for
-//! that long, and for as long after its own start. So a leader that others elect comes after the
-//! end of all that was granted before.
+//! A grant expires one lease duration after the leader *sent* the newest heartbeat acknowledged by a majority. A
+//! voter withholds its vote for that long after each acknowledgement and after its own start. All grants have
+//! therefore expired by the time a new leader is elected.
 
 mod acknowledgements;
 mod election;

@@ -1,4 +1,4 @@
-//! The machines one by one; all of them together are in `tests/simulation`.
+//! Unit tests of the grant state machines. `tests/simulation` tests them together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -48,7 +48,7 @@ fn held() -> Held {
     Held { vip: vip(), epoch: 1 }
 }
 
-/// A tenure that began at 1000 ms and whose heartbeat of that moment n2 has acknowledged.
+/// A leader whose term began at 1000 ms, with its first heartbeat acknowledged by n2.
 fn tenure(claim: Claim) -> Tenure {
     let mut tenure =
         Tenure::new(tenure_id(2), Timing::default(), voters(&[&[1, 2, 3]]), claim, at(1000));
@@ -205,7 +205,7 @@ fn dead_owner_is_replaced_when_its_grant_has_run_out_on_every_clock() {
             proposed = Some(ms);
         }
     }
-    // The grant rests on the heartbeat of 1000 ms; 180 ms of lease are 183.6 on another clock.
+    // The grant is based on the heartbeat at 1000 ms; with drift, the 180 ms lease lasts up to 183.6 ms.
     assert_eq!(proposed, Some(1184));
 }
 
@@ -216,7 +216,7 @@ fn proposal_that_was_refused_is_planned_anew() {
     tenure.move_to(vip(), "n3", &cluster, at(1000)).unwrap();
     let commands = tenure.plan(&cluster, at(1000));
     assert_eq!(commands, [Command::Assign { vip: vip(), after: 1, to: 3 }]);
-    // In the log n3 has left before.
+    // n3 is removed before the proposal is applied.
     cluster.apply(&Command::Forget { node: 3 }).unwrap();
     assert!(cluster.apply(&commands[0]).is_err());
     assert_eq!(tenure.plan(&cluster, at(1001)), [], "it may still be on its way");
@@ -334,7 +334,7 @@ fn holder_counts_from_when_it_asked_and_takes_drift_off() {
     assert_eq!(late, [], "an answer that was overtaken shortens nothing");
     holder.written(leases[0]);
     let leases = holder.answered(at(300), &answer(100), &cluster, at(310));
-    assert_eq!(leases[0].since, at(310), "after a gap it begins anew");
+    assert_eq!(leases[0].since, at(310), "a new lease starts after a gap");
     assert_eq!(holder.answered(at(300), &answer(100), &cluster, at(399)), [], "it is over");
 }
 
@@ -385,7 +385,7 @@ fn election_asks_first_and_steps_back_for_the_one_it_has_voted_for() {
     let mut election = Election::new(&Timing::default());
     let voters = voters(&[&[1, 2, 3]]);
     assert_eq!(election.canvass(1, at(200), 7, at(199)), None, "the vote is withheld");
-    assert_eq!(election.canvass(1, at(200), 30 * MS, at(200)), None, "patience");
+    assert_eq!(election.canvass(1, at(200), 30 * MS, at(200)), None, "the election timeout has not passed");
     assert_eq!(election.canvass(1, at(200), 0, at(229)), None);
     assert_eq!(election.canvass(1, at(200), 0, at(230)), Some(1));
     assert!(!election.willing(2, 9, &voters), "of another round");

@@ -1,20 +1,19 @@
-//! A voter's refusal: what it has acknowledged, and until when it votes for nobody.
+//! Voter side of the grant protocol: withholds the vote while a leader's grants may be valid.
 
 use std::time::Duration;
 
 use crate::cluster::{NodeId, TenureId};
 use crate::time::{Boot, Timing, lengthened};
 
-/// The vote is withheld.
+/// Error returned while a host may not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("withholds its vote for another {left:?}: a leader's grants may still hold")]
+#[error("vote withheld for another {left:?}: the leader's grants may still be valid")]
 pub struct Withheld {
-    /// For how long, by the voter's clock.
+    /// Remaining time, by the voter's clock.
     pub left: Duration,
 }
 
-/// What a voter remembers of heartbeats since its own start. Hosts that do not vote keep one too,
-/// because a leader may make voters of them.
+/// Tracks when this host may vote again. Learners keep this state too, because they may be promoted.
 #[derive(Clone, Debug)]
 pub struct Voter {
     withheld: Duration,
@@ -23,16 +22,15 @@ pub struct Voter {
 }
 
 impl Voter {
-    /// A voter that starts now. What it acknowledged before is forgotten, so it withholds its vote
-    /// as if it had acknowledged something just now; `earlier` is how long leases were then, 0 if
-    /// that is not known to have been different.
+    /// Acknowledgements are not persisted, so a starting voter withholds its vote as if it had just sent one.
+    /// `earlier` is the lease duration of the previous run, or 0 if unknown.
     pub fn new(timing: &Timing, earlier: Duration, now: Boot) -> Self {
         let withheld = timing.withheld();
         Self { withheld, until: now.plus(withheld.max(lengthened(earlier))), deserted: None }
     }
 
-    /// A heartbeat of `from` has arrived; `follows` is the leader that this host's vote on disk
-    /// names, if it names one that was elected. Tells whether to acknowledge it.
+    /// Handles a heartbeat and returns whether to acknowledge it. `follows` is the elected leader in this host's
+    /// persisted vote.
     pub fn heartbeat(&mut self, from: TenureId, follows: Option<TenureId>, now: Boot) -> bool {
         if follows != Some(from) || self.deserted >= Some(from) {
             return false;
@@ -41,28 +39,26 @@ impl Voter {
         true
     }
 
-    /// Whether this host may vote now, for whomever: itself included, and a leader that wants to
-    /// be one anew. `claim` is the leader that has named the candidate its successor.
+    /// Checks whether this host may vote now. This applies to every candidate, including this host and the current
+    /// leader. `claim` is the leader that transferred leadership to the candidate.
     ///
     /// # Errors
     ///
-    /// The vote is withheld; asking again later may help.
+    /// The vote is withheld; retry later.
     pub fn may_vote(
         &self,
         claim: Option<TenureId>,
         follows: Option<TenureId>,
         now: Boot,
     ) -> Result<(), Withheld> {
-        // The only grants that this vote could overtake are those of the leader that was followed
-        // last, and it has said that it gives no more.
+        // Only the current leader's grants can still be valid, and it stopped issuing them before the transfer.
         let exempt = claim.is_some() && claim == follows;
         let left = self.until.since(now);
         if exempt || left.is_zero() { Ok(()) } else { Err(Withheld { left }) }
     }
 
-    /// This host, `own`, votes for itself: it acknowledges nothing more of the leader it followed,
-    /// even before that vote is on disk. False where it must not stand, because the leader is itself:
-    /// it would never again acknowledge its own heartbeats.
+    /// Makes this host (`own`) a candidate: it stops acknowledging its leader even before the vote is persisted.
+    /// Returns false if it is the leader already, since it would stop acknowledging its own heartbeats.
     pub fn stands(&mut self, own: NodeId, follows: Option<TenureId>) -> bool {
         if follows.is_some_and(|leader| leader.leader == own) {
             return false;

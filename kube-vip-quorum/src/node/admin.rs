@@ -1,4 +1,4 @@
-//! What is asked of the leader on behalf of a user or a host.
+//! Admin commands, which any member forwards to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,85 +14,76 @@ use crate::cluster::{Command, Host, NodeId, Refused, Vip};
 use crate::grant::MoveError;
 use crate::transport::Lane;
 
-/// What a leader can be asked to do.
+/// An admin command for the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Order {
-    /// Move a VIP to the host of that name.
+    /// Move a VIP to a host.
     Move {
-        /// The VIP.
         vip: IpAddr,
-        /// The host's name.
         host: String,
     },
-    /// Take all VIPs from the host of that name, or let it hold some again.
+    /// Move all VIPs off a host, or allow it to hold VIPs again.
     Drain {
-        /// The host's name.
         host: String,
-        /// Whether it is to hold none.
         drained: bool,
     },
-    /// Let a host of that name join.
+    /// Allow a host to join.
     Admit {
-        /// The host's name.
         host: String,
     },
-    /// Remove the host of that name, for good.
+    /// Remove a host and forbid it to rejoin.
     Remove {
-        /// The host's name.
         host: String,
     },
-    /// Remove the host of that name if nothing is heard of it. It may join again.
+    /// Remove a host only if it is unresponsive. It may rejoin.
     Retire {
-        /// The host's name.
         host: String,
     },
-    /// The list of VIPs has changed.
+    /// Replace the list of VIPs.
     Vips(BTreeMap<IpAddr, Vip>),
-    /// A host is described anew.
+    /// Update a member's record.
     Describe {
-        /// Its number.
         node: NodeId,
-        /// Its description; whether it is drained does not count.
+        /// The new record; its `drained` field is ignored.
         host: Host,
     },
 }
 
-/// Why an order was not carried out.
+/// Failure of an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum OrderError {
-    /// Nobody leads, or nobody who leads can be reached.
     #[error("no leader can be reached: {0}")]
     NoLeader(String),
-    /// The leader refused.
+    /// The leader rejected the command.
     #[error("{0}")]
     Refused(String),
-    /// It may have been carried out or not.
-    #[error("not confirmed: {0}; look again before you repeat it")]
+    /// The command may or may not have been applied.
+    #[error("command not confirmed: {0}; check whether it took effect before retrying")]
     Unconfirmed(String),
 }
 
-/// How long an order may take, elections included.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout of an admin command, including any leader election.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A host that asks for nothing for so long is silent.
-const SILENCE: Duration = Duration::from_secs(2);
+/// A host that sends no grant request for this long is considered unresponsive.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Has the leader carry out an order, wherever it is.
+    /// Runs a command on the leader, retrying until one is reachable.
     pub(super) async fn order(&self, order: Order) -> Result<(), OrderError> {
-        let deadline = Instant::now() + PATIENCE;
-        let mut why = "there is none".to_owned();
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
+        let mut why = "no leader is elected".to_owned();
         while Instant::now() < deadline {
             match self.store.follows() {
                 Some(leader) if leader.leader == self.store.node() => {
-                    match self.carry_out(&order).await {
+                    match self.execute(&order).await {
                         Err(OrderError::NoLeader(reason)) => why = reason,
                         result => return result,
                     }
                 }
-                Some(leader) => match self.order_from(leader.leader, &order).await {
+                Some(leader) => match self.forward_to_leader(leader.leader, &order).await {
                     Err(OrderError::NoLeader(reason)) => why = reason,
                     result => return result,
                 },
@@ -103,13 +94,13 @@ impl Inner {
         Err(OrderError::NoLeader(why))
     }
 
-    async fn order_from(&self, leader: NodeId, order: &Order) -> Result<(), OrderError> {
+    async fn forward_to_leader(&self, leader: NodeId, order: &Order) -> Result<(), OrderError> {
         let Some(client) = self.links.peer(leader) else {
-            return Err(OrderError::NoLeader("its address is not known".to_owned()));
+            return Err(OrderError::NoLeader("unknown leader address".to_owned()));
         };
-        match self.links.call(&client, Lane::Bulk, &Request::Order(order.clone()), PATIENCE).await {
+        match self.links.call(&client, Lane::Bulk, &Request::Order(order.clone()), COMMAND_TIMEOUT).await {
             Ok(Response::Ordered(result)) => result,
-            Ok(_) => Err(OrderError::NoLeader("it answers something else".to_owned())),
+            Ok(_) => Err(OrderError::NoLeader("unexpected response".to_owned())),
             Err(error @ crate::transport::CallError::Unreachable { .. }) => {
                 Err(OrderError::NoLeader(error.to_string()))
             }
@@ -117,8 +108,8 @@ impl Inner {
         }
     }
 
-    /// Carries out an order as the leader.
-    pub(super) async fn carry_out(&self, order: &Order) -> Result<(), OrderError> {
+    /// Executes a command as the leader.
+    pub(super) async fn execute(&self, order: &Order) -> Result<(), OrderError> {
         let applied = self.applied.borrow().clone();
         let cluster = &applied.cluster;
         let named = |name: &String| {
@@ -126,7 +117,7 @@ impl Inner {
                 let names = cluster.hosts.values().map(|it| it.name.as_str());
                 let names: Vec<_> = names.collect::<BTreeSet<_>>().into_iter().collect();
                 let names = names.join(", ");
-                OrderError::Refused(format!("no host is called {name:?}; there are {names}"))
+                OrderError::Refused(format!("unknown host {name:?}; the members are {names}"))
             })
         };
         match order {
@@ -146,7 +137,7 @@ impl Inner {
             }
             Order::Retire { host } => {
                 let (node, _) = named(host)?;
-                self.expect_silence(node, host).await?;
+                self.ensure_unresponsive(node, host).await?;
                 self.remove(node).await?;
                 self.write(Command::Forget { node }).await
             }
@@ -154,7 +145,7 @@ impl Inner {
             Order::Describe { node, host } => {
                 let known = cluster.hosts.get(node);
                 if known.is_none() && !self.voters().contains(*node) {
-                    return Err(OrderError::Refused("it takes no part".to_owned()));
+                    return Err(OrderError::Refused("the host is not a cluster member".to_owned()));
                 }
                 let drained = known.is_some_and(|known| known.drained);
                 let host = Host { drained, ..host.clone() };
@@ -163,7 +154,7 @@ impl Inner {
         }
     }
 
-    /// Moves a VIP. A host that a busy moment has kept from asking gets the time to ask again.
+    /// Moves a VIP, retrying while the target is unresponsive, since it may only be busy.
     async fn move_to(&self, vip: IpAddr, host: &str) -> Result<(), OrderError> {
         let began = Instant::now();
         loop {
@@ -175,7 +166,7 @@ impl Inner {
                 tenure.move_to(vip, host, &applied.cluster, self.clock.now())
             };
             match moved {
-                Err(MoveError::Silent(_)) if began.elapsed() < SILENCE => {
+                Err(MoveError::Silent(_)) if began.elapsed() < UNRESPONSIVE_TIMEOUT => {
                     sleep(self.settings.timing.heartbeat).await;
                 }
                 moved => {
@@ -186,15 +177,15 @@ impl Inner {
         }
     }
 
-    /// Refuses where a host that is to be silent asks for its grants.
-    async fn expect_silence(&self, node: NodeId, name: &str) -> Result<(), OrderError> {
-        // One that has just ended was heard until now.
+    /// Fails if the host still sends grant requests.
+    async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), OrderError> {
+        // A host that has just stopped counts as alive until `dead_after` has passed.
         sleep(self.settings.timing.dead_after).await;
         let began = Instant::now();
-        while began.elapsed() < SILENCE {
+        while began.elapsed() < UNRESPONSIVE_TIMEOUT {
             let asks = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
             if asks.ok_or_else(not_leading)? {
-                let why = format!("{name} takes part; `kube-vip peers remove {name}` removes it");
+                let why = format!("{name} is still active; remove it with `kube-vip peers remove {name}`");
                 return Err(OrderError::Refused(why));
             }
             sleep(self.settings.timing.heartbeat).await;
@@ -202,7 +193,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Puts a command into the log.
+    /// Appends a command to the Raft log and waits until it is applied.
     pub(super) async fn write(&self, command: Command) -> Result<(), OrderError> {
         match self.raft.client_write(command).await {
             Ok(written) => {
@@ -215,5 +206,5 @@ impl Inner {
 }
 
 pub(super) fn not_leading() -> OrderError {
-    OrderError::NoLeader("this host does not lead".to_owned())
+    OrderError::NoLeader("this host is not the leader".to_owned())
 }

@@ -1,4 +1,4 @@
-//! What the hosts see of backends: told with each question, judged by the leader.
+//! Shared backend health: hosts attach their check results to grant requests, and the leader aggregates them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -13,21 +13,21 @@ use crate::raft::Applied;
 use crate::readiness::{Hearing, Sight, Teller};
 use crate::time::Boot;
 
-/// What the hosts have agreed on of backends is old after so long without the word of a leader that
-/// a majority follows. Elections take less, and some leases are long.
-const OLD: Duration = Duration::from_secs(3);
+/// Shared backend health is stale after this long, plus four leases, without a response from a leader that has a
+/// majority. Elections take less.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// What this host sees of backends from now on, by what it asks of them. The leader is told at
-    /// once, and what the hosts come to is in [`Cluster::unready`](crate::cluster::Cluster).
+    /// Sets the local health check results, by check key, and reports changes to the leader at once. The aggregate is
+    /// [`Cluster::unready`](crate::cluster::Cluster).
     pub fn set_sights(&self, sights: &BTreeMap<String, Sight>) {
-        if self.inner.teller().see(sights) {
+        if self.inner.reporter().see(sights) {
             self.inner.ask.notify_one();
         }
     }
 
-    /// Waits until this host knows what the hosts agree on, for so long at most, and not at all if it
-    /// belongs to no cluster yet.
+    /// Waits up to `within` for this host to catch up with the leader. Returns at once if it has not joined a
+    /// cluster.
     pub async fn catch_up(&self, within: Duration) {
         if self.inner.store.cluster().is_some() {
             let mut standing = self.standing();
@@ -37,59 +37,59 @@ impl Node {
 }
 
 impl Inner {
-    pub(super) fn teller(&self) -> MutexGuard<'_, Teller> {
-        self.teller.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn reporter(&self) -> MutexGuard<'_, Teller> {
+        self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What this host has heard as the leader of that tenure.
-    pub(super) fn hearing(&self, tenure: TenureId) -> MutexGuard<'_, Hearing> {
-        let mut hearing = self.hearing.lock().unwrap_or_else(PoisonError::into_inner);
-        if hearing.tenure() != tenure {
-            *hearing = Hearing::new(tenure);
+    /// The health aggregator for this leadership term; a new term resets it.
+    pub(super) fn aggregator(&self, tenure: TenureId) -> MutexGuard<'_, Hearing> {
+        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        if aggregator.tenure() != tenure {
+            *aggregator = Hearing::new(tenure);
         }
-        hearing
+        aggregator
     }
 
-    /// This host has applied all that was agreed on at that moment.
-    pub(super) fn knows_at(&self, asked: Boot) {
-        let mut word = self.word.lock().unwrap_or_else(PoisonError::into_inner);
-        *word = (*word).max(asked);
+    /// Records that this host has applied everything committed before `asked`.
+    pub(super) fn mark_synced(&self, asked: Boot) {
+        let mut synced_at = self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *synced_at = (*synced_at).max(asked);
     }
 
-    /// Whether this host knows what the hosts agree on now.
-    pub(super) fn agrees(&self, now: Boot) -> bool {
-        let word = *self.word.lock().unwrap_or_else(PoisonError::into_inner);
-        word > Boot(0) && now < word.plus(OLD + 4 * self.settings.timing.lease)
+    /// Whether this host was recently in sync with the leader.
+    pub(super) fn is_synced(&self, now: Boot) -> bool {
+        let synced_at = *self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
+        synced_at > Boot(0) && now < synced_at.plus(STALE_AFTER + 4 * self.settings.timing.lease)
     }
 
-    /// Has the log say what hosts that are alive have come to. Only a leader with a majority behind
-    /// it may: what one that is cut off sees would be written when it is back.
-    pub(super) fn judge(self: &Arc<Self>, tenure: &Tenure, applied: &Applied, now: Boot) {
+    /// Proposes readiness changes based on the live hosts' reports. Requires a majority, or a partitioned leader
+    /// would commit its own results when it reconnects.
+    pub(super) fn propose_readiness(self: &Arc<Self>, tenure: &Tenure, applied: &Applied, now: Boot) {
         if tenure.grants_until(now).is_none() || !tenure.is_asked(now) {
             return;
         }
         let hosts = applied.cluster.hosts.keys().copied();
         let alive: BTreeSet<_> = hosts.filter(|node| tenure.asks(*node, now)).collect();
         let id = tenure.id();
-        let verdicts = self.hearing(id).judge(alive, &applied.cluster.unready);
+        let verdicts = self.aggregator(id).judge(alive, &applied.cluster.unready);
         if verdicts.is_empty() {
             return;
         }
         for (backend, ready) in &verdicts {
-            let what = if *ready { "takes connections again" } else { "is left out by all hosts" };
-            tracing::info!("{backend} {what}");
+            let state = if *ready { "ready" } else { "unready" };
+            tracing::info!(%backend, "marking backend {state} on all hosts");
         }
         let inner = Arc::clone(self);
         self.spawn(async move {
             if let Err(error) = inner.write(Command::Ready(verdicts)).await {
-                tracing::debug!(%error, "not written, and judged anew");
+                tracing::debug!(%error, "failed to commit backend readiness; retrying");
                 sleep(inner.settings.timing.heartbeat).await;
             }
-            let mut hearing = inner.hearing.lock().unwrap_or_else(PoisonError::into_inner);
-            if hearing.tenure() == id {
-                hearing.settled();
+            let mut aggregator = inner.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+            if aggregator.tenure() == id {
+                aggregator.settled();
             }
-            drop(hearing);
+            drop(aggregator);
             inner.wake.notify_one();
         });
     }

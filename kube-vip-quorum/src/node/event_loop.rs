@@ -1,4 +1,4 @@
-//! The one task that acts as times come: heartbeats, questions, elections, plans.
+//! The node's timer loop: heartbeats, grant requests, elections and VIP placement.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -8,32 +8,31 @@ use std::time::Duration;
 use openraft::ServerState;
 use tokio::time::sleep;
 
-use super::wire::{Question, Reply, Request, Response};
+use super::wire::{RenewRequest, RenewResponse, Request, Response};
 use super::{Inner, random};
 use crate::cluster::{Command, Host, NodeId, TenureId};
 use crate::grant::{Claim, Lease, Tenure, Voters};
 use crate::raft::{Applied, elected};
 use crate::time::Boot;
 
-/// With every so many heartbeats openraft sends one of its own, so that a host that has missed the
-/// last entry gets it.
-const SPREAD_EVERY: u32 = 5;
+/// Every Nth heartbeat also triggers an openraft heartbeat, which updates hosts that missed the last entry.
+const RAFT_HEARTBEAT_EVERY: u32 = 5;
 
-/// When things are due, by this host's clock.
-struct Times {
+/// Deadlines and state carried between iterations of the event loop.
+struct LoopState {
     heartbeat: Boot,
     ask: Boot,
     beats: u32,
     follows: Option<TenureId>,
     assigned: Vec<(IpAddr, u64)>,
-    /// The leader that was followed before this host began to lead.
+    /// The previous leader, other than this host.
     predecessor: Option<NodeId>,
 }
 
-/// Runs until it is aborted or the log has ended.
+/// Runs until the task is aborted or Raft stops.
 pub(super) async fn run(inner: Arc<Inner>) {
     let now = inner.clock.now();
-    let mut times = Times {
+    let mut times = LoopState {
         heartbeat: now,
         ask: now,
         beats: 0,
@@ -46,15 +45,15 @@ pub(super) async fn run(inner: Arc<Inner>) {
     loop {
         inner.turn(&mut times).await;
         if let Some(failure) = inner.failure() {
-            // Nothing can be promised any more. What is held ends by its deadline.
+            // Stop participating. Held leases expire at their deadlines.
             inner.failed.store(true, Ordering::Relaxed);
             inner.lead().take();
-            inner.trouble(Some(failure));
+            inner.set_error(Some(failure));
             inner.publish();
             return;
         }
         let pause = inner.pause(&times).await;
-        // Whoever would tell of changes is gone with the log. The next round says why.
+        // The watch channels close when Raft stops. The next iteration reports the cause.
         let ended = tokio::select! {
             () = sleep(pause) => false,
             () = inner.wake.notified() => false,
@@ -72,16 +71,16 @@ pub(super) async fn run(inner: Arc<Inner>) {
 }
 
 impl Inner {
-    async fn turn(self: &Arc<Self>, times: &mut Times) {
+    async fn turn(self: &Arc<Self>, times: &mut LoopState) {
         let now = self.clock.now();
-        self.know_hosts();
+        self.sync_peer_clients();
         let follows = self.store.follows();
         if follows != times.follows {
             let other = follows.filter(|leader| leader.leader != self.store.node());
             times.predecessor = other.map(|leader| leader.leader).or(times.predecessor);
             (times.follows, times.ask) = (follows, now);
         }
-        if self.begin_or_end(times.predecessor, now) {
+        if self.sync_leadership(times.predecessor, now) {
             times.heartbeat = now;
         }
         let applied = self.applied.borrow().clone();
@@ -96,24 +95,24 @@ impl Inner {
         }
         if now >= times.ask {
             times.ask = now.plus(self.settings.timing.heartbeat);
-            if self.lacks(&applied, now) {
+            if self.awaits_grant(&applied, now) {
                 times.ask = now.plus(self.settings.timing.heartbeat / 4);
             }
-            self.ask_leader(follows);
+            self.request_grants(follows);
         }
         self.canvass(now).await;
         self.plan();
         self.publish();
     }
 
-    /// How long nothing is due.
-    async fn pause(&self, times: &Times) -> Duration {
+    /// Time until the next deadline.
+    async fn pause(&self, times: &LoopState) -> Duration {
         let now = self.clock.now();
         let mut due = times.ask;
         if let Some(tenure) = &*self.lead() {
             due = due.min(times.heartbeat).min(tenure.wake(now).unwrap_or(due));
         }
-        // What is held may end before the next question.
+        // A lease may expire before the next grant request.
         let ends = self.holder().holding(now).map(|lease| lease.until).min();
         due = due.min(ends.unwrap_or(due));
         let free = self.voter.lock().await.until();
@@ -125,27 +124,27 @@ impl Inner {
         if may_stand && free <= now { pause.min(Duration::from_millis(5)) } else { pause }
     }
 
-    /// Why the log has ended, if it has.
+    /// The fatal error that stopped this node, if any.
     fn failure(&self) -> Option<String> {
-        let stray = self.stray.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if stray.is_some() {
-            return stray;
+        let leave_reason = self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if leave_reason.is_some() {
+            return leave_reason;
         }
         if let Some(failure) = self.store.log().failure() {
             return Some(failure);
         }
         let running = self.raft.metrics().borrow().running_state.clone();
         match running {
-            Err(error) => Some(format!("the log of this host has ended: {error}")),
+            Err(error) => Some(format!("Raft stopped on this host: {error}")),
             Ok(()) if self.ended.load(Ordering::Relaxed) => {
-                Some("the log of this host has ended".to_owned())
+                Some("Raft stopped on this host".to_owned())
             }
             Ok(()) => None,
         }
     }
 
-    /// Begins or ends a tenure with openraft's leadership; true if one has begun.
-    fn begin_or_end(&self, predecessor: Option<NodeId>, now: Boot) -> bool {
+    /// Creates or drops the leader state to match openraft's role. Returns true if a term has just begun.
+    fn sync_leadership(&self, predecessor: Option<NodeId>, now: Boot) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leads = metrics.state == ServerState::Leader;
         let id = elected(&metrics.vote).filter(|id| leads && id.leader == self.store.node());
@@ -158,20 +157,19 @@ impl Inner {
         *lead = id.map(|id| {
             let named = *self.named.lock().unwrap_or_else(PoisonError::into_inner);
             let withheld = self.settings.timing.withheld();
-            // Later than that, nothing is left of what the one that named us has granted.
+            // After the withholding period, the previous leader's grants have expired even after a transfer.
             let claim = match named {
                 Some(named) if now < named.plus(withheld) => Claim::Named,
                 _ => Claim::Elected { after: predecessor },
             };
             let voters = metrics.membership_config.membership().get_joint_config().clone();
-            tracing::info!(tenure = %id, ?claim, "this host leads");
+            tracing::info!(term = id.term, handover = claim == Claim::Named, "elected quorum leader");
             Tenure::new(id, self.settings.timing, Voters::new(voters), claim, now)
         });
         lead.is_some()
     }
 
-    /// Sends a heartbeat to every voter; their acknowledgements go to the ledger with the moment
-    /// of sending.
+    /// Sends a heartbeat to every voter, and records each acknowledgement with the send time.
     async fn heartbeat(self: &Arc<Self>, beats: u32) {
         let begun = {
             let mut lead = self.lead();
@@ -198,8 +196,8 @@ impl Inner {
                 }
             });
         }
-        if beats.is_multiple_of(SPREAD_EVERY) {
-            self.spread();
+        if beats.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
+            self.trigger_raft_heartbeat();
         }
     }
 
@@ -209,8 +207,8 @@ impl Inner {
         }
     }
 
-    /// Has openraft tell everybody how far the log is.
-    pub(super) fn spread(self: &Arc<Self>) {
+    /// Triggers an openraft heartbeat, which sends the commit index to all members.
+    pub(super) fn trigger_raft_heartbeat(self: &Arc<Self>) {
         if self.quiet.load(Ordering::Relaxed) {
             return;
         }
@@ -220,17 +218,17 @@ impl Inner {
         });
     }
 
-    /// Asks the leader, who may be this host.
-    fn ask_leader(self: &Arc<Self>, follows: Option<TenureId>) {
+    /// Sends a grant request to the leader, which may be this host.
+    fn request_grants(self: &Arc<Self>, follows: Option<TenureId>) {
         let Some(leader) = follows else { return };
         let inner = Arc::clone(self);
         self.spawn(async move {
-            // Before the question leaves; only this process knows it.
+            // Read the clock before sending: the lease is counted from this time.
             let asked = inner.clock.now();
             let index = inner.applied.borrow().index;
             let ask = inner.holder().ask(index);
-            let news = inner.teller().news(leader);
-            let question = Question { ask, news: news.clone() };
+            let news = inner.reporter().news(leader);
+            let question = RenewRequest { ask, news: news.clone() };
             let reply = if leader.leader == inner.store.node() {
                 inner.answer(&question)
             } else {
@@ -241,15 +239,15 @@ impl Inner {
                     _ => None,
                 }
             };
-            let Some(Reply { answer, heard, agreed, seed }) = reply else { return };
-            // Before this host knows all that is agreed on: a start waits for that.
+            let Some(RenewResponse { answer, heard, agreed, seed }) = reply else { return };
+            // Adopt the seed before reporting this host as in sync, which startup waits for.
             if let (Some(keyring), Some(seed)) = (inner.settings.protection.keyring(), seed) {
                 keyring.agree(seed);
             }
             let applied = inner.applied.borrow().clone();
-            inner.teller().heard(&news, heard);
+            inner.reporter().heard(&news, heard);
             if agreed.is_some_and(|index| applied.index >= index) {
-                inner.knows_at(asked);
+                inner.mark_synced(asked);
             }
             let mut holder = inner.holder();
             let leases = holder.answered(asked, &answer, &applied.cluster, inner.clock.now());
@@ -263,21 +261,21 @@ impl Inner {
         });
     }
 
-    /// Whether this host is to hold something that it does not hold.
-    fn lacks(&self, applied: &Applied, now: Boot) -> bool {
+    /// Whether a VIP assigned to this host has no valid lease.
+    fn awaits_grant(&self, applied: &Applied, now: Boot) -> bool {
         let holder = self.holder();
         let mut assigned = applied.cluster.of(self.store.node());
         assigned.any(|(vip, _)| !holder.holding(now).any(|lease| lease.vip == vip))
     }
 
-    /// Ends what the log gives to others by now; true if that was something.
+    /// Releases VIPs that are no longer assigned to this host. Returns true if there were any.
     fn end_lost(&self, applied: &Applied) -> bool {
         let mut holder = self.holder();
         let leases = holder.applied(&applied.cluster);
         self.write_leases(&mut holder, leases)
     }
 
-    /// Writes leases into the kernel, in order, while nobody else does; true if one has ended.
+    /// Writes leases to the kernel in order, under the holder's lock. Returns true if one was released.
     fn write_leases(
         &self,
         holder: &mut crate::grant::Holder,
@@ -291,14 +289,14 @@ impl Inner {
                     ended |= lease.until == Boot(0);
                 }
                 Err(error) => {
-                    tracing::error!(vip = %lease.vip, %error, "cannot write a lease");
+                    tracing::error!(vip = %lease.vip, %error, "failed to write the VIP lease to the kernel");
                 }
             }
         }
         ended
     }
 
-    /// Asks the voters whether they would vote, when it is time to.
+    /// Runs a pre-vote round if one is due.
     async fn canvass(self: &Arc<Self>, now: Boot) {
         let metrics = self.raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
@@ -310,7 +308,7 @@ impl Inner {
         let Some(round) = self.election().canvass(node, free, random(), now) else { return };
         let voters = Voters::new(membership.get_joint_config().clone());
         if self.election().willing(node, round, &voters) {
-            self.stand(None).await;
+            self.campaign(None).await;
             return;
         }
         let last = self.last_log_id().await;
@@ -324,13 +322,13 @@ impl Inner {
                 let enough = matches!(answer, Ok(Response::Canvassed(true)))
                     && inner.election().willing(peer, round, &voters);
                 if enough {
-                    inner.stand(None).await;
+                    inner.campaign(None).await;
                 }
             });
         }
     }
 
-    /// What a leader has to propose, and whom to tell that it should ask.
+    /// On the leader, proposes VIP assignments and prompts the hosts that must release a VIP.
     pub(super) fn plan(self: &Arc<Self>) {
         let applied = self.applied.borrow().clone();
         let now = self.clock.now();
@@ -339,11 +337,15 @@ impl Inner {
             let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()));
             let Some(tenure) = tenure else { return };
             let commands = tenure.plan(&applied.cluster, now);
-            self.judge(tenure, &applied, now);
+            self.propose_readiness(tenure, &applied, now);
             (tenure.id(), commands, tenure.to_nudge(&applied.cluster, now))
         };
         for command in commands {
-            tracing::info!(?command, "proposing");
+            if let Command::Assign { vip, to, .. } = &command
+                && let Some(host) = applied.cluster.hosts.get(to)
+            {
+                tracing::info!(%vip, host = %host.name, "assigning VIP");
+            }
             let inner = Arc::clone(self);
             self.spawn(async move { inner.propose(id, command).await });
         }
@@ -363,7 +365,7 @@ impl Inner {
 
     async fn propose(self: &Arc<Self>, id: TenureId, command: Command) {
         let written = self.raft.client_write(command.clone()).await;
-        // Without an answer it may be committed yet; this tenure then does not touch the VIP again.
+        // An unconfirmed proposal may still be committed, so only a rejected one is retried in this term.
         if let Ok(written) = written
             && written.data.is_err()
             && let Some(tenure) = self.lead().as_mut().filter(|tenure| tenure.id() == id)
@@ -373,8 +375,8 @@ impl Inner {
         self.wake.notify_one();
     }
 
-    /// Notes where the hosts are.
-    fn know_hosts(&self) {
+    /// Updates the peer clients from the current membership.
+    fn sync_peer_clients(&self) {
         let metrics = self.raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let cluster = Arc::clone(&self.applied.borrow().cluster);
@@ -385,7 +387,7 @@ impl Inner {
         self.links.keep(|node| membership.get_node(&node).is_some());
     }
 
-    /// What this host says of itself to the cluster.
+    /// This host's member record.
     pub(super) fn description(&self) -> Host {
         let settings = &self.settings;
         let listens = [settings.listen];

@@ -1,29 +1,29 @@
-//! What hosts ask their leader, and what it makes of that.
+//! Fuzzing entry point for the leader's request handling.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::admin::Order;
-use super::wire::{Question, Request, Response};
+use super::wire::{RenewRequest, Request, Response};
 use crate::cluster::{Cluster, Command, NodeId, TenureId};
 use crate::grant::{Claim, Holder, Tenure, Voters};
 use crate::readiness::Hearing;
 use crate::time::{Boot, Timing};
 
-/// Who leads, and is the only one to vote.
+/// The leader and only voter.
 const LEADER: NodeId = 1;
 
-/// Between two of the lines.
+/// Simulated time between input lines.
 const STEP: Duration = Duration::from_millis(20);
 
-/// Requests and answers, a line each, to a host that leads and takes up at once what it decides.
+/// Feeds one JSON request or response per line to a leader that applies its proposals immediately.
 pub fn question(bytes: &[u8]) {
     let id = TenureId { term: 1, leader: LEADER };
     let (timing, mut now) = (Timing::default(), Boot(0).plus(STEP));
     let voters = Voters::new([BTreeSet::from([LEADER])]);
     let claim = Claim::Elected { after: None };
     let mut tenure = Tenure::new(id, timing, voters, claim, now);
-    let (mut cluster, mut hearing) = (Cluster::default(), Hearing::new(id));
+    let (mut cluster, mut aggregator) = (Cluster::default(), Hearing::new(id));
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
         tenure.ledger().sending(now);
@@ -33,17 +33,17 @@ pub fn question(bytes: &[u8]) {
             assert!(leases.iter().all(|lease| lease.since <= lease.until));
         }
         let Ok(request) = serde_json::from_slice::<Request>(line) else { continue };
-        let sent = serde_json::to_vec(&request).expect("it was read");
-        let heard: Request = serde_json::from_slice(&sent).expect("it was written just now");
+        let sent = serde_json::to_vec(&request).expect("a parsed request serializes");
+        let heard: Request = serde_json::from_slice(&sent).expect("a serialized request parses");
         assert_eq!(serde_json::to_vec(&heard).ok(), Some(sent));
         let command = match request {
-            Request::Ask(Question { ask, news }) => {
+            Request::Ask(RenewRequest { ask, news }) => {
                 let answer = tenure.answer(&ask, &cluster, now);
                 let held = answer.granted.iter().map(|granted| granted.held);
                 let own: BTreeSet<_> = cluster.of(ask.node).collect();
                 assert!(held.chain(answer.release).all(|it| own.contains(&(it.vip, it.epoch))));
-                let heard = hearing.take(ask.node, &news);
-                assert_eq!(hearing.take(ask.node, &news), heard, "a question may come twice");
+                let heard = aggregator.take(ask.node, &news);
+                assert_eq!(aggregator.take(ask.node, &news), heard, "duplicate reports are idempotent");
                 None
             }
             Request::Join { node, host } | Request::Order(Order::Describe { node, host }) => {
@@ -57,14 +57,14 @@ pub fn question(bytes: &[u8]) {
             _ => None,
         };
         let alive = cluster.hosts.keys().copied().filter(|node| tenure.asks(*node, now)).collect();
-        let verdicts = hearing.judge(alive, &cluster.unready);
-        hearing.settled();
+        let verdicts = aggregator.judge(alive, &cluster.unready);
+        aggregator.settled();
         let commands = command.into_iter().chain([Command::Ready(verdicts)]);
         for command in commands {
-            cluster.apply(&command).expect("nothing is in its way");
+            cluster.apply(&command).expect("the command has no precondition");
         }
         for command in tenure.plan(&cluster, now) {
-            cluster.apply(&command).expect("it was planned for this very state");
+            cluster.apply(&command).expect("the command was planned for this state");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What peers ask, and what this host answers.
+//! Handlers for RPCs from peers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
-use super::wire::{Question, Reply, Request, Response};
+use super::wire::{RenewRequest, RenewResponse, Request, Response};
 use super::{Inner, OrderError, random};
 use crate::cluster::{NodeId, TenureId};
 use crate::raft::LogId;
@@ -29,7 +29,7 @@ impl Handler for Inner {
             let request = match serde_json::from_slice(&request) {
                 Ok(request) => request,
                 Err(error) => {
-                    tracing::warn!(peer = peer.name, %error, "a question that is not understood");
+                    tracing::warn!(peer = peer.name, %error, "failed to parse a peer request");
                     return None;
                 }
             };
@@ -39,7 +39,7 @@ impl Handler for Inner {
     }
 
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> Answering {
-        let answer = self.hand_over(&peer, body);
+        let answer = self.deliver(&peer, body);
         Box::pin(async move {
             match answer {
                 Some(answer) => answer.await,
@@ -51,7 +51,7 @@ impl Handler for Inner {
 
 impl Inner {
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
-        // A host that belongs to no cluster takes nothing from one before it has asked to join.
+        // Until it has joined a cluster, a host serves only join and pre-vote requests.
         let outside = self.store.cluster().is_none();
         Some(match request {
             Request::Join { node, host } if node == peer.node => {
@@ -76,23 +76,23 @@ impl Inner {
             }
             Request::Successor { tenure } => {
                 if self.store.follows() == Some(tenure) {
-                    self.stand(Some(tenure)).await;
+                    self.campaign(Some(tenure)).await;
                 }
                 Response::Done
             }
-            // Or a host that was removed could let itself in again.
-            Request::Order(_) if !self.takes(peer.node) => {
+            // Reject commands from non-members, or a removed host could readmit itself.
+            Request::Order(_) if !self.has_member(peer.node) => {
                 let name = &peer.name;
                 Response::Ordered(Err(OrderError::Refused(format!(
-                    "{name} takes no part in this cluster; say it on a host that does"
+                    "{name} is not a cluster member; run the command on a member"
                 ))))
             }
-            Request::Order(order) => Response::Ordered(self.carry_out(&order).await),
+            Request::Order(order) => Response::Ordered(self.execute(&order).await),
         })
     }
 
-    /// Whether that host takes part, as far as this one knows.
-    fn takes(&self, node: NodeId) -> bool {
+    /// Whether `node` is a member, according to the local state.
+    fn has_member(&self, node: NodeId) -> bool {
         let metrics = self.raft.server_metrics();
         let is_member = metrics.borrow().membership_config.membership().get_node(&node).is_some();
         is_member || self.applied.borrow().cluster.hosts.contains_key(&node)
@@ -104,8 +104,8 @@ impl Inner {
         voter.heartbeat(tenure, self.store.follows(), self.clock.now())
     }
 
-    /// Gives this host's vote, or withholds it. The voter stays locked until the vote is on disk:
-    /// in between no heartbeat is acknowledged.
+    /// Handles a vote request. The voter stays locked until the vote is persisted, so that no heartbeat is
+    /// acknowledged meanwhile.
     async fn vote(
         &self,
         request: VoteRequest<NodeId>,
@@ -126,7 +126,7 @@ impl Inner {
         Ok(response)
     }
 
-    /// Whether this host would vote for one with such a log.
+    /// Handles a pre-vote request from a candidate whose log ends at `last`.
     async fn would_vote(&self, last: Option<LogId>) -> bool {
         let now = self.clock.now();
         let may = self.voter.lock().await.may_vote(None, self.store.follows(), now).is_ok();
@@ -137,8 +137,8 @@ impl Inner {
         would
     }
 
-    /// Stands for leader, if this host's own vote is free.
-    pub(super) async fn stand(&self, claim: Option<TenureId>) {
+    /// Starts an election, unless this host's vote is withheld.
+    pub(super) async fn campaign(&self, claim: Option<TenureId>) {
         let mut voter = self.voter.lock().await;
         let follows = self.store.follows();
         let now = self.clock.now();
@@ -146,7 +146,7 @@ impl Inner {
         if !may || self.lead().is_some() || !self.is_voter() {
             return;
         }
-        // This host may have been elected a moment ago, with nobody here having noticed yet.
+        // This host may have just been elected, before the event loop has noticed.
         if !voter.stands(self.store.node(), follows) {
             return;
         }
@@ -155,27 +155,26 @@ impl Inner {
             *self.named.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(now);
         }
         if let Err(error) = self.raft.trigger().elect().await {
-            tracing::warn!(%error, "cannot stand for leader");
+            tracing::warn!(%error, "failed to start a leader election");
         }
     }
 
-    /// Answers a host as the leader; nothing where this host does not lead, or does not know yet
-    /// what is committed.
-    pub(super) fn answer(self: &Arc<Self>, question: &Question) -> Option<Reply> {
-        let Question { ask, news } = question;
+    /// Handles a grant request. Returns `None` unless this host is the leader and has applied an entry of its term.
+    pub(super) fn answer(self: &Arc<Self>, question: &RenewRequest) -> Option<RenewResponse> {
+        let RenewRequest { ask, news } = question;
         let applied = self.applied.borrow().clone();
         let reply = {
             let mut lead = self.lead();
             let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()))?;
             let now = self.clock.now();
             let answer = tenure.answer(ask, &applied.cluster, now);
-            let heard = self.hearing(tenure.id()).take(ask.node, news);
+            let heard = self.aggregator(tenure.id()).take(ask.node, news);
             let agreed = tenure.grants_until(now).map(|_| applied.index);
             let seed = self.settings.protection.keyring().map(Keyring::seed);
-            Reply { answer, heard, agreed, seed }
+            RenewResponse { answer, heard, agreed, seed }
         };
         if ask.applied < applied.index {
-            self.spread();
+            self.trigger_raft_heartbeat();
         }
         self.plan();
         Some(reply)

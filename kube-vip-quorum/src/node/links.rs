@@ -1,4 +1,4 @@
-//! The ways to the other hosts, and openraft's use of them.
+//! Peer clients, and the openraft network implementation on top of them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,20 +23,20 @@ use crate::raft::{Member, Types};
 use crate::store::Store;
 use crate::transport::{CallError, Client, Hello, Lane, Protection, VERSIONS};
 
-/// How long openraft waits before it tries a peer again that cannot be reached.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Delay before openraft retries an unreachable peer.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Each host's addresses, and the way there.
+/// Addresses and client of each peer.
 type Clients = BTreeMap<NodeId, (Vec<SocketAddr>, Arc<Client>)>;
 
-/// The ways to the other hosts.
+/// The clients for all peers.
 pub(super) struct Links {
     protection: Protection,
     store: Store,
     name: String,
     lease: Duration,
     clients: Mutex<Clients>,
-    /// The leader that has named this host its successor.
+    /// The leader that transferred leadership to this host.
     claim: Mutex<Option<TenureId>>,
     number: AtomicU64,
 }
@@ -54,24 +54,23 @@ impl Links {
         }
     }
 
-    /// What this host says of itself.
     pub(super) fn hello(&self) -> Hello {
         self.greeter()()
     }
 
-    /// A host that is known by its address alone.
-    pub(super) fn stranger(&self, addresses: &[SocketAddr]) -> Client {
+    /// A client for a peer whose node ID is unknown.
+    pub(super) fn unidentified_client(&self, addresses: &[SocketAddr]) -> Client {
         Client::new(addresses, None, &self.protection, self.greeter())
     }
 
-    /// The same, as if this host belonged to no cluster.
-    pub(super) fn outsider(&self, addresses: &[SocketAddr]) -> Client {
+    /// A client that omits this host's cluster ID, so that members of other clusters accept it.
+    pub(super) fn clusterless_client(&self, addresses: &[SocketAddr]) -> Client {
         let greet = self.greeter();
         let greet = move || Hello { cluster: None, ..greet() };
         Client::new(addresses, None, &self.protection, greet)
     }
 
-    /// Says what is true at the time it is called.
+    /// Returns a closure that builds the handshake `Hello` from the current state.
     fn greeter(&self) -> impl Fn() -> Hello + Clone + Send + Sync + 'static {
         let (store, name) = (self.store.clone(), self.name.clone());
         let lease = u64::try_from(self.lease.as_nanos()).unwrap_or(u64::MAX);
@@ -84,12 +83,12 @@ impl Links {
         }
     }
 
-    /// A host whose number and addresses are known.
+    /// The client for a known member.
     pub(super) fn peer(&self, node: NodeId) -> Option<Arc<Client>> {
         self.clients().get(&node).map(|(_, client)| Arc::clone(client))
     }
 
-    /// Notes where a host is.
+    /// Sets a peer's addresses, replacing its client if they changed.
     pub(super) fn note(&self, node: NodeId, addresses: &[SocketAddr]) {
         let mut clients = self.clients();
         if clients.get(&node).is_some_and(|(known, _)| known == addresses) || addresses.is_empty() {
@@ -100,7 +99,7 @@ impl Links {
         clients.insert(node, (addresses, Arc::new(client)));
     }
 
-    /// Forgets all hosts but these.
+    /// Drops the clients for which `is_kept` is false.
     pub(super) fn keep(&self, is_kept: impl Fn(NodeId) -> bool) {
         self.clients().retain(|node, _| is_kept(*node));
     }
@@ -124,7 +123,7 @@ impl Links {
         let body = serde_json::to_vec(request).map_err(|_| CallError::Broken)?;
         let answer = client.call(lane, body, within).await?;
         serde_json::from_slice(&answer).map_err(|error| {
-            tracing::warn!(%error, "an answer that this version does not understand");
+            tracing::warn!(%error, "failed to parse a peer response");
             CallError::Broken
         })
     }
@@ -134,7 +133,7 @@ impl Links {
     }
 }
 
-/// openraft's network.
+/// Client factory for openraft.
 #[derive(Clone)]
 pub(super) struct Network(pub(super) Arc<Links>);
 
@@ -148,7 +147,7 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, node: NodeId, member: &Member) -> RaftClient {
-        // Addresses that the log tells later are better than those that the host joined with.
+        // Keep an existing client: its addresses may be newer than those the host joined with.
         if self.0.peer(node).is_none() {
             self.0.note(node, &member.addresses);
         }
@@ -166,7 +165,7 @@ impl RaftClient {
         option: &RPCOption,
     ) -> Result<Response, Failure<E>> {
         let Some(client) = self.links.peer(self.node) else {
-            let error = AnyError::error("its address is not known");
+            let error = AnyError::error("unknown peer address");
             return Err(RPCError::Unreachable(Unreachable::from(error)));
         };
         self.links.call(&client, lane, request, option.hard_ttl()).await.map_err(
@@ -184,7 +183,7 @@ impl RaftClient {
 }
 
 fn unexpected<E: std::error::Error>() -> Failure<E> {
-    RPCError::Network(NetworkError::from(AnyError::error("it answers something else")))
+    RPCError::Network(NetworkError::from(AnyError::error("unexpected response")))
 }
 
 impl RaftNetwork<Types> for RaftClient {
@@ -217,7 +216,7 @@ impl RaftNetwork<Types> for RaftClient {
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Failure<RaftError<NodeId>>> {
         let claim = *self.links.claim.lock().unwrap_or_else(PoisonError::into_inner);
-        // The claim is for the one election that follows that leader's term.
+        // A leadership transfer applies only to the term directly after the old leader's.
         let claim = claim.filter(|claim| request.vote.leader_id().term == claim.term + 1);
         let request = Request::Vote { request, claim };
         match self.call(self.links.urgent(), &request, &option).await? {
@@ -227,6 +226,6 @@ impl RaftNetwork<Types> for RaftClient {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(PAUSE))
+        Backoff::new(std::iter::repeat(RETRY_DELAY))
     }
 }

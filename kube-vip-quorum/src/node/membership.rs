@@ -1,4 +1,4 @@
-//! How a cluster begins, how hosts come and go, and how one leaves.
+//! Cluster bootstrap, joining, member removal and graceful shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{Order, OrderError, not_leading};
-use super::wire::{Joined, Request, Response};
+use super::wire::{JoinResponse, Request, Response};
 use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT};
 use crate::cluster::{Command, Host, NodeId};
 use crate::grant::Voters;
@@ -17,82 +17,89 @@ use crate::raft::Member;
 use crate::time::lengthened;
 use crate::transport::{CallError, Client, ClusterId, Lane};
 
-/// Between two attempts to join.
-const PAUSE: Duration = Duration::from_millis(200);
-/// How often a host that is alone looks for another cluster.
-const LOOK: Duration = Duration::from_secs(2);
-/// A host that has heard no leader for so long asks to be taken in again.
-const SILENCE: Duration = Duration::from_secs(1);
-/// A host that could not ask all others looks so often for an owner before it begins a cluster: between
-/// two there may be none for a while.
-const LOOKS: usize = 6;
-/// How long a peer may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// A new host gets so long to catch up with the log before it may vote.
-const CATCH_UP: Duration = Duration::from_secs(30);
+/// Interval between join attempts.
+const JOIN_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which a single-member cluster checks for another cluster.
+const MERGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// After this long without a leader's heartbeat, a host requests to join again.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of probes for a VIP owner before bootstrapping with unreachable peers. One probe could fall into a
+/// failover.
+const BOOTSTRAP_PROBES: usize = 6;
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// Waiting for peers is normal for this long after startup, and is not logged as a warning.
+const STARTUP_GRACE: Duration = Duration::from_secs(20);
+/// Time allowed for a learner to catch up with the log before its promotion.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a planned stop waits for others to take over.
-const HANDOVER: Duration = Duration::from_secs(1);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Joins or begins a cluster, and keeps what the cluster knows of this host right.
+/// Joins or bootstraps a cluster, then keeps this host's member record up to date.
 pub(super) async fn run(inner: Arc<Inner>) {
     let mut peers = Vec::new();
     let mut configured = Vec::new();
     let started = Instant::now();
     let mut looked = started;
+    let mut starting = true;
     while !inner.failed.load(Ordering::Relaxed) {
         let now = inner.configured();
         if peers != now {
             peers = now;
-            let client = |peer: &Peer| (peer.name.clone(), inner.links.stranger(&peer.addresses));
+            let client = |peer: &Peer| (peer.name.clone(), inner.links.unidentified_client(&peer.addresses));
             configured = peers.iter().map(client).collect();
         }
-        if inner.takes_part().await {
+        if inner.is_active_voter().await {
             inner.refused.store(false, Ordering::Relaxed);
-            inner.trouble(None);
-            inner.keep_house().await;
-            if looked.elapsed() >= LOOK {
-                inner.give_way().await;
+            inner.set_error(None);
+            inner.reconcile().await;
+            if looked.elapsed() >= MERGE_CHECK_INTERVAL {
+                inner.merge_if_split().await;
                 looked = Instant::now();
             }
         } else {
-            inner.knock(&configured, started).await;
+            if starting && started.elapsed() >= STARTUP_GRACE {
+                starting = false;
+                if let Some(reason) = &inner.standing.borrow().trouble {
+                    tracing::warn!("{reason}");
+                }
+            }
+            inner.join_or_bootstrap(&configured, started).await;
         }
-        sleep(PAUSE).await;
+        sleep(JOIN_INTERVAL).await;
     }
 }
 
 impl Inner {
-    /// Whether this host votes, and leads or has heard a leader lately. One that was removed while
-    /// it was away does not know it: the log that says so is no longer sent to it.
-    async fn takes_part(&self) -> bool {
+    /// Whether this host is the leader, or a voter with a recent heartbeat. The membership alone is not enough: a
+    /// host removed while offline never receives that log entry.
+    async fn is_active_voter(&self) -> bool {
         if self.lead().is_some() {
             return true;
         }
         let free = self.voter.lock().await.until();
-        let heard = self.clock.now() < free.plus(SILENCE);
+        let heard = self.clock.now() < free.plus(LEADER_TIMEOUT);
         heard && self.is_voter() && self.store.follows().is_some()
     }
 
-    /// Asks all peers to be taken in; begins a cluster if that is allowed and none knows of one.
-    async fn knock(self: &Arc<Self>, configured: &[(String, Client)], started: Instant) {
+    /// Sends join requests to all peers. Bootstraps a cluster if that is allowed and no peer belongs to one.
+    async fn join_or_bootstrap(self: &Arc<Self>, configured: &[(String, Client)], started: Instant) {
         let request = Request::Join { node: self.store.node(), host: self.description() };
         let mut known = None;
         let mut reached = 0;
         let mut problems = Vec::new();
-        // One after the other: the first that leads is enough.
         for (name, client) in configured {
-            match self.links.call(client, Lane::Bulk, &request, PATIENCE).await {
-                Ok(Response::Joined(Joined::Welcome { cluster })) => {
+            match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
+                Ok(Response::Joined(JoinResponse::Welcome { cluster })) => {
                     reached += 1;
                     self.refused.store(false, Ordering::Relaxed);
                     known = Some(cluster);
                     self.enter(cluster);
                 }
-                Ok(Response::Joined(Joined::Elsewhere { cluster })) => {
+                Ok(Response::Joined(JoinResponse::Elsewhere { cluster })) => {
                     reached += 1;
                     known = known.or(cluster);
                 }
-                Ok(Response::Joined(Joined::Refused(why))) => {
+                Ok(Response::Joined(JoinResponse::Refused(why))) => {
                     reached += 1;
                     self.refused.store(true, Ordering::Relaxed);
                     known = known.or(client.met().and_then(|hello| hello.cluster));
@@ -100,7 +107,7 @@ impl Inner {
                 }
                 Ok(_) | Err(CallError::Broken | CallError::Timeout(_) | CallError::TooLong(_)) => {}
                 Err(error @ CallError::Unreachable { .. }) => {
-                    // It does not go together with this host, but may well know a cluster.
+                    // An incompatible peer may still belong to a cluster.
                     known = known.or(client.met().and_then(|hello| hello.cluster));
                     problems.push(format!("{name}: {error}"));
                 }
@@ -114,31 +121,37 @@ impl Inner {
             Bootstrap::Told => all || waited,
         };
         if self.store.cluster().is_none() && known.is_none() && may_begin {
-            for _ in 0..if all && reached > 0 { 1 } else { LOOKS } {
+            for _ in 0..if all && reached > 0 { 1 } else { BOOTSTRAP_PROBES } {
                 if let Some(sight) = self.settings.lookout.look().await {
-                    self.trouble(Some(format!(
-                        "{sight}: somebody owns it already, so this host begins no cluster"
+                    self.set_error(Some(format!(
+                        "not bootstrapping a cluster, because a VIP may already have an \
+                         owner: {sight}"
                     )));
                     return;
                 }
             }
             self.begin().await;
         } else if waited {
-            self.trouble(Some(self.why_outside(known, &problems)));
+            let reason = self.join_error(known, &problems);
+            if started.elapsed() >= STARTUP_GRACE {
+                self.set_error(Some(reason));
+            } else if self.publish_error(Some(reason.clone())) {
+                tracing::info!("{reason}");
+            }
         }
     }
 
-    fn why_outside(&self, known: Option<ClusterId>, problems: &[String]) -> String {
+    fn join_error(&self, known: Option<ClusterId>, problems: &[String]) -> String {
         let state = match (self.store.cluster(), known) {
-            (Some(_), _) if self.is_voter() => "no leader: too few hosts reach each other",
-            (Some(_), _) => "this host is not one of its cluster's voters",
+            (Some(_), _) if self.is_voter() => "no leader: a majority of the voters is unreachable",
+            (Some(_), _) => "this host is not a voting member of its cluster",
             (None, Some(_)) => "waiting to be admitted to the cluster",
             (None, None) if self.bootstrap() != Bootstrap::Never => {
-                "no cluster yet: not all peers have said that they know of none"
+                "no cluster yet: waiting for all peers to confirm that none exists"
             }
             (None, None) => {
-                "no peer knows of a cluster, and this host is not the one that may begin one \
-                 (`startAsLeader: true` on exactly one host)"
+                "no cluster found; waiting for another host to bootstrap one (set \
+                 `startAsLeader: true` on exactly one host)"
             }
         };
         if problems.is_empty() {
@@ -148,12 +161,12 @@ impl Inner {
         }
     }
 
-    /// Remembers the cluster before anything of it is taken.
+    /// Persists the cluster ID, which must happen before any log entry is accepted.
     fn enter(&self, cluster: ClusterId) {
         if self.store.cluster().is_none()
             && let Err(error) = self.store.set_cluster(cluster)
         {
-            self.trouble(Some(error.to_string()));
+            self.set_error(Some(error.to_string()));
         }
     }
 
@@ -164,17 +177,17 @@ impl Inner {
         if self.store.cluster().is_none() {
             return;
         }
-        tracing::info!("no peer knows of a cluster; beginning one");
+        tracing::info!("no existing cluster found; bootstrapping a new one");
         let members = BTreeMap::from([(self.store.node(), member)]);
         if let Err(error) = self.raft.initialize(members).await {
-            self.trouble(Some(format!("cannot begin a cluster: {error}")));
+            self.set_error(Some(format!("failed to bootstrap a cluster: {error}")));
         }
     }
 
-    /// Answers a host that wants to take part.
-    pub(super) async fn join(self: &Arc<Self>, node: NodeId, host: Host) -> Joined {
+    /// Handles a join request.
+    pub(super) async fn join(self: &Arc<Self>, node: NodeId, host: Host) -> JoinResponse {
         let applied = self.applied.borrow().clone();
-        let elsewhere = Joined::Elsewhere { cluster: self.store.cluster() };
+        let elsewhere = JoinResponse::Elsewhere { cluster: self.store.cluster() };
         let Some(cluster) = self.store.cluster() else { return elsewhere };
         let refused = {
             let lead = self.lead();
@@ -185,8 +198,8 @@ impl Inner {
             let admitted = applied.cluster.admission.get(&host.name).copied();
             if !admitted.unwrap_or(configured || named.is_some()) {
                 Some(format!(
-                    "{:?} is none of this cluster's hosts; name it in `remotePeers`, or let it in \
-                     with `kube-vip peers add {}`",
+                    "{:?} is not allowed to join this cluster; add it to `remotePeers`, or \
+                     run `kube-vip peers add {}`",
                     host.name, host.name
                 ))
             } else {
@@ -196,27 +209,26 @@ impl Inner {
                 });
                 twin.map(|_| {
                     let name = &host.name;
-                    format!("another host takes part as {name:?}; give each host its own id")
+                    format!("another member already has the id {name:?}; give each host its own id")
                 })
             }
         };
         if let Some(why) = refused {
-            return Joined::Refused(why);
+            return JoinResponse::Refused(why);
         }
         let inner = Arc::clone(self);
         self.spawn(async move {
             let name = host.name.clone();
             if let Err(error) = inner.admit(node, host).await {
-                tracing::warn!(name, %error, "a host could not be taken in");
+                tracing::warn!(host = %name, %error, "failed to add a cluster member");
             }
         });
-        Joined::Welcome { cluster }
+        JoinResponse::Welcome { cluster }
     }
 
-    /// Takes a host in: first it follows the log, then it gets a vote, in the place of an older
-    /// host of that name.
+    /// Adds a host as a learner, then promotes it to voter, replacing any older member with the same name.
     async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), OrderError> {
-        // One at a time; it will knock again.
+        // Only one membership change runs at a time; the host will retry.
         let Ok(_changing) = self.membership.try_lock() else { return Ok(()) };
         if self.voters().contains(node) {
             return Ok(());
@@ -230,10 +242,10 @@ impl Inner {
         let cluster = Arc::clone(&self.applied.borrow().cluster);
         let replaced = cluster.named(&name).map(|(other, _)| other);
         self.write(Command::Host { node, host }).await?;
-        let deadline = Instant::now() + CATCH_UP;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.has_caught_up(node) {
             if Instant::now() > deadline || self.lead().is_none() {
-                return Err(unconfirmed(format!("{name} does not catch up with the log")));
+                return Err(unconfirmed(format!("{name} failed to catch up with the Raft log")));
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -253,8 +265,7 @@ impl Inner {
         Voters::new(metrics.membership_config.membership().get_joint_config().clone())
     }
 
-    /// Changes the voters by way of a joint set. From before the change until after it grants need
-    /// a majority of both.
+    /// Changes the voters by joint consensus. Throughout the change, grants need a majority of both sets.
     async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), OrderError> {
         let new = Voters::new([next.clone()]);
         let both = self.voters().and(&new);
@@ -278,7 +289,7 @@ impl Inner {
         let mut rest = self.voters().all();
         if rest.remove(&node) {
             if rest.is_empty() {
-                let why = "it is the only voter; a cluster needs one".to_owned();
+                let why = "cannot remove the cluster's only voter".to_owned();
                 return Err(OrderError::Refused(why));
             }
             return self.change_voters(rest).await;
@@ -288,8 +299,8 @@ impl Inner {
         removed.map(drop).map_err(|error| OrderError::Unconfirmed(error.to_string()))
     }
 
-    /// What a host that takes part sees to now and then.
-    async fn keep_house(self: &Arc<Self>) {
+    /// Periodically reconciles this host's member record and, on the leader, the VIP list and the voters.
+    async fn reconcile(self: &Arc<Self>) {
         self.shorten_lease();
         let applied = self.applied.borrow().clone();
         let node = self.store.node();
@@ -301,7 +312,7 @@ impl Inner {
                 let _ = self.write(Command::Host { node, host: own }).await;
             }
             Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
-            // Who began the cluster may have lost the lead before it could say what it is.
+            // The record is outdated, or missing because this host lost leadership right after the bootstrap.
             _ => drop(self.order(Order::Describe { node, host: own }).await),
         }
         if !leads {
@@ -311,14 +322,14 @@ impl Inner {
         if applied.cluster.vips != vips {
             let _ = self.write(Command::Vips(vips)).await;
         }
-        // A change of voters that an earlier leader did not bring to its end.
+        // Complete a membership change that an earlier leader left unfinished.
         let voters = self.voters();
         if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership.try_lock()) {
             let _ = self.change_voters(last.clone()).await;
         }
     }
 
-    /// Remembers a shorter lease once nothing is left of what was acknowledged under a longer one.
+    /// Persists a shorter lease duration once all grants based on the longer one have expired.
     fn shorten_lease(&self) {
         let lease = self.settings.timing.lease;
         let store = &self.store;
@@ -327,11 +338,11 @@ impl Inner {
             && ended
             && let Err(error) = store.set_lease(lease)
         {
-            self.trouble(Some(error.to_string()));
+            self.set_error(Some(error.to_string()));
         }
     }
 
-    /// Gives back what is held, then hands over the leadership.
+    /// Releases this host's VIPs, then transfers leadership.
     pub(super) async fn leave(self: &Arc<Self>) {
         self.leaving.store(true, Ordering::Relaxed);
         self.holder().set_eligible(false);
@@ -346,14 +357,14 @@ impl Inner {
             }
         };
         let alone = self.voters().all().len() < 2;
-        if alone || timeout(HANDOVER, emptied).await.is_err() {
-            tracing::warn!("nobody has taken over what this host holds");
+        if alone || timeout(HANDOVER_TIMEOUT, emptied).await.is_err() {
+            tracing::warn!("shutting down without a handover: no other host took over the VIPs");
         }
         if alone || self.lead().is_none() {
             return;
         }
-        // openraft withholds votes, too, for a while after its last message: grants go on, but it
-        // falls silent.
+        // openraft followers also reject votes for a while after the last message. Pause its heartbeats until then;
+        // grants continue.
         self.quiet.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
         let id = self.lead().as_mut().map(|tenure| {
@@ -363,17 +374,17 @@ impl Inner {
         let (Some(id), Some(successor)) = (id, self.successor()) else { return };
         if let Some(client) = self.links.peer(successor) {
             let request = Request::Successor { tenure: id };
-            let _ = self.links.call(&client, self.links.urgent(), &request, PATIENCE).await;
+            let _ = self.links.call(&client, self.links.urgent(), &request, RPC_TIMEOUT).await;
         }
         let followed = async {
             while self.store.follows() == Some(id) {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        let _ = timeout(HANDOVER, followed).await;
+        let _ = timeout(HANDOVER_TIMEOUT, followed).await;
     }
 
-    /// The voter that is alive and has most of the log.
+    /// The live voter with the most complete log.
     fn successor(&self) -> Option<NodeId> {
         let now = self.clock.now();
         let metrics = self.raft.metrics().borrow().clone();

@@ -1,8 +1,8 @@
-//! A cluster of one that meets another one gives way.
+//! Split-brain recovery: merges a single-member cluster into an existing one.
 //!
-//! A host that is told to begin, has lost its disk and reaches nobody begins a second cluster. When it
-//! reaches the first one again each VIP may have an owner in both. The one that has nobody else then
-//! forgets its own and joins: nobody else has promised anything there.
+//! A bootstrap host that has lost its disk and reaches no peer creates a second cluster, so each VIP may have two
+//! owners. When it reaches the first cluster again, it discards its state and joins. This is safe because no other
+//! host depends on that state.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -12,13 +12,12 @@ use super::wire::Request;
 use super::{Inner, Peer};
 use crate::transport::Lane;
 
-/// How long a peer may take to answer.
-const PATIENCE: Duration = Duration::from_millis(500);
+const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// Gives way where this host is alone in its cluster, a peer belongs to another, and somebody else
-    /// answers for a VIP. A peer with what is left of an old cluster owns nothing.
-    pub(super) async fn give_way(&self) {
+    /// Leaves this cluster if this host is its only voter, a peer belongs to another cluster, and another host
+    /// answers for a VIP. The last condition rules out a peer that merely has stale state.
+    pub(super) async fn merge_if_split(&self) {
         if self.voters().all() != BTreeSet::from([self.store.node()]) {
             return;
         }
@@ -28,27 +27,27 @@ impl Inner {
             {
                 let name = peer.name;
                 let why = format!(
-                    "{sight}, and {name} belongs to another cluster: this host leaves its own, where \
-                     it is alone, and joins that one"
+                    "{sight}, and {name} belongs to another cluster: leaving this \
+                     single-member cluster to join it"
                 );
-                *self.stray.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+                *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
                 self.wake.notify_one();
                 let store = self.store.clone();
                 let forgotten = tokio::task::spawn_blocking(move || store.forget()).await;
                 if let Ok(Err(error)) = forgotten {
-                    tracing::error!("{error}");
+                    tracing::error!(%error, "failed to discard the Raft state");
                 }
                 return;
             }
         }
     }
 
-    /// Whether a peer belongs to another cluster. It is asked by a host of none: it would not speak
-    /// to one of ours.
+    /// Whether a peer belongs to another cluster. Connects without a cluster ID, since a mismatch fails the
+    /// handshake.
     async fn is_elsewhere(&self, peer: &Peer) -> bool {
-        let client = self.links.outsider(&peer.addresses);
+        let client = self.links.clusterless_client(&peer.addresses);
         let question = Request::Canvass { last: None };
-        let _ = self.links.call(&client, Lane::Bulk, &question, PATIENCE).await;
+        let _ = self.links.call(&client, Lane::Bulk, &question, RPC_TIMEOUT).await;
         let cluster = client.met().and_then(|hello| hello.cluster);
         cluster.is_some() && cluster != self.store.cluster()
     }

@@ -1,15 +1,14 @@
-//! A host that takes part: the machines of [`crate::grant`] over openraft, the transport and the
-//! store.
+//! A quorum member: runs the state machines of [`crate::grant`] on openraft, the transport and the store.
 //!
 //! ```text
-//! drive      one task: heartbeats, questions, elections, plans, as their times come
-//! answering  what peers ask: votes pass the voter's refusal first
-//! orders     what users and hosts ask of the leader
-//! joining    how a cluster begins, and how hosts come and go
-//! seeing     what hosts see of backends
-//! aside      what is somebody else's, by the same ways
-//! stray      how a second cluster ends
-//! links      the ways to the other hosts, and openraft's use of them
+//! event_loop      timers: heartbeats, grant requests, elections, placement
+//! handlers        RPCs from peers
+//! admin           admin commands
+//! membership      bootstrap, joining and leaving
+//! backend_health  shared health check results
+//! peer_messages   application messages
+//! merge           split-brain recovery
+//! links           peer clients and openraft's network
 //! ```
 
 mod admin;
@@ -52,47 +51,40 @@ pub use admin::{Order, OrderError};
 pub use settings::{Bootstrap, Lookout, Peer, Settings, SettingsError, Sighting, even_number};
 pub use state::{Role, Standing, Taking};
 
-/// openraft's own lease and timeouts. It withholds votes by them, too, but from the last entry on,
-/// where ours count from the last heartbeat and are longer.
+/// openraft's RPC timeout and leader lease. openraft rejects votes for this long after its last message; the grant
+/// protocol withholds them longer, counting from its own heartbeat.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Where leases are written: the kernel's map, in the agent.
+/// Enforces VIP leases. The agent implements it in the kernel.
 pub trait Fence: Send + Sync + 'static {
-    /// Writes a lease; when this returns, the kernel goes by it. It must not take long.
+    /// Writes a lease, which must be in effect when this returns. Must not block for long.
     ///
     /// # Errors
     ///
-    /// The kernel still goes by the last one. A VIP that is to be given back is not, then.
+    /// The previous lease remains in effect, so the VIP is not reported as released.
     fn write(&self, lease: &Lease) -> io::Result<()>;
 }
 
-/// Why a host cannot take part.
+/// Failure to start a quorum node.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A setting does not work.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// The state directory cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Peers cannot reach this host.
     #[error(
-        "cannot listen for peers at {address}: {cause}; `localPeer` must name an address of this \
-         host and a port that is free"
+        "failed to listen for peers at {address}: {cause}; `localPeer` must name an address \
+         of this host and a free port"
     )]
     Listen {
-        /// The address and port.
         address: SocketAddr,
-        /// What the system said.
         cause: io::Error,
     },
-    /// The consensus log did not start.
-    #[error("cannot start the log of this host: {0}")]
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
-/// A host that takes part. Dropping it is as if the process had been killed: what it holds ends by
-/// its deadline.
+/// A running quorum member. Dropping it acts like a crash: its leases expire at their deadlines.
 pub struct Node {
     inner: Arc<Inner>,
     server: Server,
@@ -100,12 +92,12 @@ pub struct Node {
     ended: bool,
 }
 
-/// Gives orders through a host that takes part; after its end they are not carried out.
+/// Handle for submitting admin commands through a node. It stops working when the node stops.
 #[derive(Clone)]
 pub struct Orders(Arc<Inner>);
 
 impl Orders {
-    /// Has the leader do something, wherever it is.
+    /// Runs a command on the leader.
     ///
     /// # Errors
     ///
@@ -123,52 +115,52 @@ struct Inner {
     fence: Arc<dyn Fence>,
     links: Arc<Links>,
     started: Boot,
-    /// Held while a vote is given or this host stands: in between nothing may be acknowledged.
+    /// Locked while voting or campaigning, so that no heartbeat is acknowledged meanwhile.
     voter: tokio::sync::Mutex<Voter>,
     election: Mutex<Election>,
     lead: Mutex<Option<Tenure>>,
     holder: Mutex<Holder>,
     vips: Mutex<BTreeMap<IpAddr, Vip>>,
-    /// What this host sees of backends, and what it hears of them while it leads.
-    teller: Mutex<Teller>,
-    hearing: Mutex<Hearing>,
-    /// When this host last knew all that the hosts had agreed on; 0 before that.
-    word: Mutex<Boot>,
-    /// Takes what is not for this crate.
+    /// Local health check results, to be reported to the leader.
+    reporter: Mutex<Teller>,
+    aggregator: Mutex<Hearing>,
+    /// When this host was last in sync with the leader; 0 if never.
+    synced_at: Mutex<Boot>,
+    /// Handler for application messages.
     receiver: Mutex<Option<Arc<dyn Receiver>>>,
-    /// The other hosts that the configuration names.
+    /// The configured peers.
     peers: Mutex<Vec<Peer>>,
     bootstrap: Mutex<Bootstrap>,
     applied: watch::Receiver<Applied>,
     standing: watch::Sender<Standing>,
-    /// One change of the voters at a time.
+    /// Serializes membership changes.
     membership: tokio::sync::Mutex<()>,
-    /// When this host last stood as a named successor.
+    /// When this host last campaigned because of a leadership transfer.
     named: Mutex<Option<Boot>>,
     wake: Notify,
     ask: Notify,
-    /// Nothing is sent that would renew openraft's own lease.
+    /// Suppresses openraft heartbeats, so that its leader lease expires before a transfer.
     quiet: AtomicBool,
-    /// A planned stop is under way.
+    /// A graceful shutdown is in progress.
     leaving: AtomicBool,
-    /// The leader has said that this host takes no part; its own log may not.
+    /// The leader rejected this host's join request, although the local log may still list it as a member.
     refused: AtomicBool,
-    /// openraft has ended, whether or not it has said why.
+    /// openraft has stopped, possibly without reporting an error.
     ended: AtomicBool,
-    /// The log has ended; nothing is promised any more.
+    /// The event loop has stopped after a fatal error.
     failed: AtomicBool,
     /// Why this host has left its cluster, if it has.
-    stray: Mutex<Option<String>>,
-    /// Questions to others that are under way.
+    leave_reason: Mutex<Option<String>>,
+    /// In-flight RPCs and proposals.
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl Node {
-    /// Starts to take part.
+    /// Opens the state directory, listens for peers and starts Raft.
     ///
     /// # Errors
     ///
-    /// The settings, the state directory or the address do not work. Nothing has changed then.
+    /// The settings are invalid, or the state directory or listen address is unusable.
     pub async fn start(
         settings: Settings,
         clock: Arc<dyn Clock>,
@@ -191,9 +183,9 @@ impl Node {
             lead: Mutex::default(),
             holder: Mutex::new(Holder::new(store.node())),
             vips: Mutex::new(settings.vips.clone()),
-            teller: Mutex::new(Teller::new(random())),
-            hearing: Mutex::default(),
-            word: Mutex::default(),
+            reporter: Mutex::new(Teller::new(random())),
+            aggregator: Mutex::default(),
+            synced_at: Mutex::default(),
             receiver: Mutex::default(),
             peers: Mutex::new(settings.peers.clone()),
             bootstrap: Mutex::new(settings.bootstrap),
@@ -208,7 +200,7 @@ impl Node {
             refused: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             failed: AtomicBool::new(false),
-            stray: Mutex::default(),
+            leave_reason: Mutex::default(),
             tasks: Mutex::default(),
             settings,
             store,
@@ -235,61 +227,59 @@ impl Node {
         Ok(Self { inner, server, tasks, ended: false })
     }
 
-    /// This host's number.
     pub fn id(&self) -> NodeId {
         self.inner.store.node()
     }
 
-    /// Where this host listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.server.address()
     }
 
-    /// How many connections were turned away at its port.
+    /// Number of rejected incoming connections.
     pub fn refused(&self) -> u64 {
         self.server.refused()
     }
 
-    /// Follows what this host is and holds.
+    /// Watches this node's role, leases and membership.
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.inner.standing.subscribe()
     }
 
-    /// Follows what the hosts have agreed on, as far as this one knows.
+    /// Watches the locally applied cluster state.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.inner.applied.clone()
     }
 
-    /// Whether this host can answer for VIPs: its uplink has a carrier. If not, others get them.
+    /// Sets whether this host can serve VIPs. If not, they move to other hosts.
     pub fn set_eligible(&self, fit: bool) {
         let leaving = self.inner.leaving.load(Ordering::Relaxed);
         self.inner.holder().set_eligible(fit && !leaving);
         self.inner.ask.notify_one();
     }
 
-    /// Whether this host serves less than the others, which then get VIPs before it.
+    /// Marks this host as degraded, so that other hosts are preferred for VIPs.
     pub fn set_reserve(&self, reserve: bool) {
         self.inner.holder().set_reserve(reserve);
     }
 
-    /// The VIPs that this host's configuration names from now on. The leader's list holds for all.
+    /// Updates this host's configured VIPs. The leader's list applies to the whole cluster.
     pub fn set_vips(&self, vips: BTreeMap<IpAddr, Vip>) {
         *self.inner.vips.lock().unwrap_or_else(PoisonError::into_inner) = vips;
         self.inner.wake.notify_one();
     }
 
-    /// The other hosts that this host's configuration names from now on. The cluster's hosts stay
-    /// what they are; [`Order::Admit`] and [`Order::Remove`] change them.
+    /// Updates the configured peers. Membership is changed separately, by [`Order::Admit`] and [`Order::Remove`].
     pub fn set_peers(&self, peers: Vec<Peer>) {
         *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
     }
 
-    /// Whether this host may begin a cluster from now on.
+    /// Sets whether this host may bootstrap a cluster.
     pub fn set_bootstrap(&self, bootstrap: Bootstrap) {
         *self.inner.bootstrap.lock().unwrap_or_else(PoisonError::into_inner) = bootstrap;
     }
 
-    /// Has the leader do something, wherever it is.
+    /// Runs a command on the leader.
     ///
     /// # Errors
     ///
@@ -298,19 +288,19 @@ impl Node {
         self.inner.order(order).await
     }
 
-    /// A way to give orders that does not keep this host.
+    /// Returns a handle for admin commands that does not keep the node running.
     pub fn orders(&self) -> Orders {
         Orders(Arc::clone(&self.inner))
     }
 
-    /// A planned stop: what is held goes to other hosts, then the leadership. Takes a few hundred
-    /// milliseconds; VIPs move within the first few of them.
+    /// Shuts down gracefully: hands over the VIPs within a few milliseconds, then the leadership within a few
+    /// hundred.
     pub async fn stop(mut self) {
         self.inner.leave().await;
         self.end().await;
     }
 
-    /// Ends at once, as if killed, but leaves the state directory free when it returns.
+    /// Stops without a handover, and unlocks the state directory before returning.
     pub async fn abort(mut self) {
         self.end().await;
     }
@@ -321,10 +311,10 @@ impl Node {
         while self.tasks.join_next().await.is_some() {}
         self.server.close().await;
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "the log did not end well");
+            tracing::warn!(%error, "failed to shut down Raft");
         }
         self.inner.tasks().abort_all();
-        // Not on this thread: it may wait for a disk.
+        // Closing the store may block on disk I/O.
         let store = self.inner.store.clone();
         let _ = tokio::task::spawn_blocking(move || store.close()).await;
     }
@@ -332,7 +322,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // openraft's tasks go on without anybody who drives them.
+        // openraft's tasks keep running unless they are shut down explicitly.
         if !self.ended
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -347,7 +337,8 @@ async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, Star
     let timeout = REPLICATION_TIMEOUT.as_millis() as u64;
     let config = openraft::Config {
         cluster_name: String::from("kube-vip"),
-        // The drive decides when; these are timeouts of requests and openraft's lease.
+        // The event loop triggers heartbeats and elections. These durations only set RPC timeouts and openraft's
+        // lease.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
@@ -367,7 +358,7 @@ async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, Star
 }
 
 impl Inner {
-    /// Runs something that ends with this host.
+    /// Spawns a task that is aborted when the node stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks();
         while tasks.try_join_next().is_some() {}
@@ -399,7 +390,7 @@ impl Inner {
     }
 }
 
-/// A random number; where the kernel has none, hosts differ less.
+/// A random number, or 0 if `getrandom` fails.
 fn random() -> u64 {
     getrandom::u64().unwrap_or(0)
 }

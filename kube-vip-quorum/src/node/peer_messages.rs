@@ -1,4 +1,4 @@
-//! The hosts of the cluster, for messages that are somebody else's ([`Post`]).
+//! Application messaging ([`Post`]) between quorum members.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -12,7 +12,7 @@ use crate::messaging::{Directory, Post, Receiver};
 use crate::raft::Applied;
 use crate::transport::{Answering, Client, Hello};
 
-/// Whom this host can write to.
+/// The other cluster members, as message recipients.
 struct Hosts {
     links: Arc<Links>,
     applied: watch::Receiver<Applied>,
@@ -32,7 +32,7 @@ impl Directory for Hosts {
 }
 
 impl Node {
-    /// The way to the other hosts for messages that are not this crate's.
+    /// Returns a handle for sending application messages to other members.
     pub fn post(&self) -> Post {
         Post::new(Hosts {
             links: Arc::clone(&self.inner.links),
@@ -41,7 +41,7 @@ impl Node {
         })
     }
 
-    /// Who takes such messages; before, nobody does.
+    /// Sets the handler for application messages. Until then they are dropped.
     pub fn set_receiver(&self, receiver: Arc<dyn Receiver>) {
         let mut place = self.inner.receiver.lock().unwrap_or_else(PoisonError::into_inner);
         *place = Some(receiver);
@@ -49,8 +49,8 @@ impl Node {
 }
 
 impl Inner {
-    /// Hands a message over, if it is from one of the cluster's hosts.
-    pub(super) fn hand_over(&self, peer: &Hello, body: Vec<u8>) -> Option<Answering> {
+    /// Passes a message to the receiver if its sender is a cluster member.
+    pub(super) fn deliver(&self, peer: &Hello, body: Vec<u8>) -> Option<Answering> {
         let applied = self.applied.borrow();
         let host = applied.cluster.hosts.get(&peer.node)?;
         let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner).clone()?;

@@ -1,4 +1,4 @@
-//! What a host is told before it starts.
+//! Settings of a quorum node and their validation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,65 +12,58 @@ use crate::cluster::Vip;
 use crate::time::{Timing, TimingError};
 use crate::transport::Protection;
 
-/// Another host, as the configuration names it.
+/// A configured peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
     pub name: String,
-    /// Where it is reached.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// What a host is told before it starts.
+/// Startup settings of a quorum node.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where it keeps its state.
+    /// State directory.
     pub directory: PathBuf,
-    /// Its id.
+    /// This host's ID in the configuration.
     pub name: String,
-    /// Where it listens for its peers.
     pub listen: SocketAddr,
-    /// Where its peers reach it; empty for where it listens.
+    /// Addresses advertised to peers; if empty, `listen` is used.
     pub addresses: Vec<SocketAddr>,
-    /// Its share of the VIPs.
+    /// This host's relative share of the VIPs.
     pub weight: u32,
-    /// The other hosts.
     pub peers: Vec<Peer>,
-    /// The VIPs.
     pub vips: BTreeMap<IpAddr, Vip>,
-    /// What protects the hosts' talk.
+    /// Authentication and encryption of peer traffic.
     pub protection: Protection,
-    /// Lengths of time; the same on all hosts.
+    /// Protocol timing, which must match on all hosts.
     pub timing: Timing,
-    /// Whether it may begin a new cluster if no peer that it reaches knows of one.
     pub bootstrap: Bootstrap,
-    /// For how long it looks for such a peer first.
+    /// How long to search for an existing cluster before bootstrapping.
     pub bootstrap_wait: Duration,
-    /// Asked before it does.
+    /// Probe for existing VIP owners, run before bootstrapping.
     pub lookout: Lookout,
 }
 
-/// Whether a host may begin a new cluster.
+/// When a host may bootstrap a new cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// It joins one.
+    /// Only join an existing cluster.
     #[default]
     Never,
-    /// If all peers have said that they know of none.
+    /// Bootstrap once all peers confirm that they belong to no cluster.
     AllAgree,
-    /// If those have that it reaches; the others may not exist yet.
+    /// Bootstrap if no reachable peer belongs to a cluster; the others may not exist yet.
     Told,
 }
 
-/// Looks for signs of a cluster whose hosts cannot be reached: somebody who answers for a VIP.
+/// Detects an unreachable cluster by checking whether another host answers for a VIP.
 #[derive(Clone, Default)]
 pub struct Lookout(Option<Arc<dyn Fn() -> Sighting + Send + Sync>>);
 
-/// What was seen, in words; nothing if nothing was.
+/// Resolves to a description of the VIP owner that a probe found, or `None`.
 pub type Sighting = Pin<Box<dyn Future<Output = Option<String>> + Send>>;
 
 impl Lookout {
-    /// Looks in this way.
     pub fn new(look: impl Fn() -> Sighting + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(look)))
     }
@@ -85,30 +78,23 @@ impl Lookout {
 
 impl fmt::Debug for Lookout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Lookout")
+        f.write_str("BootstrapProbe")
     }
 }
 
-/// A setting that does not work, and the way out.
+/// An invalid quorum setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// A length of time.
     #[error(transparent)]
     Timing(#[from] TimingError),
-    /// Two hosts with one name.
-    #[error("remotePeers: {0:?} is there twice or is this host's own id; give each host its own")]
+    #[error("remotePeers: {0:?} is a duplicate or this host's own id; give each host its own")]
     Name(String),
-    /// A host without address.
-    #[error("remotePeers: {0:?} has no address; write the one that this host reaches it at")]
+    #[error("remotePeers: {0:?} has no address; set one that is reachable from this host")]
     Address(String),
 }
 
 impl Settings {
-    /// Checks what does not need the system.
-    ///
-    /// # Errors
-    ///
-    /// The first setting that does not work.
+    /// Validates the timing and the peer list, without I/O.
     pub fn check(&self) -> Result<(), SettingsError> {
         self.timing.checked()?;
         let mut names = BTreeSet::from([&self.name]);
@@ -124,16 +110,16 @@ impl Settings {
     }
 }
 
-/// What is worth a warning: a number of hosts that survives no more losses than one host fewer.
+/// Returns a warning for an even number of hosts, which tolerates no more failures than one host fewer.
 pub fn even_number(hosts: usize) -> Option<String> {
     match hosts {
         2 => Some(
-            "two hosts: when one is lost the other may not go on alone, and no VIP has an owner; \
-             a third host, if only to vote, changes that"
+            "two hosts: if either fails, the quorum is lost and no VIP has an owner; add a \
+             third host, even if it only votes"
                 .to_owned(),
         ),
         _ if hosts > 0 && hosts.is_multiple_of(2) => Some(format!(
-            "{hosts} hosts survive the loss of {}, as {} do; take an odd number",
+            "{hosts} hosts tolerate the loss of {}, the same as {} hosts; use an odd number",
             (hosts - 1) / 2,
             hosts - 1
         )),
@@ -182,6 +168,6 @@ mod tests {
         assert_eq!((even_number(1), even_number(3)), (None, None));
         assert!(even_number(2).unwrap().starts_with("two hosts: "));
         let four = even_number(4).unwrap();
-        assert_eq!(four, "4 hosts survive the loss of 1, as 3 do; take an odd number");
+        assert_eq!(four, "4 hosts tolerate the loss of 1, the same as 3 hosts; use an odd number");
     }
 }

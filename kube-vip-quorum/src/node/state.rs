@@ -1,4 +1,4 @@
-//! What a host is and holds, for whoever runs it.
+//! Publishes the node's status: role, leader, members and held VIPs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,84 +8,72 @@ use super::Inner;
 use crate::cluster::{NodeId, Vip};
 use crate::transport::{ClusterId, Keyring};
 
-/// What part a host takes.
+/// A host's Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It belongs to no cluster yet, or to one that does not know it.
+    /// Not a member of any cluster.
     #[default]
     Outside,
-    /// It follows the log but has no vote.
+    /// Replicates the log but does not vote.
     Learner,
-    /// It votes.
     Voter,
-    /// It leads.
     Leader,
 }
 
-/// A host that takes part, as this one knows it.
+/// Status of a cluster member, as known locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taking {
-    /// Its id.
     pub name: String,
-    /// Where its peers reach it.
     pub addresses: Vec<SocketAddr>,
-    /// The part it takes.
     pub role: Role,
-    /// Its share of the VIPs.
+    /// Relative share of the VIPs.
     pub weight: u32,
-    /// It is to hold no VIP.
     pub drained: bool,
-    /// The VIPs that are assigned to it.
+    /// The VIPs assigned to this member.
     pub assigned: Vec<IpAddr>,
 }
 
-/// What a host is and holds.
+/// Status of the local node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// The part it takes.
     pub role: Role,
-    /// Its cluster.
     pub cluster: Option<ClusterId>,
-    /// Number of the election that made the leader whom it follows; 0 where there is none.
+    /// The current leader's Raft term; 0 without a leader.
     pub term: u64,
-    /// The leader's name, where there is one.
+    /// The leader's host name.
     pub leader: Option<String>,
-    /// The VIPs it owns now, with the number of the grant. Until when is in the kernel.
+    /// The VIPs that this host owns now, with their epochs.
     pub holding: BTreeMap<IpAddr, u64>,
-    /// The hosts that take part, by name.
+    /// The cluster members, sorted by name.
     pub hosts: Vec<Taking>,
-    /// This host knows what the hosts agree on of backends; without a majority each goes by what it
-    /// sees itself.
+    /// The shared backend health is up to date. If not, this host uses its local results.
     pub agreeing: bool,
-    /// A number that all hosts have, where they share a secret; see [`Keyring::seed`].
+    /// The cluster's hash seed, if the hosts share a secret; see [`Keyring::seed`].
     pub seed: Option<u64>,
-    /// A change of the voters is under way: majorities of the old ones and of the new ones are needed.
+    /// A membership change (joint consensus) is in progress.
     pub changing: bool,
-    /// VIPs that this host's configuration names and the cluster does not, and the other way round.
+    /// VIPs that are in either the local configuration or the cluster's list, but not both.
     pub differing: Vec<IpAddr>,
-    /// Hosts that this host's configuration names and the cluster does not, and the other way round.
+    /// Hosts that are either configured locally or cluster members, but not both.
     pub strangers: Vec<String>,
-    /// What keeps this host from taking part, with the way out.
+    /// The error that keeps this host out of the quorum, with a remedy.
     pub trouble: Option<String>,
-    /// It takes no part any more, for the reason in `trouble`, and will not until it is started
-    /// anew.
+    /// The node has stopped with the error in `trouble`, and must be restarted.
     pub failed: bool,
 }
 
 impl Standing {
-    /// Names of the hosts that vote.
     pub fn voters(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().filter(|host| host.role >= Role::Voter).map(|host| host.name.as_str())
     }
 
-    /// Names of the hosts that follow without a vote.
     pub fn learners(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().filter(|host| host.role == Role::Learner).map(|host| host.name.as_str())
     }
 }
 
 impl Inner {
-    /// Tells what has changed.
+    /// Recomputes the status and notifies watchers if it changed.
     pub(super) fn publish(&self) {
         let now = self.clock.now();
         let metrics = self.raft.server_metrics().borrow().clone();
@@ -129,7 +117,7 @@ impl Inner {
         let named = |name: &str| {
             name == self.settings.name || configured.iter().any(|peer| peer.name == name)
         };
-        // A host outside knows no better.
+        // Compare configured peers with members. A non-member has no reliable list, and reports no mismatch.
         let unknown = configured.iter().map(|peer| &peer.name);
         let unknown = unknown.filter(|name| applied.cluster.named(name).is_none());
         let unnamed = hosts.iter().map(|host| &host.name).filter(|name| !named(name));
@@ -142,12 +130,12 @@ impl Inner {
         let agreed = &applied.cluster.vips;
         let differing = own.keys().filter(|vip| !agreed.contains_key(vip));
         let differing = differing.chain(agreed.keys().filter(|vip| !own.contains_key(vip)));
-        // Where no leader has written its list yet, nobody disagrees with it.
+        // There is no mismatch before a leader has written its VIP list.
         let differing = differing.filter(|_| !agreed.is_empty());
         self.standing.send_if_modified(|standing| {
             let next = Standing {
                 role,
-                agreeing: !failed && self.agrees(now),
+                agreeing: !failed && self.is_synced(now),
                 seed: self.settings.protection.keyring().map(Keyring::seed),
                 cluster: self.store.cluster(),
                 term: leader.map_or(0, |leader| leader.term),
@@ -163,9 +151,9 @@ impl Inner {
             if standing.differing != next.differing && !next.differing.is_empty() {
                 let all: Vec<_> = next.differing.iter().map(ToString::to_string).collect();
                 tracing::warn!(
-                    "the hosts' files differ: {} not in all; the leader's list counts, and a host \
-                     holds no VIP that its own file does not name",
-                    all.join(", ")
+                    vips = %all.join(","),
+                    "VIPs not configured on all hosts; the leader's list applies, and a host \
+                     holds only the VIPs in its own configuration"
                 );
             }
             let changed = *standing != next;
@@ -179,19 +167,25 @@ impl Inner {
         self.vips.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// Notes what keeps this host from taking part, or that nothing does.
-    pub(super) fn trouble(&self, trouble: Option<String>) {
-        if trouble.is_none() && self.failed.load(Ordering::Relaxed) {
-            // Whoever says so has not heard yet.
-            return;
+    /// Sets or clears the error in the status, and logs a new error as a warning.
+    pub(super) fn set_error(&self, error: Option<String>) {
+        if self.publish_error(error.clone())
+            && let Some(error) = error
+        {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Sets or clears the error in the status without logging. Returns true if it changed.
+    pub(super) fn publish_error(&self, error: Option<String>) -> bool {
+        if error.is_none() && self.failed.load(Ordering::Relaxed) {
+            // Never clear a fatal error.
+            return false;
         }
         self.standing.send_if_modified(|standing| {
-            let changed = standing.trouble != trouble;
-            if changed && let Some(trouble) = &trouble {
-                tracing::warn!("{trouble}");
-            }
-            standing.trouble = trouble;
+            let changed = standing.trouble != error;
+            standing.trouble = error;
             changed
-        });
+        })
     }
 }

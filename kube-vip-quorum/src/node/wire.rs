@@ -1,4 +1,4 @@
-//! What hosts ask each other.
+//! RPC messages between quorum members. Variant and field names are part of the JSON wire format.
 
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{
@@ -17,25 +17,23 @@ use crate::transport::ClusterId;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Request {
-    /// Of openraft.
     Append(AppendEntriesRequest<Types>),
-    /// Of openraft; with the leader that has named the candidate its successor.
+    /// Raft vote request. `claim` is the leader that transferred leadership to the candidate.
     Vote { request: VoteRequest<NodeId>, claim: Option<TenureId> },
-    /// Of openraft.
     Snapshot(InstallSnapshotRequest<Types>),
-    /// Would you vote for one with such a log?
+    /// Pre-vote request, with the candidate's last log ID.
     Canvass { last: Option<LogId> },
-    /// I lead.
+    /// Leader heartbeat of the grant protocol.
     Heartbeat { tenure: TenureId },
-    /// May I go on? And this is what I see of backends.
-    Ask(Question),
-    /// Ask me.
+    /// Grant request with a backend health report.
+    Ask(RenewRequest),
+    /// Prompts the recipient to send a grant request now.
     Nudge,
-    /// Follow me; I grant nothing more.
+    /// Transfers leadership to the recipient. The sender has stopped issuing grants.
     Successor { tenure: TenureId },
-    /// I want to take part.
+    /// Request to join the cluster.
     Join { node: NodeId, host: Host },
-    /// Something that a leader does for a user or a host.
+    /// Admin command for the leader.
     Order(Order),
 }
 
@@ -45,50 +43,50 @@ pub(super) enum Response {
     Append(Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>),
     Vote(Result<VoteResponse<NodeId>, RaftError<NodeId>>),
     Snapshot(Result<InstallSnapshotResponse<NodeId>, RaftError<NodeId, InstallSnapshotError>>),
-    /// Whether it would vote.
+    /// Whether the pre-vote is granted.
     Canvassed(bool),
-    /// Whether it follows.
+    /// Whether the heartbeat is acknowledged.
     Acknowledged(bool),
-    Answer(Reply),
-    Joined(Joined),
+    Answer(RenewResponse),
+    Joined(JoinResponse),
     Ordered(Result<(), OrderError>),
-    /// Nothing to say.
+    /// Empty response.
     Done,
 }
 
-/// What a host asks the leader all the time, with what travels along.
+/// A periodic grant request, with a piggybacked health report.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct RenewRequest {
     #[serde(flatten)]
     pub(super) ask: Ask,
     #[serde(default, skip_serializing_if = "News::is_empty")]
     pub(super) news: News,
 }
 
-/// What the leader answers.
+/// The leader's response to a grant request and its health report.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Reply {
+pub(super) struct RenewResponse {
     #[serde(flatten)]
     pub(super) answer: Answer,
-    /// Up to which number it has heard the news.
+    /// Acknowledged sequence number of the health report.
     #[serde(default)]
     pub(super) heard: u64,
-    /// How far it has applied the log; nothing where no majority follows it now.
+    /// The leader's applied log index; `None` if it has no majority.
     #[serde(default)]
     pub(super) agreed: Option<u64>,
-    /// What the hosts' tables are seeded from, where they share a secret.
+    /// Hash seed of the Maglev tables, if the hosts share a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) seed: Option<u64>,
 }
 
-/// What a host hears that wants to take part.
+/// Response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Joined {
-    /// The leader takes it in.
+pub(super) enum JoinResponse {
+    /// The leader accepted the request.
     Welcome { cluster: ClusterId },
-    /// The leader does not, and why.
+    /// The leader rejected the request, with this reason.
     Refused(String),
-    /// This host does not lead, or does not know a cluster.
+    /// The responder is not the leader, or belongs to no cluster.
     Elsewhere { cluster: Option<ClusterId> },
 }

@@ -1,4 +1,4 @@
-//! The state machine: applies entries, tells who waits for it, and keeps snapshots.
+//! The Raft state machine: applies entries, notifies watchers and manages snapshots.
 
 use std::fmt::Display;
 use std::io::Cursor;
@@ -19,14 +19,13 @@ use crate::store::Snapshots;
 /// Version of the snapshots that are written. One with a higher version is refused.
 const VERSION: u32 = 1;
 
-/// What this host has applied of the log.
+/// The cluster state after the last applied log entry.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
-    /// What the hosts have agreed on.
     pub cluster: Arc<Cluster>,
     /// Index of the last entry.
     pub index: u64,
-    /// Whose entry that was.
+    /// Term and leader of the last entry.
     pub tenure: Option<TenureId>,
 }
 
@@ -49,11 +48,11 @@ pub struct Machine {
 type StorageError = openraft::StorageError<NodeId>;
 
 impl Machine {
-    /// The state machine as the last snapshot has it.
+    /// Restores the state machine from the last snapshot.
     ///
     /// # Errors
     ///
-    /// The snapshot is no text that this version understands.
+    /// The snapshot is malformed or has a newer version.
     pub fn new(snapshots: Snapshots) -> Result<Self, String> {
         let state = match snapshots.last() {
             Some(bytes) => decode(&bytes)?,
@@ -61,16 +60,16 @@ impl Machine {
         };
         let (applied, _) = watch::channel(Applied::default());
         let machine = Self { state: Arc::new(Mutex::new(state)), snapshots, applied };
-        machine.tell();
+        machine.notify();
         Ok(machine)
     }
 
-    /// Follows what has been applied.
+    /// Watches the applied state.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
     }
 
-    fn tell(&self) {
+    fn notify(&self) {
         let state = self.state();
         let applied = Applied {
             cluster: Arc::new(state.cluster.clone()),
@@ -79,7 +78,7 @@ impl Machine {
                 .last
                 .map(|last| TenureId { term: last.leader_id.term, leader: last.leader_id.node_id }),
         };
-        // Sent under the lock: two states must not overtake each other.
+        // Send under the lock, so that updates stay in order.
         self.applied.send_replace(applied);
     }
 
@@ -103,7 +102,7 @@ fn decode(bytes: &[u8]) -> Result<State, String> {
     }
     let Versioned { version } = serde_json::from_slice(bytes).map_err(|it| it.to_string())?;
     if version > VERSION {
-        return Err(format!("it has version {version}, this program knows up to {VERSION}"));
+        return Err(format!("unsupported version {version}, expected at most {VERSION}"));
     }
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }
@@ -142,7 +141,7 @@ impl RaftStateMachine<Types> for Machine {
                 });
             }
         }
-        self.tell();
+        self.notify();
         Ok(results)
     }
 
@@ -166,7 +165,7 @@ impl RaftStateMachine<Types> for Machine {
         let bytes = serde_json::to_vec(&state).map_err(failed)?;
         self.snapshots.save(bytes).await.map_err(failed)?;
         *self.state() = state;
-        self.tell();
+        self.notify();
         Ok(())
     }
 

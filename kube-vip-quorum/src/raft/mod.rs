@@ -1,4 +1,4 @@
-//! The consensus log: what openraft is told of our types, and the state machine it drives.
+//! Type configuration and state machine for openraft.
 
 mod machine;
 
@@ -11,17 +11,16 @@ use crate::cluster::{Command, NodeId, Refused, TenureId};
 
 pub use machine::{Applied, Machine};
 
-/// What is known of a host before the log has told about it.
+/// Node metadata in the Raft membership, used until the host's full record is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id in the configuration.
+    /// Host ID from the configuration.
     pub name: String,
-    /// Where it is reached.
     pub addresses: Vec<SocketAddr>,
 }
 
 openraft::declare_raft_types!(
-    /// Our types, for openraft.
+    /// Type configuration for openraft.
     pub Types:
         D = Command,
         R = Result<(), Refused>,
@@ -31,14 +30,11 @@ openraft::declare_raft_types!(
         SnapshotData = Cursor<Vec<u8>>,
 );
 
-/// A vote of openraft.
 pub type Vote = openraft::Vote<NodeId>;
-/// The place of an entry in the log.
 pub type LogId = openraft::LogId<NodeId>;
-/// An entry of the log.
 pub type Entry = openraft::Entry<Types>;
 
-/// The leader that a vote names, if it was elected.
+/// The term and leader of a committed vote; `None` during an election.
 pub fn elected(vote: &Vote) -> Option<TenureId> {
     let leader = vote.leader_id();
     vote.is_committed().then_some(TenureId { term: leader.term, leader: leader.node_id })

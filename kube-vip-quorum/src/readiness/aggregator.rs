@@ -1,4 +1,4 @@
-//! The leader: what the hosts see, and what that changes.
+//! Aggregates the hosts' health reports on the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -6,52 +6,48 @@ use std::ops::Bound::{Excluded, Unbounded};
 use super::{Count, News, Sight, Verdicts};
 use crate::cluster::{NodeId, TenureId};
 
-/// What one leader has heard. It begins empty with each tenure: until the hosts have told it what
-/// they see, the log stands.
+/// The health reports received in one leadership term. Until hosts have reported, the committed readiness stays in
+/// effect.
 #[derive(Clone, Debug, Default)]
 pub struct Hearing {
     tenure: TenureId,
-    hosts: BTreeMap<NodeId, Heard>,
-    /// For which live hosts and backends left out nothing was to change, unless something was heard
-    /// since.
-    judged: Option<(BTreeSet<NodeId>, BTreeSet<String>)>,
-    /// A change is on its way into the log.
+    hosts: BTreeMap<NodeId, HostReports>,
+    /// Live hosts and unready backends of the last evaluation that changed nothing. A new report clears this cache.
+    evaluated: Option<(BTreeSet<NodeId>, BTreeSet<String>)>,
+    /// A readiness proposal is in flight.
     proposed: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Heard {
+struct HostReports {
     life: u64,
-    /// Up to this number it has told everything.
+    /// All changes up to this sequence number have been received.
     number: u64,
     newest: u64,
     sights: BTreeMap<String, Sight>,
 }
 
 impl Hearing {
-    /// A leader that has heard nothing.
     pub fn new(tenure: TenureId) -> Self {
         Self { tenure, ..Self::default() }
     }
 
-    /// Whose it is.
     pub fn tenure(&self) -> TenureId {
         self.tenure
     }
 
-    /// Takes in what a host tells; up to which number it has been heard now.
+    /// Merges a host's report and returns the sequence number to acknowledge.
     pub fn take(&mut self, node: NodeId, news: &News) -> u64 {
         let heard = self.hosts.entry(node).or_default();
         if heard.life != news.life {
-            *heard = Heard { life: news.life, ..Heard::default() };
-            self.judged = None;
+            *heard = HostReports { life: news.life, ..HostReports::default() };
+            self.evaluated = None;
         }
         if heard.newest < news.newest {
             heard.newest = news.newest;
-            self.judged = None;
+            self.evaluated = None;
         }
-        // Questions overtake each other: what is older than what was heard is known, and what does
-        // not follow it has to be told again.
+        // Reports may be reordered. Skip known changes, and ignore a report after a gap; the host resends it.
         if news.after <= heard.number {
             for (number, (backend, sight)) in
                 news.changes.range((Excluded(heard.number), Unbounded))
@@ -61,23 +57,22 @@ impl Hearing {
                     None => drop(heard.sights.remove(backend)),
                 }
                 heard.number = *number;
-                self.judged = None;
+                self.evaluated = None;
             }
-            // What the host looks at no more it does not tell a leader that never knew of it.
+            // Sequence numbers of removed backends are skipped for a leader that never knew them.
             if heard.number < news.until {
                 heard.number = news.until;
-                self.judged = None;
+                self.evaluated = None;
             }
         }
         heard.number
     }
 
-    /// What is to change of the backends that are left out, `unready`, now that these hosts are
-    /// alive. It must then be proposed, and [`Hearing::settled`] called when it is in the log or
-    /// will not get there.
+    /// Computes the changes to `unready` from the reports of the `alive` hosts. The caller must propose them, and
+    /// call [`Hearing::settled`] once the proposal is committed or has failed.
     pub fn judge(&mut self, alive: BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
         if self.proposed
-            || self.judged.as_ref().is_some_and(|(hosts, out)| *hosts == alive && out == unready)
+            || self.evaluated.as_ref().is_some_and(|(hosts, out)| *hosts == alive && out == unready)
         {
             return Verdicts::new();
         }
@@ -88,7 +83,7 @@ impl Hearing {
         let told: Vec<_> = told.into_iter().flatten().collect();
         let seen_down = told.iter().flat_map(|heard| &heard.sights);
         let seen_down = seen_down.filter(|(_, sight)| **sight == Sight::Down);
-        // Nobody sees the others down, so they are ready and stay so.
+        // Only backends that are unready or reported down can change state.
         let doubtful: BTreeSet<_> = seen_down.map(|(backend, _)| backend).chain(unready).collect();
         let verdict = |backend: &String| {
             let mut count = Count { unsure: silent.len(), ..Count::default() };
@@ -100,11 +95,11 @@ impl Hearing {
         };
         let changes: Verdicts = doubtful.into_iter().filter_map(verdict).collect();
         self.proposed = !changes.is_empty();
-        self.judged = (!self.proposed).then(|| (alive, unready.clone()));
+        self.evaluated = (!self.proposed).then(|| (alive, unready.clone()));
         changes
     }
 
-    /// What was proposed last is in the log, or will not get there.
+    /// Records that the last proposal was committed or has failed.
     pub fn settled(&mut self) {
         self.proposed = false;
     }

@@ -1,10 +1,10 @@
-//! Whether backends take connections, as all hosts are to see it. Pure.
+//! Cluster-wide backend readiness by majority vote. No I/O.
 //!
-//! Each host looks at backends itself and tells the leader what it sees ([`Teller`]). The leader
-//! counts ([`Hearing`]) and writes into the log what that changes; every host builds its tables
-//! from there. Nothing about grants depends on any of it.
+//! Each host runs health checks and reports the results ([`Teller`]). The leader aggregates them ([`Hearing`]) and
+//! commits changes to the Raft log, from which all hosts build their tables. Grants do not depend on this.
 //!
-//! A backend goes by the name of what is asked of it: what two hosts ask alike they judge together.
+//! A backend is identified by its health check key, such as `tcp://10.1.0.1:80`, so identical checks on different
+//! hosts are counted together.
 
 mod aggregator;
 mod reporter;
@@ -18,58 +18,53 @@ use serde::{Deserialize, Serialize};
 pub use aggregator::Hearing;
 pub use reporter::Teller;
 
-/// Whether backends take connections, by what is asked of them.
+/// Backend readiness by health check key.
 pub type Verdicts = BTreeMap<String, bool>;
 
-/// What a host sees of a backend. Of two answers to one question the greater counts.
+/// A host's health check result. Of two results for one key, the greater applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Sight {
-    /// It takes connections.
     Up,
-    /// It has not been looked at for long enough.
+    /// Too few checks have completed.
     Unsure,
-    /// It does not take connections.
     Down,
 }
 
-/// What a host tells the leader: what has changed since the last that the leader has heard of.
+/// A health report: the changes since the last one that the leader acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
-    /// Which telling this is. With another one, the leader forgets what it has heard of the host: its
-    /// process has started anew, or tells everything again.
+    /// Session ID, which changes on a restart or full resync. The leader then discards the host's earlier reports.
     pub life: u64,
-    /// The leader has heard the changes up to this number.
+    /// The last sequence number that the leader acknowledged.
     pub after: u64,
-    /// With those that are here it knows everything up to this one.
+    /// This report covers all changes up to this sequence number.
     pub until: u64,
-    /// Number of the newest change; not all up to it need be here.
+    /// The host's newest sequence number, which may be beyond this report.
     pub newest: u64,
-    /// The next changes by number: of which backend, and nothing where it is not looked at any more.
+    /// Backend key and result, by sequence number. `None` means that the check was removed.
     pub changes: BTreeMap<u64, (String, Option<Sight>)>,
 }
 
 impl News {
-    /// Whether there is nothing to tell, and never was.
+    /// Whether the host has never had a result to report.
     pub fn is_empty(&self) -> bool {
         self.newest == 0
     }
 }
 
-/// How many of the live hosts that look at a backend see it so.
+/// Number of live hosts with each health check result for one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// They see it up.
     pub up: usize,
-    /// They see it down.
     pub down: usize,
-    /// They do not know, or have not said yet.
+    /// Hosts that are undecided or have not reported yet.
     pub unsure: usize,
 }
 
 impl Count {
-    /// Whether the backend takes connections: not if more than half see it down. While that depends
-    /// on hosts that are unsure, it stays as it was.
+    /// A backend is ready unless more than half of the hosts report it down. Returns `was` while undecided hosts
+    /// could change the result.
     pub fn is_ready(self, was: bool) -> bool {
         let all = self.up + self.down + self.unsure;
         if 2 * self.down > all {

@@ -1,37 +1,37 @@
-//! The host that looks: what it has yet to tell the leader.
+//! Builds incremental health reports for the leader.
 
 use std::collections::BTreeMap;
 
 use super::{News, Sight};
 use crate::cluster::TenureId;
 
-/// So many changes go with one question: some 20 KiB.
-const AT_ONCE: usize = 256;
+/// Maximum changes per report, about 20 KiB.
+const MAX_CHANGES: usize = 256;
 
-/// What this host sees, each change with a number. A leader is told what follows the number that it
-/// has answered with, so a lost message is repeated, and a new leader hears everything.
+/// Local health check results with sequence numbers. Each report holds the unacknowledged changes, so lost ones are
+/// resent and a new leader receives all.
 #[derive(Clone, Debug)]
 pub struct Teller {
     newest: u64,
-    /// The newest change of each backend; nothing where it is looked at no more.
+    /// The newest change of each backend; `None` if its check was removed.
     seen: BTreeMap<String, (u64, Option<Sight>)>,
-    /// Which telling this is, who listens, and up to which number it has heard.
+    /// ID of the reporting session with `leader`.
     life: u64,
     leader: TenureId,
     heard: u64,
 }
 
-/// From one telling to the next. Odd, so that none comes twice, and large, as they must not meet those of
-/// other processes of this host.
-const NEXT: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Increment between session IDs. Odd, so that IDs do not repeat, and large, to avoid those of other processes on
+/// this host.
+const SESSION_ID_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Teller {
-    /// A host that sees nothing yet. `life` is drawn: it tells this process from earlier ones of the host.
+    /// `life` is a random session ID that distinguishes this process from earlier ones.
     pub fn new(life: u64) -> Self {
         Self { newest: 0, seen: BTreeMap::new(), life, leader: TenureId::default(), heard: 0 }
     }
 
-    /// This is what the host sees now; true if anything has changed.
+    /// Replaces the local results. Returns true if any changed.
     pub fn see(&mut self, sights: &BTreeMap<String, Sight>) -> bool {
         let before = self.newest;
         for (backend, (number, sight)) in &mut self.seen {
@@ -49,7 +49,7 @@ impl Teller {
         self.newest != before
     }
 
-    /// What to tell that leader with the next question.
+    /// Builds the next report for `leader`.
     pub fn news(&mut self, leader: TenureId) -> News {
         if leader != self.leader {
             self.begin(leader);
@@ -60,35 +60,34 @@ impl Teller {
             let new = self.seen.iter().filter(|(_, (number, _))| *number > after);
             changes.extend(new.map(|(backend, (number, sight))| (*number, (backend, *sight))));
         }
-        // What was forgotten since has numbers of its own, and nobody has to hear of it.
-        let rest = changes.keys().nth(AT_ONCE).copied();
+        // `until` also covers the sequence numbers of pruned entries, which need not be sent.
+        let rest = changes.keys().nth(MAX_CHANGES).copied();
         let until = rest.map_or(self.newest, |next| next - 1);
-        let first = changes.into_iter().take(AT_ONCE);
+        let first = changes.into_iter().take(MAX_CHANGES);
         let changes = first.map(|(number, (backend, sight))| (number, (backend.clone(), sight)));
         News { life: self.life, after, until, newest: self.newest, changes: changes.collect() }
     }
 
-    /// Up to that number the leader has heard the changes, as it answers to that news.
+    /// Handles the leader's acknowledgement of `news` up to sequence number `number`.
     pub fn heard(&mut self, news: &News, number: u64) {
         if news.life != self.life {
             return;
         }
-        // It had said that it knew more. Since then it has heard an earlier process of this host, whose
-        // question came late, and has begun anew with this one. What it has now may be of an old question,
-        // with backends that were forgotten here once it knew that they are gone.
+        // The acknowledgement went backwards: a delayed report from an earlier process reset the leader's state. It
+        // may now include backends whose removal was already pruned here, so resync in full.
         if number < news.after {
             self.begin(self.leader);
             return;
         }
-        // Answers overtake each other, too.
+        // Responses may be reordered.
         self.heard = self.heard.max(number);
         let heard = self.heard;
         self.seen.retain(|_, (change, sight)| sight.is_some() || *change > heard);
     }
 
-    /// Begins to tell everything, to one that takes it for another process's and forgets the rest.
+    /// Starts a new session, so that the leader discards its state for this host and receives all results.
     fn begin(&mut self, leader: TenureId) {
-        self.life = self.life.wrapping_add(NEXT);
+        self.life = self.life.wrapping_add(SESSION_ID_STEP);
         (self.leader, self.heard) = (leader, 0);
         self.seen.retain(|_, (_, sight)| sight.is_some());
     }

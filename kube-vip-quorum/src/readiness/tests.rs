@@ -1,4 +1,4 @@
-//! The rule by table, and hosts that tell a leader over a network that loses and reorders.
+//! Tests of the majority rule, and of health reports under message loss and reordering.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ const LEADER: TenureId = TenureId { term: 1, leader: 1 };
 
 #[test]
 fn more_than_half_have_to_see_it_down() {
-    // up, down, unsure; ready if it was, ready if it was not.
+    // (up, down, unsure), (result if previously ready, result if previously unready).
     let table = [
         ((3, 0, 0), (true, true)),
-        // One that is cut off from a backend.
+        // One host cannot reach the backend.
         ((2, 1, 0), (true, true)),
         ((1, 2, 0), (false, false)),
         ((0, 3, 0), (false, false)),
@@ -25,10 +25,10 @@ fn more_than_half_have_to_see_it_down() {
         ((0, 1, 1), (true, false)),
         ((0, 1, 2), (true, false)),
         ((0, 0, 3), (true, false)),
-        // Whatever the third says.
+        // The undecided host cannot change the result.
         ((0, 2, 1), (false, false)),
         ((2, 0, 1), (true, true)),
-        // Nobody looks at it any more.
+        // No host checks the backend.
         ((0, 0, 0), (true, true)),
     ];
     for ((up, down, unsure), expected) in table {
@@ -39,40 +39,40 @@ fn more_than_half_have_to_see_it_down() {
 
 #[test]
 fn no_number_is_too_high_to_be_heard_twice() {
-    let mut hearing = Hearing::new(LEADER);
+    let mut aggregator = Hearing::new(LEADER);
     let news = News { until: u64::MAX, newest: u64::MAX, ..News::default() };
-    assert_eq!([(); 2].map(|()| hearing.take(1, &news)), [u64::MAX; 2]);
+    assert_eq!([(); 2].map(|()| aggregator.take(1, &news)), [u64::MAX; 2]);
 }
 
 fn sights(all: &[(&str, Sight)]) -> BTreeMap<String, Sight> {
     all.iter().map(|(backend, sight)| ((*backend).to_owned(), *sight)).collect()
 }
 
-/// Hosts 1, 2 and so on, and what their leader has written.
+/// Hosts numbered from 1, and their leader's committed state.
 struct Hosts {
-    tellers: BTreeMap<NodeId, Teller>,
-    hearing: Hearing,
+    reporters: BTreeMap<NodeId, Teller>,
+    aggregator: Hearing,
     unready: BTreeSet<String>,
 }
 
 impl Hosts {
     fn new(count: u64) -> Self {
-        let tellers = (1..=count).map(|node| (node, Teller::new(node))).collect();
-        Self { tellers, hearing: Hearing::new(LEADER), unready: BTreeSet::new() }
+        let reporters = (1..=count).map(|node| (node, Teller::new(node))).collect();
+        Self { reporters, aggregator: Hearing::new(LEADER), unready: BTreeSet::new() }
     }
 
     fn see(&mut self, node: NodeId, all: &[(&str, Sight)]) {
-        self.tellers.get_mut(&node).unwrap().see(&sights(all));
+        self.reporters.get_mut(&node).unwrap().see(&sights(all));
     }
 
-    /// Every host asks once; what the leader writes then.
+    /// Sends one report per live host, and returns the leader's changes.
     fn round(&mut self, alive: &[NodeId]) -> Verdicts {
         for node in alive {
-            let teller = self.tellers.get_mut(node).unwrap();
-            let news = teller.news(self.hearing.tenure());
-            teller.heard(&news, self.hearing.take(*node, &news));
+            let reporter = self.reporters.get_mut(node).unwrap();
+            let news = reporter.news(self.aggregator.tenure());
+            reporter.heard(&news, self.aggregator.take(*node, &news));
         }
-        let verdicts = self.hearing.judge(alive.iter().copied().collect(), &self.unready);
+        let verdicts = self.aggregator.judge(alive.iter().copied().collect(), &self.unready);
         for (backend, ready) in &verdicts {
             let changed = match ready {
                 true => self.unready.remove(backend),
@@ -80,7 +80,7 @@ impl Hosts {
             };
             assert!(changed, "{backend} was so");
         }
-        self.hearing.settled();
+        self.aggregator.settled();
         verdicts
     }
 }
@@ -98,16 +98,16 @@ fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
     assert_eq!(hosts.round(&[1, 2, 3]), [("a".to_owned(), false)].into());
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new(), "once");
 
-    // Another leader: it has heard one host, then a second.
-    hosts.hearing = Hearing::new(TenureId { term: 2, leader: 3 });
-    let news = hosts.tellers.get_mut(&3).unwrap().news(hosts.hearing.tenure());
-    hosts.hearing.take(3, &news);
-    assert_eq!(hosts.hearing.judge([1, 2, 3].into(), &hosts.unready), Verdicts::new());
+    // A new leader receives one host's report before the others.
+    hosts.aggregator = Hearing::new(TenureId { term: 2, leader: 3 });
+    let news = hosts.reporters.get_mut(&3).unwrap().news(hosts.aggregator.tenure());
+    hosts.aggregator.take(3, &news);
+    assert_eq!(hosts.aggregator.judge([1, 2, 3].into(), &hosts.unready), Verdicts::new());
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new());
     // A host that is gone does not count: one against one is not more than half.
     assert_eq!(hosts.round(&[1, 3]), [("a".to_owned(), true)].into());
     assert_eq!(hosts.round(&[1, 2]), [("a".to_owned(), false)].into());
-    // No file names it any more.
+    // The backend is removed from all configurations.
     for node in 1..=3 {
         hosts.see(node, &[("b", Sight::Up)]);
     }
@@ -121,7 +121,7 @@ fn a_host_that_starts_anew_is_unsure_and_is_heard() {
         hosts.see(node, &[("a", Sight::Down)]);
     }
     assert_eq!(hosts.round(&[1, 2]).len(), 1);
-    hosts.tellers.insert(2, Teller::new(77));
+    hosts.reporters.insert(2, Teller::new(77));
     hosts.see(2, &[("a", Sight::Unsure)]);
     assert_eq!(hosts.round(&[1, 2]), Verdicts::new());
     hosts.see(2, &[("a", Sight::Up)]);
@@ -131,18 +131,18 @@ fn a_host_that_starts_anew_is_unsure_and_is_heard() {
 #[test]
 fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
     let mut hosts = Hosts::new(1);
-    let ask = |hosts: &mut Hosts| hosts.tellers.get_mut(&1).unwrap().news(LEADER);
+    let ask = |hosts: &mut Hosts| hosts.reporters.get_mut(&1).unwrap().news(LEADER);
     hosts.see(1, &[("a", Sight::Down)]);
     let before = ask(&mut hosts);
     assert_eq!(hosts.round(&[1]), [("a".to_owned(), false)].into());
-    hosts.tellers.insert(1, Teller::new(77));
+    hosts.reporters.insert(1, Teller::new(77));
     hosts.see(1, &[("a", Sight::Down)]);
     let after = ask(&mut hosts);
-    // No file names it any more, and the leader knows.
+    // The backend is removed, and the leader acknowledges that.
     hosts.see(1, &[]);
     assert_eq!(hosts.round(&[1]), [("a".to_owned(), true)].into());
     for late in [&before, &after] {
-        hosts.hearing.take(1, late);
+        hosts.aggregator.take(1, late);
     }
     for _ in 0..3 {
         hosts.round(&[1]);
@@ -152,16 +152,16 @@ fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
 
 #[test]
 fn answers_that_overtake_each_other_have_nothing_told_again() {
-    let (mut teller, mut hearing) = (Teller::new(1), Hearing::new(LEADER));
-    teller.see(&sights(&[("a", Sight::Up)]));
-    let first = teller.news(LEADER);
-    teller.see(&sights(&[("a", Sight::Down)]));
-    let second = teller.news(LEADER);
-    let answers = [&first, &second].map(|news| (news, hearing.take(1, news)));
+    let (mut reporter, mut aggregator) = (Teller::new(1), Hearing::new(LEADER));
+    reporter.see(&sights(&[("a", Sight::Up)]));
+    let first = reporter.news(LEADER);
+    reporter.see(&sights(&[("a", Sight::Down)]));
+    let second = reporter.news(LEADER);
+    let answers = [&first, &second].map(|news| (news, aggregator.take(1, news)));
     for (news, number) in answers.into_iter().rev() {
-        teller.heard(news, number);
+        reporter.heard(news, number);
     }
-    assert_eq!(teller.news(LEADER).changes, BTreeMap::new());
+    assert_eq!(reporter.news(LEADER).changes, BTreeMap::new());
 }
 
 #[test]
@@ -170,10 +170,10 @@ fn ten_thousand_backends_are_told_in_small_messages() {
         (0..10_000).map(|n| format!("tcp://10.0.{}.{}:80", n / 256, n % 256)).collect();
     let all = |sight| names.iter().map(|name| (name.clone(), sight)).collect();
     let mut hosts = Hosts::new(1);
-    hosts.tellers.get_mut(&1).unwrap().see(&all(Sight::Down));
+    hosts.reporters.get_mut(&1).unwrap().see(&all(Sight::Down));
     let mut rounds = 0;
     let question = |hosts: &mut Hosts| {
-        let news = hosts.tellers.get_mut(&1).unwrap().news(LEADER);
+        let news = hosts.reporters.get_mut(&1).unwrap().news(LEADER);
         serde_json::to_vec(&news).unwrap().len()
     };
     while hosts.unready.len() < names.len() {
@@ -189,15 +189,14 @@ fn ten_thousand_backends_are_told_in_small_messages() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The host sees this from now on.
+    /// The host's health check results change.
     See(BTreeMap<String, Sight>),
-    /// It asks; the question stays on its way.
+    /// The host sends a report, which stays in flight.
     Ask,
-    /// One of the questions arrives, perhaps again, and its answer comes back or is lost.
+    /// A report arrives, possibly as a duplicate. The flag says whether the response is delivered.
     Arrive(prop::sample::Index, bool),
-    /// Its process starts anew.
     Restart,
-    /// Another host leads.
+    /// A new leader is elected.
     Elect,
 }
 
@@ -218,46 +217,46 @@ proptest! {
     fn whatever_is_lost_or_overtaken_the_leader_comes_to_know_what_the_host_sees(
         steps in prop::collection::vec(step(), 0..60),
     ) {
-        let (mut teller, mut hearing) = (Teller::new(1), Hearing::new(LEADER));
+        let (mut reporter, mut aggregator) = (Teller::new(1), Hearing::new(LEADER));
         let (mut sees, mut on_their_way, mut life) = (BTreeMap::new(), Vec::<News>::new(), 1);
         for step in steps {
             match step {
                 Step::See(now) => {
-                    prop_assert_eq!(teller.see(&now), now != sees);
+                    prop_assert_eq!(reporter.see(&now), now != sees);
                     sees = now;
                 }
-                Step::Ask => on_their_way.push(teller.news(hearing.tenure())),
+                Step::Ask => on_their_way.push(reporter.news(aggregator.tenure())),
                 Step::Arrive(at, back) if !on_their_way.is_empty() => {
                     let news = at.get(&on_their_way);
-                    let number = hearing.take(1, news);
+                    let number = aggregator.take(1, news);
                     if back {
-                        teller.heard(news, number);
+                        reporter.heard(news, number);
                     }
                 }
                 Step::Arrive(..) => {}
                 Step::Restart => {
                     life += 1;
-                    teller = Teller::new(life);
-                    teller.see(&sees);
+                    reporter = Teller::new(life);
+                    reporter.see(&sees);
                 }
                 Step::Elect => {
-                    let TenureId { term, leader } = hearing.tenure();
-                    hearing = Hearing::new(TenureId { term: term + 1, leader });
-                    // What was on its way to the last one does not reach this one.
+                    let TenureId { term, leader } = aggregator.tenure();
+                    aggregator = Hearing::new(TenureId { term: term + 1, leader });
+                    // Reports in flight to the old leader are lost.
                     on_their_way.clear();
                 }
             }
         }
-        // The network works again: three questions, the first of which may find an older life.
+        // The network recovers. Send three reports, since the first may hit a stale session.
         for _ in 0..3 {
-            let news = teller.news(hearing.tenure());
-            teller.heard(&news, hearing.take(1, &news));
+            let news = reporter.news(aggregator.tenure());
+            reporter.heard(&news, aggregator.take(1, &news));
         }
-        let mut again = hearing.clone();
+        let mut again = aggregator.clone();
         let down = sees.iter().filter(|(_, sight)| **sight == Sight::Down);
         let down: Verdicts = down.map(|(backend, _)| (backend.clone(), false)).collect();
-        prop_assert_eq!(hearing.judge([1].into(), &BTreeSet::new()), down);
-        // And nothing but that: what it does not see down comes back.
+        prop_assert_eq!(aggregator.judge([1].into(), &BTreeSet::new()), down);
+        // Backends that are up or no longer checked become ready again.
         let all: BTreeSet<_> = ["a", "b", "c", "d", "e"].map(str::to_owned).into();
         let back = again.judge([1].into(), &all);
         for backend in &all {
@@ -272,7 +271,7 @@ proptest! {
     ) {
         let is = Count { up, down, unsure }.is_ready(was);
         if is != was {
-            // However those decide that are unsure, it would be the same.
+            // The result must hold however the undecided hosts decide.
             for later in 0..=unsure {
                 let decided = Count { up: up + unsure - later, down: down + later, unsure: 0 };
                 prop_assert_eq!(decided.is_ready(was), is);

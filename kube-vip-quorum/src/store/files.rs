@@ -1,4 +1,4 @@
-//! The state directory: lock, whole files replaced at once, and errors that say what to do.
+//! State directory access: locking, atomic file replacement and errors.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -6,68 +6,54 @@ use std::path::{Path, PathBuf};
 
 use super::record::{self, Damage};
 
-/// Why a host has no use for its state directory. It must not go on without: it could vote twice.
+/// An unusable state directory. This is fatal, because a host without its state could vote twice.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The system refused something.
-    #[error("{path}: cannot {action}: {cause}{advice}", path = .path.display(), advice = advice(.cause))]
+    #[error("{path}: failed to {action}: {cause}{advice}", path = .path.display(), advice = advice(.cause))]
     Io {
-        /// The file or directory.
         path: PathBuf,
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// What the system said.
         cause: io::Error,
     },
-    /// Another process has it open.
     #[error(
-        "{path}: in use by another process; two instances need state directories of their own",
+        "{path}: in use by another process; each instance needs its own state directory",
         path = .0.display()
     )]
     InUse(PathBuf),
-    /// A file is not as it was written.
     #[error(
-        "{path} is damaged {damage}; what this host has promised to others is lost: move the \
-         directory away, and the host joins its cluster as a new one",
+        "{path} is corrupt {damage}; this host's Raft state is lost: move the directory away \
+         to rejoin the cluster as a new member",
         path = .path.display()
     )]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// Where, and how.
         damage: Damage,
     },
-    /// A file is gone that has to be there.
     #[error(
-        "{path} is missing, though the directory was in use; what this host has promised to others \
-         is lost: move the directory away, and the host joins its cluster as a new one",
+        "{path} is missing from an initialized state directory; this host's Raft state is \
+         lost: move the directory away to rejoin the cluster as a new member",
         path = .0.display()
     )]
     Missing(PathBuf),
-    /// A file's content cannot be understood.
     #[error(
-        "{path} cannot be read ({why}); was it written by a newer version of kube-vip? Run that \
-         one, or move the directory away",
+        "failed to parse {path}: {why}; if a newer version of kube-vip wrote it, run that \
+         version, or move the directory away",
         path = .path.display()
     )]
     Unreadable {
-        /// The file.
         path: PathBuf,
-        /// What is odd about it.
         why: String,
     },
     /// The directory was made for a host with another id.
     #[error(
-        "{path} is the state of host {theirs:?}, this one is {ours:?}; correct `localPeer.id`, or \
-         move the directory away if it was copied",
+        "{path} belongs to host {theirs:?}, but this host is {ours:?}; correct \
+         `localPeer.id`, or move the directory away if it was copied",
         path = .path.display()
     )]
     OtherHost {
-        /// The file that says so.
         path: PathBuf,
-        /// Whose state it is.
         theirs: String,
-        /// Who we are.
         ours: String,
     },
 }
@@ -79,7 +65,7 @@ fn advice(error: &io::Error) -> &'static str {
             "; mount it writable, or name another directory (`stateDir`)"
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; make room: a few megabytes are enough"
+            "; free a few megabytes of disk space"
         }
         io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
             "; `stateDir` must name a directory"
@@ -88,7 +74,7 @@ fn advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// A state directory that this process alone uses.
+/// An exclusively locked state directory.
 #[derive(Debug)]
 pub(super) struct Files {
     directory: PathBuf,
@@ -96,9 +82,9 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Takes the directory, and makes it if it does not exist.
+    /// Locks the directory, creating it if needed.
     pub(super) fn take(directory: &Path) -> Result<Self, StoreError> {
-        fs::create_dir_all(directory).map_err(io("make the directory", directory))?;
+        fs::create_dir_all(directory).map_err(io("create the directory", directory))?;
         let path = directory.join("lock");
         let lock = File::options().create(true).append(true).open(&path);
         let lock = lock.map_err(io("open", &path))?;
@@ -109,19 +95,19 @@ impl Files {
         }
     }
 
-    /// Lets other processes have it.
+    /// Unlocks the directory.
     pub(super) fn release(&self) {
         if let Err(error) = self.lock.unlock() {
-            tracing::warn!(directory = %self.directory.display(), %error, "cannot unlock");
+            tracing::warn!(directory = %self.directory.display(), %error, "failed to unlock the state directory");
         }
     }
 
-    /// Removes the directory; half of it must never be left.
+    /// Removes the directory, renaming it first so that a crash leaves no partial state.
     pub(super) fn discard(&self) -> Result<(), StoreError> {
         let old = self.directory.with_extension("old");
-        // Of an earlier time, if anything.
+        // Remove leftovers of an earlier attempt.
         let _ = fs::remove_dir_all(&old);
-        fs::rename(&self.directory, &old).map_err(io("move away", &self.directory))?;
+        fs::rename(&self.directory, &old).map_err(io("rename", &self.directory))?;
         fs::remove_dir_all(&old).map_err(io("remove", &old))
     }
 
@@ -129,7 +115,7 @@ impl Files {
         self.directory.join(name)
     }
 
-    /// A whole file; nothing where there is none.
+    /// Reads a file; `None` if it does not exist.
     pub(super) fn read(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let path = self.path(name);
         match fs::read(&path) {
@@ -139,23 +125,23 @@ impl Files {
         }
     }
 
-    /// The only record of a file.
+    /// Reads a file that holds exactly one record.
     pub(super) fn read_one(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let Some(bytes) = self.read(name)? else { return Ok(None) };
         let damaged = |damage| StoreError::Damaged { path: self.path(name), damage };
         let (records, whole) = record::decode(&bytes).map_err(damaged)?;
-        // It was renamed to its place when it was whole.
+        // The file was replaced atomically, so a partial record means corruption.
         match records[..] {
             [record] if whole == bytes.len() => Ok(Some(record.to_vec())),
-            _ => Err(damaged(Damage { at: whole, what: "it does not hold one whole record" })),
+            _ => Err(damaged(Damage { at: whole, what: "expected exactly one complete record" })),
         }
     }
 
-    /// Puts a file in the place of another. After a crash there is the old one or the new one.
+    /// Replaces a file atomically and durably.
     pub(super) fn replace(&self, name: &str, bytes: &[u8]) -> Result<File, StoreError> {
         let path = self.path(name);
         let fresh = self.path(&format!("{name}.new"));
-        let mut file = File::create(&fresh).map_err(io("make", &fresh))?;
+        let mut file = File::create(&fresh).map_err(io("create", &fresh))?;
         file.write_all(bytes).map_err(io("write", &fresh))?;
         file.sync_all().map_err(io("sync", &fresh))?;
         fs::rename(&fresh, &path).map_err(io("replace", &path))?;
@@ -165,7 +151,7 @@ impl Files {
     }
 }
 
-/// Names path and action in an error of the system.
+/// Adds the path and operation to an I/O error.
 pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |cause| StoreError::Io { path, action, cause }

@@ -1,4 +1,4 @@
-//! The log's file.
+//! Fuzzing entry point for the Raft log file.
 
 use openraft::EntryPayload;
 
@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, NodeId};
 
 const NODE: NodeId = 1;
 
-/// A file, and one whose records are these lines: no fuzzer comes by a checksum.
+/// Decodes the input as a log file, then replays its lines as records, since a fuzzer cannot guess checksums.
 pub fn state(bytes: &[u8]) {
     if let Ok((_, whole)) = record::decode(bytes) {
         assert_eq!(record::decode(&bytes[..whole]).map(|(_, whole)| whole), Ok(whole));
@@ -17,12 +17,12 @@ pub fn state(bytes: &[u8]) {
     let lines: Vec<&[u8]> = lines.filter(|line| line.last().is_some_and(|it| *it != 0)).collect();
     let file: Vec<u8> =
         (0..).zip(&lines).flat_map(|(number, line)| record::encode(number, line)).collect();
-    let (payloads, whole) = record::decode(&file).expect("it was written just now");
+    let (payloads, whole) = record::decode(&file).expect("encoded records decode");
     assert_eq!((&payloads, whole), (&lines, file.len()));
     if let Ok(state) = State::replay(&payloads, NODE) {
         let shorter = state.payloads(NODE);
         let shorter: Vec<&[u8]> = shorter.iter().map(Vec::as_slice).collect();
-        let again = State::replay(&shorter, NODE).expect("it was written just now");
+        let again = State::replay(&shorter, NODE).expect("a compacted log replays");
         assert_eq!(format!("{again:?}"), format!("{state:?}"));
         apply(&state);
     }

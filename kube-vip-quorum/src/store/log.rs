@@ -1,4 +1,4 @@
-//! Votes and entries, in memory as they are on disk, for openraft.
+//! openraft log storage: votes and entries, kept in memory and persisted to the log file.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -23,28 +23,27 @@ type StorageError = openraft::StorageError<NodeId>;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Record {
-    /// The first one.
+    /// File header; always the first record.
     Begin { format: u32, node: NodeId },
-    /// The vote is this from now on.
+    /// Replaces the persisted vote.
     Vote(Vote),
-    /// The next entry.
     Entry(Entry),
-    /// Entries from this index on are void.
+    /// Deletes the entries from this index on.
     Truncate { since: u64 },
     /// Entries up to this one are in the snapshot.
     Purge(LogId),
 }
 
-/// What a log file without votes and entries holds.
+/// Contents of a new, empty log file.
 pub(super) fn beginning(node: NodeId) -> Vec<u8> {
     record::encode(0, &encode(&Record::Begin { format: FORMAT, node }))
 }
 
 fn encode(record: &Record) -> Vec<u8> {
-    serde_json::to_vec(record).expect("strings, numbers and maps with such keys")
+    serde_json::to_vec(record).expect("log records serialize to JSON")
 }
 
-/// The log as the records lead to it.
+/// In-memory log, rebuilt by replaying the file's records.
 #[derive(Debug, Default)]
 pub(super) struct State {
     vote: Option<Vote>,
@@ -56,24 +55,24 @@ impl State {
     pub(super) fn replay(records: &[&[u8]], node: NodeId) -> Result<Self, String> {
         let mut state = Self::default();
         let Some((first, records)) = records.split_first() else {
-            return Err("it is empty".to_owned());
+            return Err("the file is empty".to_owned());
         };
         let read = |bytes: &[u8]| {
             serde_json::from_slice::<Record>(bytes).map_err(|error| error.to_string())
         };
         match read(first)? {
             Record::Begin { format, .. } if format > FORMAT => {
-                return Err(format!("it has format {format}, this program knows {FORMAT}"));
+                return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
             }
             Record::Begin { node: theirs, .. } if theirs != node => {
-                return Err(format!("it belongs to host {theirs:x}, the identity to {node:x}"));
+                return Err(format!("the log belongs to node {theirs:x}, but the identity file to node {node:x}"));
             }
             Record::Begin { .. } => {}
-            _ => return Err("it does not say what it is".to_owned()),
+            _ => return Err("missing header record".to_owned()),
         }
         for record in records {
             match read(record)? {
-                Record::Begin { .. } => return Err("it begins twice".to_owned()),
+                Record::Begin { .. } => return Err("duplicate header record".to_owned()),
                 Record::Vote(vote) => state.vote = Some(vote),
                 Record::Entry(entry) => {
                     state.entries.insert(entry.log_id.index, entry);
@@ -82,8 +81,7 @@ impl State {
                 Record::Purge(upto) => state.purge(upto),
             }
         }
-        // A leader that starts anew does not know what it has granted: it has to be elected again.
-        // Among votes for itself nothing but its own entries separates the two.
+        // A restarted leader has lost the record of its grants. Mark its vote as uncommitted to force a new election.
         if let Some(vote) = &mut state.vote
             && vote.leader_id().node_id == node
         {
@@ -92,7 +90,7 @@ impl State {
         Ok(state)
     }
 
-    /// The records of a file that holds this and nothing else.
+    /// Serializes the state as the records of a compacted log file.
     pub(super) fn payloads(&self, node: NodeId) -> Vec<Vec<u8>> {
         let mut payloads = vec![encode(&Record::Begin { format: FORMAT, node })];
         payloads.extend(self.vote.map(|vote| encode(&Record::Vote(vote))));
@@ -102,7 +100,6 @@ impl State {
         payloads
     }
 
-    /// The entries, in their order.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries.values()
     }
@@ -140,7 +137,7 @@ impl LogStore {
         self.writer.close();
     }
 
-    /// Why nothing can be written any more, with the way out.
+    /// The error that stopped the log writer, if any.
     pub fn failure(&self) -> Option<String> {
         self.writer.failure()
     }
@@ -153,7 +150,7 @@ impl LogStore {
         let (done, written) = oneshot::channel();
         let done = Box::new(|result| drop(done.send(result)));
         self.writer.append(vec![encode(record)], done);
-        written.await.unwrap_or_else(|_| Err(io::Error::other("the log is not written any more")))
+        written.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     }
 }
 
@@ -223,7 +220,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
-        // The file is written anew without what the snapshot has, so it does not grow for ever.
+        // Compact the file by rewriting it without the entries that the snapshot covers.
         let payloads = {
             let mut state = self.state();
             state.purge(upto);
@@ -233,7 +230,7 @@ impl RaftLogStorage<Types> for LogStore {
         self.writer.replace(payloads, Box::new(|result| drop(done.send(result))));
         let written = written.await;
         written
-            .unwrap_or_else(|_| Err(io::Error::other("the log is not written any more")))
+            .unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
             .map_err(|error| failed(&error))
     }
 }

@@ -1,16 +1,15 @@
-//! What a host must not forget: its number, its vote, the log, and the last snapshot.
+//! Persistent Raft state: node ID, vote, log and last snapshot.
 //!
 //! ```text
 //! lock       held by the one process that uses the directory
-//! identity   this host's number and name, and its cluster; one record, replaced as a whole
+//! identity   node ID, host name and cluster ID; one record, replaced atomically
 //! log        votes and entries in the order they were made; records, appended and synced
-//! snapshot   the state up to some entry; one record, replaced as a whole
+//! snapshot   the state up to some entry; one record, replaced atomically
 //! ```
 //!
-//! A vote or an entry counts only once it is on disk. Nothing that was on disk may be lost and the
-//! host go on under the same number: a missing or damaged file stops it. A directory that is gone
-//! altogether leaves nothing to tell by; the host then gets a new number, under which it has
-//! promised nothing.
+//! A vote or entry counts only once it is synced. A host that has lost data must not continue under the same node ID,
+//! so a missing or corrupt file is fatal. If the whole directory is gone, the host gets a new ID, which has never
+//! voted.
 
 mod files;
 #[cfg(feature = "testing")]
@@ -49,12 +48,12 @@ struct Identity {
     node: NodeId,
     name: String,
     cluster: Option<ClusterId>,
-    /// Length of the leases that this host has acknowledged heartbeats for, in nanoseconds.
+    /// Lease duration under which this host has acknowledged heartbeats, in nanoseconds.
     #[serde(default)]
     lease: u64,
 }
 
-/// A state directory in use. Clones share it; it is free again when the last one is dropped.
+/// An open state directory. Clones share it, and dropping the last one unlocks it.
 #[derive(Clone, Debug)]
 pub struct Store {
     files: Arc<Files>,
@@ -64,7 +63,7 @@ pub struct Store {
     snapshots: Snapshots,
 }
 
-/// Where snapshots are kept.
+/// Storage for the latest snapshot.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     files: Arc<Files>,
@@ -78,16 +77,16 @@ struct Current {
 }
 
 impl Store {
-    /// Opens the directory of the host of that name, and makes it if it does not exist.
+    /// Opens the state directory of the host `name`, creating it if needed.
     ///
     /// # Errors
     ///
-    /// The directory cannot be used, or is not what this host left there.
+    /// The directory is inaccessible, locked, corrupt, or belongs to another host.
     pub fn open(directory: &Path, name: &str) -> Result<Self, StoreError> {
         let files = Arc::new(Files::take(directory)?);
         let identity = match files.read_one(IDENTITY)? {
-            Some(bytes) => known(&files, &bytes, name)?,
-            None => fresh(&files, name)?,
+            Some(bytes) => load_identity(&files, &bytes, name)?,
+            None => create_identity(&files, name)?,
         };
         let bytes = files.read(LOG)?.ok_or_else(|| StoreError::Missing(files.path(LOG)))?;
         let damaged = |damage| StoreError::Damaged { path: files.path(LOG), damage };
@@ -104,12 +103,11 @@ impl Store {
         Ok(Self { files, identity: Arc::new(Mutex::new(identity)), log, machine, snapshots })
     }
 
-    /// This host's number.
     pub fn node(&self) -> NodeId {
         self.identity().node
     }
 
-    /// Where the state is.
+    /// Path of the state directory.
     pub fn path(&self) -> PathBuf {
         self.files.path("")
     }
@@ -119,26 +117,18 @@ impl Store {
         self.identity().cluster
     }
 
-    /// Remembers the cluster.
-    ///
-    /// # Errors
-    ///
-    /// It is not on disk.
+    /// Persists the cluster ID.
     pub fn set_cluster(&self, cluster: ClusterId) -> Result<(), StoreError> {
         self.change_identity(|identity| identity.cluster = Some(cluster))
     }
 
-    /// Length of the leases that this host has acknowledged heartbeats for.
+    /// Lease duration under which this host has acknowledged heartbeats.
     pub fn lease(&self) -> Duration {
         Duration::from_nanos(self.identity().lease)
     }
 
-    /// Remembers that length. A longer one has to be remembered before the first acknowledgement,
-    /// a shorter one only when what was acknowledged before has ended.
-    ///
-    /// # Errors
-    ///
-    /// It is not on disk.
+    /// Persists the lease duration. Persist an increase before the first acknowledgement, and a decrease only after
+    /// earlier grants have expired.
     pub fn set_lease(&self, lease: Duration) -> Result<(), StoreError> {
         let lease = u64::try_from(lease.as_nanos()).unwrap_or(u64::MAX);
         self.change_identity(|identity| identity.lease = lease)
@@ -153,34 +143,27 @@ impl Store {
         Ok(())
     }
 
-    /// The leader that the vote on disk names, if it was elected.
+    /// The elected leader in the persisted vote, if any.
     pub fn follows(&self) -> Option<TenureId> {
         self.log.vote().and_then(|vote| elected(&vote))
     }
 
-    /// The log, for openraft.
     pub fn log(&self) -> LogStore {
         self.log.clone()
     }
 
-    /// The state machine, for openraft.
     pub fn machine(&self) -> Machine {
         self.machine.clone()
     }
 
-    /// Writes nothing more and lets other processes have the directory, whoever still has a clone.
-    /// Takes as long as what is being written.
+    /// Waits for pending writes, then closes the store for all clones and unlocks the directory.
     pub fn close(&self) {
         self.log.close();
         self.snapshots.current().closed = true;
         self.files.release();
     }
 
-    /// Closes it and empties the directory in one step. The host gets another number at its next start.
-    ///
-    /// # Errors
-    ///
-    /// Everything is still there.
+    /// Closes the store and removes the directory atomically. The next start generates a new node ID.
     pub fn forget(&self) -> Result<(), StoreError> {
         self.close();
         self.files.discard()
@@ -192,12 +175,11 @@ impl Store {
 }
 
 impl Snapshots {
-    /// The last one.
     pub(crate) fn last(&self) -> Option<Vec<u8>> {
         self.current().bytes.clone()
     }
 
-    /// Puts another one in its place, on disk first.
+    /// Persists a snapshot, then makes it the current one.
     pub(crate) async fn save(&self, bytes: Vec<u8>) -> Result<(), StoreError> {
         let snapshots = self.clone();
         let saving = tokio::task::spawn_blocking(move || {
@@ -222,12 +204,12 @@ impl Snapshots {
     }
 }
 
-fn known(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError> {
+fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError> {
     let path = || files.path(IDENTITY);
     let identity: Identity = serde_json::from_slice(bytes)
         .map_err(|error| StoreError::Unreadable { path: path(), why: error.to_string() })?;
     if identity.format > FORMAT {
-        let why = format!("it has format {}, this program knows {FORMAT}", identity.format);
+        let why = format!("unsupported format {}, expected at most {FORMAT}", identity.format);
         return Err(StoreError::Unreadable { path: path(), why });
     }
     if identity.name != name {
@@ -237,13 +219,13 @@ fn known(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError
     Ok(identity)
 }
 
-/// A directory that nothing was promised from: empty, or left by a start that did not get far.
-fn fresh(files: &Files, name: &str) -> Result<Identity, StoreError> {
+/// Initializes a directory that is empty or left over from an interrupted first start.
+fn create_identity(files: &Files, name: &str) -> Result<Identity, StoreError> {
     let missing = || StoreError::Missing(files.path(IDENTITY));
     if files.read(SNAPSHOT)?.is_some() {
         return Err(missing());
     }
-    // The log is made before the identity, so that an identity without a log tells of a loss.
+    // The log is created before the identity, so an identity without a log indicates data loss.
     if let Some(log) = files.read(LOG)?
         && !record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1)
     {
@@ -252,9 +234,9 @@ fn fresh(files: &Files, name: &str) -> Result<Identity, StoreError> {
     let mut number = [0; 8];
     getrandom::fill(&mut number).map_err(|error| {
         let error = std::io::Error::other(error.to_string());
-        files::io("draw a number for this host for", &files.path(IDENTITY))(error)
+        files::io("generate a node ID", &files.path(IDENTITY))(error)
     })?;
-    // 0 stands for nobody.
+    // Node ID 0 is reserved.
     let node = u64::from_le_bytes(number).max(1);
     let identity =
         Identity { format: FORMAT, node, name: name.to_owned(), cluster: None, lease: 0 };
@@ -264,6 +246,6 @@ fn fresh(files: &Files, name: &str) -> Result<Identity, StoreError> {
 }
 
 fn write_identity(files: &Files, identity: &Identity) -> Result<(), StoreError> {
-    let bytes = serde_json::to_vec(identity).expect("strings and numbers");
+    let bytes = serde_json::to_vec(identity).expect("the identity serializes to JSON");
     files.replace(IDENTITY, &record::encode(0, &bytes)).map(drop)
 }

@@ -1,28 +1,25 @@
-//! Records in a file: each with its place in the order and checksums. No I/O.
+//! On-disk record format, with sequence numbers and checksums. No I/O.
 //!
 //! ```text
 //! length (4 bytes) | number (4) | checksum of the payload (4) | checksum of these 12 (4) | payload
 //! ```
 //!
-//! All numbers are little-endian. The header has a checksum of its own so that a damaged length is
-//! not taken for a record that was cut short.
+//! Integers are little-endian. The header has its own checksum, so that a corrupt length is not mistaken for a torn
+//! write.
 
 const HEADER: usize = 16;
 
-/// Longest payload.
 pub(super) const MAX_PAYLOAD: usize = 16 << 20;
 
-/// What is wrong with a file, and where.
+/// Location and kind of corruption in a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at byte {at}: {what}")]
 pub struct Damage {
     /// Offset in the file.
     pub at: usize,
-    /// What is there.
     pub what: &'static str,
 }
 
-/// Writes one record.
 pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
     debug_assert!(payload.len() <= MAX_PAYLOAD && payload.last() != Some(&0));
     let mut bytes = Vec::with_capacity(HEADER + payload.len());
@@ -34,9 +31,8 @@ pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The payloads in a file, and the length of what is whole. A last record that was not written to
-/// its end is left out: cut short, or nothing but zeros from some place on. Payloads never end with
-/// a zero byte, so a whole record does not look like that.
+/// Returns the payloads and the length of the file's valid prefix. A torn last record, truncated or zero-filled, is
+/// ignored. Payloads never end with a zero byte, so a complete record cannot look torn.
 pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Damage> {
     let mut payloads = Vec::new();
     let mut at = 0;
@@ -51,10 +47,10 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Damage> {
             if torn && rest.iter().all(|byte| *byte == 0) {
                 break;
             }
-            return Err(damage("the header of a record does not have its checksum"));
+            return Err(damage("header checksum mismatch"));
         }
         if word(1) as usize != payloads.len() {
-            return Err(damage("a record is missing, or there twice"));
+            return Err(damage("missing or duplicate record"));
         }
         let length = word(0) as usize;
         if length > MAX_PAYLOAD {
@@ -65,7 +61,7 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Damage> {
             if torn && rest[length..].iter().all(|byte| *byte == 0) {
                 break;
             }
-            return Err(damage("a record does not have its checksum"));
+            return Err(damage("payload checksum mismatch"));
         }
         payloads.push(payload);
         at += HEADER + length;
@@ -104,7 +100,7 @@ mod tests {
         let (first, second) = (encode(0, b"a"), encode(1, b"b"));
         for file in [[&first[..], &first].concat(), second.clone(), [&second[..], &first].concat()]
         {
-            assert_eq!(decode(&file).unwrap_err().what, "a record is missing, or there twice");
+            assert_eq!(decode(&file).unwrap_err().what, "missing or duplicate record");
         }
     }
 
@@ -125,7 +121,7 @@ mod tests {
                 .collect();
             let cut = cut.index(file.len() + 1);
             if zeros {
-                // The file had its length already, but not yet its bytes.
+                // Simulate a crash after the file size was updated but before the data was written.
                 file[cut..].fill(0);
             } else {
                 file.truncate(cut);

@@ -1,4 +1,4 @@
-//! openraft's own tests of a store, what survives a restart, and what is refused.
+//! openraft's storage test suite, and tests of restarts and corruption.
 
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,7 +10,7 @@ use openraft::{RaftLogReader as _, RaftSnapshotBuilder as _};
 use super::*;
 use crate::raft::{Types, Vote};
 
-/// A directory that is gone at the end of a test.
+/// A temporary directory, removed on drop.
 struct Temporary(PathBuf);
 
 impl Temporary {
@@ -142,7 +142,7 @@ async fn damaged_and_missing_files_are_refused() {
         damaged[20] ^= 4;
         fs::write(&path, damaged).unwrap();
         let error = directory.open().unwrap_err().to_string();
-        assert!(error.contains(&format!("{} is damaged at byte 0", path.display())), "{error}");
+        assert!(error.contains(&format!("{} is corrupt at byte 0", path.display())), "{error}");
         assert!(error.contains("move the directory away"), "{error}");
         fs::write(&path, &whole).unwrap();
         if name != "snapshot" {
@@ -180,7 +180,7 @@ fn directory_of_another_host_or_process_is_refused() {
     assert!(error.contains("in use by another process"), "{error}");
     drop(store);
     let error = Store::open(&directory.0, "n2").unwrap_err().to_string();
-    assert!(error.contains(r#"the state of host "n1", this one is "n2""#), "{error}");
+    assert!(error.contains(r#"belongs to host "n1", but this host is "n2""#), "{error}");
 }
 
 #[test]
@@ -191,12 +191,12 @@ fn later_formats_are_refused() {
     let later = br#"{"begin":{"format":2,"node":1}}"#;
     fs::write(directory.file("log"), record::encode(0, later)).unwrap();
     let error = directory.open().unwrap_err().to_string();
-    assert!(error.contains("it has format 2, this program knows 1"), "{error}");
+    assert!(error.contains("unsupported format 2, expected at most 1"), "{error}");
     fs::write(directory.file("log"), begin).unwrap();
     let later = br#"{"version":2,"cluster":"something else"}"#;
     fs::write(directory.file("snapshot"), record::encode(0, later)).unwrap();
     let error = directory.open().unwrap_err().to_string();
-    assert!(error.contains("it has version 2") && error.contains("newer version"), "{error}");
+    assert!(error.contains("unsupported version 2") && error.contains("newer version"), "{error}");
 }
 
 #[tokio::test]
@@ -206,11 +206,11 @@ async fn nothing_is_written_after_a_failure() {
     let mut log = store.log();
     log.blocking_append([entry(1, 1), entry(1, 2)]).await.unwrap();
     assert_eq!(log.failure(), None);
-    // The file that would take the log's place cannot be made.
+    // Make creating the replacement log file fail.
     fs::create_dir(directory.file("log.new")).unwrap();
     log.purge(log_id(1, 5, 1)).await.unwrap_err();
     let failure = log.failure().unwrap();
-    assert!(failure.contains("log.new: cannot make"), "{failure}");
+    assert!(failure.contains("log.new: failed to create"), "{failure}");
     log.save_vote(&Vote::new(9, 5)).await.unwrap_err();
     assert_eq!(log.vote(), None, "a vote that is not on disk is not answered");
     drop((log, store));
@@ -237,16 +237,16 @@ fn errors_name_the_path_and_the_way_out() {
     fs::write(&directory.0, "a file").unwrap();
     let error = directory.open().unwrap_err().to_string();
     let path = directory.0.display();
-    assert!(error.starts_with(&format!("{path}: cannot make the directory: ")), "{error}");
+    assert!(error.starts_with(&format!("{path}: failed to create the directory: ")), "{error}");
     assert!(error.ends_with("; `stateDir` must name a directory"), "{error}");
     let kinds = [
-        (std::io::ErrorKind::StorageFull, "make room"),
+        (std::io::ErrorKind::StorageFull, "disk space"),
         (std::io::ErrorKind::ReadOnlyFilesystem, "mount it writable"),
         (std::io::ErrorKind::PermissionDenied, "it must belong to the user"),
     ];
     for (kind, advice) in kinds {
         let error = files::io("sync", Path::new("/var/lib/kube-vip/log"))(kind.into()).to_string();
-        assert!(error.starts_with("/var/lib/kube-vip/log: cannot sync: "), "{error}");
+        assert!(error.starts_with("/var/lib/kube-vip/log: failed to sync: "), "{error}");
         assert!(error.contains(advice), "{error}");
     }
 }

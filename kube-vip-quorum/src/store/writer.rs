@@ -1,4 +1,4 @@
-//! The thread that writes the log: one thing after the other, each synced before it counts.
+//! The log writer thread. It runs writes in order and syncs each before reporting completion.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -8,24 +8,24 @@ use std::thread::{self, JoinHandle};
 use super::files::{Files, StoreError, io};
 use super::{LOG, record};
 
-/// Told when something is on disk, or why it is not.
+/// Callback that runs once a write is synced or has failed.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 enum Job {
     /// Payloads to append.
     Append(Vec<Vec<u8>>, Done),
-    /// Payloads that take the place of the whole file.
+    /// Payloads that replace the whole file.
     Replace(Vec<Vec<u8>>, Done),
 }
 
-/// The way to that thread.
+/// Handle to the writer thread.
 #[derive(Clone, Debug)]
 pub(super) struct Writer {
     thread: Arc<Thread>,
     failure: Arc<Mutex<Option<String>>>,
 }
 
-/// Ends when nobody can send it anything any more, and is waited for: it still has the directory.
+/// Stops and joins the writer thread on drop, because the thread holds the directory lock.
 #[derive(Debug)]
 struct Thread {
     jobs: Option<mpsc::Sender<Job>>,
@@ -42,20 +42,19 @@ impl Drop for Thread {
 }
 
 impl Writer {
-    /// Opens the log for writing after `whole` bytes, which hold so many `records`. What follows
-    /// was not written to its end and is cut off.
+    /// Opens the log for appending, truncated to its valid prefix of `whole` bytes and `records` records.
     pub(super) fn open(files: &Arc<Files>, whole: u64, records: u32) -> Result<Self, StoreError> {
         let path = files.path(LOG);
         let mut file = File::options().write(true).open(&path).map_err(io("open", &path))?;
-        file.set_len(whole).map_err(io("shorten", &path))?;
+        file.set_len(whole).map_err(io("truncate", &path))?;
         file.seek(SeekFrom::Start(whole)).map_err(io("write", &path))?;
         file.sync_all().map_err(io("sync", &path))?;
         let (jobs, to_do) = mpsc::channel();
         let failure = Arc::new(Mutex::new(None));
-        let pen = Pen { files: Arc::clone(files), file, records, failure: Arc::clone(&failure) };
+        let pen = Worker { files: Arc::clone(files), file, records, failure: Arc::clone(&failure) };
         let thread = thread::Builder::new().name("kube-vip-log".to_owned());
         let handle = thread.spawn(move || pen.work(&to_do));
-        let handle = Some(handle.map_err(io("start a thread for", &path))?);
+        let handle = Some(handle.map_err(io("start the writer thread", &path))?);
         Ok(Self { thread: Arc::new(Thread { jobs: Some(jobs), handle }), failure })
     }
 
@@ -67,7 +66,7 @@ impl Writer {
         self.send(Job::Replace(payloads, done));
     }
 
-    /// Writes nothing more; what was sent before is written when this returns.
+    /// Waits for pending writes and rejects further ones.
     pub(super) fn close(&self) {
         let (done, closed) = mpsc::channel();
         self.append(Vec::new(), Box::new(move |_| done.send(()).unwrap_or_default()));
@@ -76,7 +75,7 @@ impl Writer {
         failure.get_or_insert_with(|| "the state directory has been closed".to_owned());
     }
 
-    /// Why nothing is written any more.
+    /// The error that stopped the writer, if any.
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -87,19 +86,19 @@ impl Writer {
             None => Some(job),
         };
         if let Some(Job::Append(_, done) | Job::Replace(_, done)) = unsent {
-            done(Err(io::Error::other("the thread that writes the log has ended")));
+            done(Err(io::Error::other("the Raft log writer has stopped")));
         }
     }
 }
 
-struct Pen {
+struct Worker {
     files: Arc<Files>,
     file: File,
     records: u32,
     failure: Arc<Mutex<Option<String>>>,
 }
 
-impl Pen {
+impl Worker {
     fn work(mut self, jobs: &mpsc::Receiver<Job>) {
         while let Ok(job) = jobs.recv() {
             let (result, done) = match job {
@@ -110,9 +109,9 @@ impl Pen {
         }
     }
 
-    /// After one failure nothing more is written: what the kernel has kept of it is not known, and
-    /// a later success would say that it is on disk.
-    fn once_failed(&self) -> io::Result<()> {
+    /// Fails if an earlier write failed. The kernel may have dropped its dirty pages, so a later successful `fsync`
+    /// would prove nothing.
+    fn check_not_failed(&self) -> io::Result<()> {
         match &*self.failure.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(failure) => Err(io::Error::other(failure.clone())),
             None => Ok(()),
@@ -126,7 +125,7 @@ impl Pen {
     }
 
     fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
-        self.once_failed()?;
+        self.check_not_failed()?;
         let numbers = self.records..;
         let bytes: Vec<u8> =
             numbers.zip(payloads).flat_map(|(number, it)| record::encode(number, it)).collect();
@@ -139,7 +138,7 @@ impl Pen {
     }
 
     fn replace(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
-        self.once_failed()?;
+        self.check_not_failed()?;
         let bytes: Vec<u8> =
             (0..).zip(payloads).flat_map(|(number, it)| record::encode(number, it)).collect();
         let replaced = self.files.replace(LOG, &bytes);

@@ -1,4 +1,4 @@
-//! The side that connects: a few connections to one peer, made when they are needed.
+//! RPC client: a few connections to one peer, opened on demand.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,22 +14,20 @@ use super::frame::{Kind, MAX_ASIDE, Message};
 use super::{HandshakeError, Hello, Protection};
 use crate::cluster::NodeId;
 
-/// A peer that does not take a connection for this long is tried again from the beginning: the
-/// kernel would repeat a lost SYN only after a second.
-const CONNECT: Duration = Duration::from_millis(250);
-/// Between two attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Timeout for connecting and the handshake. Reconnecting is faster than the kernel's SYN retransmission after 1 s.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Delay between connection attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Which of the connections to a peer.
+/// Selects one of the connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// For what may be long or wait for a disk.
+    /// For large requests and those that wait for disk I/O.
     Bulk,
-    /// For what is short and urgent. There are two, because one lost packet holds a connection up
-    /// for 200 ms: what is sent again with another number takes the other one.
+    /// For small, latency-sensitive requests. The number's parity selects one of two connections, because a lost
+    /// packet stalls a connection for 200 ms.
     Urgent(u64),
-    /// For what is somebody else's. It has a connection of its own, so that nothing of ours waits
-    /// behind it.
+    /// For application messages, so that they never delay quorum traffic.
     Aside,
 }
 
@@ -48,35 +46,30 @@ impl Lane {
         if self == Self::Aside { Kind::Aside } else { Kind::Request }
     }
 
-    /// After how long without any answer a connection is given up.
-    fn patience(index: usize) -> Duration {
+    /// How long a connection may go without a response before it is closed.
+    fn response_timeout(index: usize) -> Duration {
         Duration::from_millis(if matches!(index, 1 | 2) { 250 } else { 2000 })
     }
 }
 
-/// Why a request has no answer.
+/// Failure of an RPC.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// None came in time.
-    #[error("no answer within {0:?}")]
+    #[error("request timed out after {0:?}")]
     Timeout(Duration),
-    /// The peer cannot be reached, or is not the one that was meant.
+    /// The connection or handshake failed, or the peer has an unexpected node ID.
     #[error("{address}: {why}")]
     Unreachable {
-        /// Where it was tried.
         address: SocketAddr,
-        /// What happened there.
         why: String,
     },
-    /// The connection broke before the answer.
-    #[error("the connection broke")]
+    #[error("connection lost before a response arrived")]
     Broken,
-    /// It is longer than such messages may be.
-    #[error("{0} bytes are too long a message")]
+    #[error("message too large: {0} bytes")]
     TooLong(usize),
 }
 
-/// One peer, as seen from the side that asks.
+/// RPC client for one peer.
 #[derive(Debug)]
 pub struct Client {
     lanes: Vec<mpsc::Sender<Job>>,
@@ -97,13 +90,13 @@ struct Target {
     protection: Protection,
     hello: Box<dyn Fn() -> Hello + Send + Sync>,
     met: Arc<Mutex<Option<Hello>>>,
-    patience: Duration,
+    response_timeout: Duration,
 }
 
 type Pending = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, CallError>>>>>;
 
 impl Client {
-    /// A peer at one of those addresses. With `node` only the host of that number is spoken to.
+    /// Creates a client that tries `addresses` in order. If `node` is set, the peer must have that node ID.
     pub fn new(
         addresses: &[SocketAddr],
         node: Option<NodeId>,
@@ -120,7 +113,7 @@ impl Client {
                 protection: protection.clone(),
                 hello: Box::new(hello.clone()),
                 met: Arc::clone(&met),
-                patience: Lane::patience(index),
+                response_timeout: Lane::response_timeout(index),
             };
             tasks.spawn(lane(target, to_do));
             jobs
@@ -133,7 +126,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// There was none. The peer may have acted on the request all the same.
+    /// No response arrived. The peer may still have processed the request.
     pub async fn call(
         &self,
         lane: Lane,
@@ -152,26 +145,26 @@ impl Client {
         timeout(within, call).await.unwrap_or(Err(CallError::Timeout(within)))
     }
 
-    /// What the peer last said of itself.
+    /// The peer's `Hello` from the last successful handshake.
     pub fn met(&self) -> Option<Hello> {
         lock(&self.met).clone()
     }
 }
 
-/// Keeps one connection: makes it for the first request, and a new one when it broke.
+/// Runs one lane: connects on the first request, and reconnects after a failure.
 async fn lane(target: Target, mut jobs: mpsc::Receiver<Job>) {
     while let Some(first) = jobs.recv().await {
         if first.answer.is_closed() {
             continue;
         }
         match target.connect().await {
-            Ok((reader, writer)) => talk(&target, first, &mut jobs, reader, writer).await,
+            Ok((reader, writer)) => run_connection(&target, first, &mut jobs, reader, writer).await,
             Err(error) => {
                 let _ = first.answer.send(Err(error.clone()));
                 while let Ok(job) = jobs.try_recv() {
                     let _ = job.answer.send(Err(error.clone()));
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -180,7 +173,7 @@ async fn lane(target: Target, mut jobs: mpsc::Receiver<Job>) {
 impl Target {
     async fn connect(&self) -> Result<(Reader, Writer), CallError> {
         let mut error = CallError::Broken;
-        // What a host has said tells more than an address at which nobody listens.
+        // Prefer a handshake error, which is more informative than a failure to connect to another address.
         let mut told = false;
         for address in &self.addresses {
             let unreachable = |why: String| CallError::Unreachable { address: *address, why };
@@ -192,14 +185,14 @@ impl Target {
                     let (meant, own) = ((self.node, turn), (self.hello)());
                     turn += 1;
                     match connection::initiate(stream, &self.protection, meant, own).await {
-                        // It may know only the secret that is being replaced.
+                        // During a rotation, the peer may know only the old secret.
                         Err(ConnectionError::Handshake(HandshakeError::Secret))
                             if turn < self.protection.turns() => {}
                         shaken => return shaken.map_err(|error| (true, error.to_string())),
                     }
                 }
             };
-            match timeout(CONNECT, connecting).await {
+            match timeout(CONNECT_TIMEOUT, connecting).await {
                 Ok(Ok((reader, writer, peer))) => {
                     let is_meant = self.node.is_none_or(|node| node == peer.node);
                     let name = peer.name.clone();
@@ -208,13 +201,13 @@ impl Target {
                         return Ok((reader, writer));
                     }
                     told = true;
-                    error = unreachable(format!("{name} is there with a new state directory"));
+                    error = unreachable(format!("{name} has a different node ID: its state directory was replaced"));
                 }
                 Ok(Err((tells, why))) if tells || !told => {
                     told |= tells;
                     error = unreachable(why);
                 }
-                Err(_) if !told => error = unreachable(format!("no connection within {CONNECT:?}")),
+                Err(_) if !told => error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}")),
                 Ok(Err(_)) | Err(_) => {}
             }
         }
@@ -222,8 +215,8 @@ impl Target {
     }
 }
 
-/// Sends requests and hands out answers until the connection breaks or falls silent.
-async fn talk(
+/// Sends requests and dispatches responses until the connection fails or times out.
+async fn run_connection(
     target: &Target,
     first: Job,
     jobs: &mut mpsc::Receiver<Job>,
@@ -244,7 +237,7 @@ async fn talk(
     let writing = async {
         let mut next = Some(first);
         let mut number = 0;
-        // When the oldest request left that nothing has been heard since.
+        // Start of the current wait for a response.
         let mut waiting: Option<Instant> = None;
         loop {
             if let Some(job) = next.take() {
@@ -262,7 +255,7 @@ async fn talk(
                 Some(since) if since > heard => Some(since),
                 _ => Some(Instant::now()),
             };
-            let silent = waiting.map(|since| since + target.patience);
+            let silent = waiting.map(|since| since + target.response_timeout);
             if silent.is_some_and(|silent| silent <= Instant::now()) {
                 return;
             }

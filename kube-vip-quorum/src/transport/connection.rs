@@ -16,11 +16,11 @@ use super::session::{Handshake, HandshakeError, Session, Side};
 use super::{FrameError, Hello, Protection};
 use crate::cluster::NodeId;
 
-/// A peer that acknowledges nothing for so long is gone, or was: TCP would send again after twice the
-/// time that it has waited already, long after the peer is back.
-const UNACKNOWLEDGED: Duration = Duration::from_millis(400);
+/// `TCP_USER_TIMEOUT` of peer connections. Without it, exponential backoff would delay retransmission until long
+/// after a peer is back.
+const USER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// A hello with names and numbers has a few hundred bytes.
+/// Size limit of a handshake message, which normally has a few hundred bytes.
 const MAX_HELLO: usize = 1024;
 
 /// Why a connection ended.
@@ -34,17 +34,17 @@ pub(super) enum ConnectionError {
     Frame(#[from] FrameError),
 }
 
-/// The half that messages come from.
+/// Read half of a connection.
 pub(super) struct Reader {
     stream: OwnedReadHalf,
     session: Arc<Mutex<Session>>,
     assembler: Assembler,
     credential: Credential,
-    /// A message that came while the other side was to prove itself.
+    /// A message received during authentication, to be returned first.
     first: Option<Message>,
 }
 
-/// The half that messages go to.
+/// Write half of a connection.
 pub(super) struct Writer {
     stream: OwnedWriteHalf,
     session: Arc<Mutex<Session>>,
@@ -62,14 +62,14 @@ impl Reader {
         }
     }
 
-    /// Waits for something that only the other side of this very handshake can have sealed: its first
-    /// message may be somebody else's, sent again.
+    /// Authenticates the peer by waiting for its first encrypted chunk. The handshake message alone could be a
+    /// replay.
     pub(super) async fn prove(&mut self) -> Result<(), ConnectionError> {
         self.first = self.chunk().await?;
         Ok(())
     }
 
-    /// Takes in the next chunk; a message, if it was its last one.
+    /// Reads one chunk, and returns the message if it is now complete.
     async fn chunk(&mut self) -> Result<Option<Message>, ConnectionError> {
         let sealed = tokio::select! {
             sealed = read_block(&mut self.stream, MAX_CHUNK) => sealed?,
@@ -91,8 +91,7 @@ impl Writer {
     }
 }
 
-/// Shakes hands as the side that has connected, with the host of that number if one is meant. With the
-/// next turn it tries the next secret, where there are two.
+/// Runs the handshake as the initiator. `node` is the expected peer, and `turn` the index of the secret to try.
 pub(super) async fn initiate(
     mut stream: TcpStream,
     protection: &Protection,
@@ -102,7 +101,7 @@ pub(super) async fn initiate(
     let mut handshake = Handshake::new(protection, Side::Initiator { node, turn }, own)?;
     stream.write_all(&block(&handshake.write()?)).await?;
     let answer = match read_block(&mut stream, MAX_HELLO).await {
-        // Who does not know our secret, or our key, says nothing and hangs up.
+        // A peer that rejects the secret or key closes the connection without a response.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
             return Err(handshake.refusal().into());
         }
@@ -112,7 +111,7 @@ pub(super) async fn initiate(
     Ok(split(stream, protection, handshake.finish(peer)?))
 }
 
-/// Shakes hands as the side that was connected to.
+/// Runs the handshake as the responder.
 pub(super) async fn respond(
     mut stream: TcpStream,
     protection: &Protection,
@@ -121,7 +120,7 @@ pub(super) async fn respond(
     let mut handshake = Handshake::new(protection, Side::Responder, own)?;
     let first = read_block(&mut stream, MAX_HELLO).await?;
     let peer = handshake.read(&first)?;
-    // The other side is told who we are even if we do not go together: it can say so, too.
+    // Respond even to an incompatible peer, so that it can report the mismatch too.
     stream.write_all(&block(&handshake.write()?)).await?;
     Ok(split(stream, protection, handshake.finish(peer)?))
 }
@@ -140,14 +139,14 @@ fn split(stream: TcpStream, protection: &Protection, session: Session) -> (Reade
     (reader, Writer { stream: write, session }, peer)
 }
 
-/// Connects, with what makes a dead peer be noticed soon.
+/// Connects and sets the socket options.
 pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
     prepare(&stream)?;
     Ok(stream)
 }
 
-/// Small messages leave at once; a peer whose kernel is silent is given up, however long its disk takes.
+/// Sets `TCP_NODELAY`, keepalive and the user timeout. These detect a dead host but tolerate a slow disk.
 pub(super) fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -156,7 +155,7 @@ pub(super) fn prepare(stream: &TcpStream) -> io::Result<()> {
         .with_interval(Duration::from_secs(1))
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED))
+    socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
 
 fn lock(session: &Mutex<Session>) -> std::sync::MutexGuard<'_, Session> {
@@ -171,7 +170,7 @@ fn block(bytes: &[u8]) -> Vec<u8> {
 async fn read_block(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
     if length == 0 || length > most {
-        let message = format!("a block of {length} bytes, at most {most} are allowed");
+        let message = format!("invalid block length {length}: expected 1 to {most} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut block = vec![0; length];

@@ -1,4 +1,4 @@
-//! Messages on a stream of bytes. No I/O.
+//! Message framing on a byte stream. No I/O.
 //!
 //! ```text
 //! stream   length (2 bytes) | chunk | length | chunk ...
@@ -9,44 +9,37 @@
 /// Longer messages are refused; a snapshot of a thousand VIPs has a few hundred kilobytes.
 pub const MAX_MESSAGE: usize = 4 << 20;
 
-/// Longest message that is somebody else's: what is urgent waits for the writing of one at most, on
-/// a processor, never on a connection.
+/// Size limit of an application message. It bounds the CPU time by which one can delay quorum traffic.
 pub const MAX_ASIDE: usize = 48 << 10;
 
-/// Longest chunk on the stream: what a Noise message may have.
+/// Size limit of a chunk: the maximum length of a Noise message.
 pub(super) const MAX_CHUNK: usize = 65535;
 
-/// What a session may add to a chunk.
+/// Size of the authentication tag that encryption adds to a chunk.
 const OVERHEAD: usize = 16;
 const MAX_PART: usize = MAX_CHUNK - OVERHEAD - 1;
 const HEADER: usize = 9;
 
-/// The stream does not carry messages.
+/// Invalid message framing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A chunk without a flag, or with one that means nothing.
-    #[error("a chunk of a message does not begin with its flag")]
+    #[error("missing or invalid chunk flag")]
     Flag,
-    /// A message that is too long.
     #[error("a message is longer than {MAX_MESSAGE} bytes")]
     TooLong,
-    /// A message without its header, or of an unknown kind.
-    #[error("a message does not begin with kind and number")]
+    #[error("missing or invalid message header")]
     Header,
 }
 
-/// What a message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Wants an answer with the same number.
+    /// A quorum request. Its response carries the same number.
     Request = 0,
-    /// That answer.
     Answer = 1,
-    /// Wants an answer too, but is somebody else's: what it says is not looked at here.
+    /// An application request, whose body is opaque to this crate.
     Aside = 2,
 }
 
-/// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub(super) kind: Kind,
@@ -55,7 +48,7 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// The chunks to seal and send, in order.
+    /// Splits the message into chunks for encryption.
     pub(super) fn chunks(&self) -> Result<Vec<Vec<u8>>, FrameError> {
         let mut bytes = Vec::with_capacity(HEADER + self.body.len());
         bytes.push(self.kind as u8);
@@ -83,12 +76,12 @@ impl Message {
     }
 }
 
-/// Puts messages together from opened chunks.
+/// Reassembles messages from decrypted chunks.
 #[derive(Debug, Default)]
 pub(super) struct Assembler(Vec<u8>);
 
 impl Assembler {
-    /// Takes the next chunk; a message, if it was its last one.
+    /// Adds a chunk, and returns the message if it is now complete.
     pub(super) fn push(&mut self, chunk: &[u8]) -> Result<Option<Message>, FrameError> {
         let (flag, part) = chunk.split_first().ok_or(FrameError::Flag)?;
         if self.0.len() + part.len() > MAX_MESSAGE {

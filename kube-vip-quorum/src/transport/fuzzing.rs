@@ -1,11 +1,10 @@
-//! A connection as the host sees it that was connected to.
+//! Fuzzing entry point for the server side of a connection.
 
 use super::frame::{Assembler, Message};
 use super::session::{Handshake, Side};
 use super::{Hello, Protection, VERSIONS};
 
-/// What comes from somebody whom no secret keeps out: blocks with their lengths before them, a hello
-/// first.
+/// Parses an unauthenticated stream of length-prefixed blocks, starting with a `Hello`.
 pub fn stream(mut bytes: &[u8]) {
     let own = Hello {
         versions: VERSIONS,
@@ -15,13 +14,13 @@ pub fn stream(mut bytes: &[u8]) {
         lease: 180_000_000,
     };
     let handshake = Handshake::new(&Protection::Insecure, Side::Responder, own.clone());
-    let mut handshake = handshake.expect("nothing is needed for it");
+    let mut handshake = handshake.expect("insecure mode needs no keys");
     let Some(Ok(peer)) = block(&mut bytes).map(|first| handshake.read(first)) else { return };
     assert_eq!(own.meet(&peer).ok(), peer.meet(&own).ok(), "{peer:?}");
     let Ok(mut session) = handshake.finish(peer) else { return };
     let mut assembler = Assembler::default();
     while let Some(sealed) = block(&mut bytes) {
-        let chunk = session.open(sealed).expect("nothing is sealed");
+        let chunk = session.open(sealed).expect("insecure mode does not decrypt");
         match assembler.push(&chunk) {
             Ok(Some(message)) => assert_eq!(sent(&message).as_ref(), Some(&message)),
             Ok(None) => {}
@@ -37,9 +36,9 @@ fn block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(block)
 }
 
-/// What comes of a message that is passed on.
+/// Encodes a message and decodes it again.
 fn sent(message: &Message) -> Option<Message> {
     let mut assembler = Assembler::default();
-    let chunks = message.chunks().expect("it was short enough");
+    let chunks = message.chunks().expect("a decoded message fits the size limit");
     chunks.iter().find_map(|chunk| assembler.push(chunk).expect("a chunk"))
 }

@@ -1,4 +1,4 @@
-//! Connections whose other side has proved nothing yet: how many there may be, and who makes room.
+//! Limits the number of unauthenticated connections.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-/// How much of this host strangers may occupy.
+/// Resource limits for incoming connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections of one address that have proved nothing.
+    /// Maximum unauthenticated connections per source address.
     pub half_open_each: usize,
-    /// Such connections of all addresses that no peer is known by.
+    /// Maximum unauthenticated connections from all unknown addresses together.
     pub half_open_strangers: usize,
-    /// How long the other side may take to prove that it knows the secret, or has its key.
+    /// Timeout for a peer to authenticate.
     pub handshake: Duration,
-    /// Requests of one connection that are answered at the same time.
+    /// Maximum concurrent requests per connection.
     pub requests: usize,
 }
 
@@ -31,54 +31,54 @@ impl Default for Limits {
     }
 }
 
-/// The permits there are. Where none is left the connection that has had one the longest makes room: a
-/// peer needs it for two round trips, and a flood would keep it for as long as it may.
+/// Issues handshake permits. At the limit it evicts the oldest connection: a real peer needs only two round trips,
+/// while a flood holds its permits until the timeout.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct HandshakeLimiter {
     limits: Limits,
     waiting: Mutex<Waiting>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// The oldest comes first.
-    permits: Vec<Held>,
+    /// Ordered oldest first.
+    permits: Vec<PermitEntry>,
     count: u64,
 }
 
 #[derive(Debug)]
-struct Held {
+struct PermitEntry {
     number: u64,
     address: IpAddr,
     known: bool,
-    /// Dropped, the permit is lost.
+    /// Dropping this sender revokes the permit.
     _claim: oneshot::Sender<Infallible>,
 }
 
-/// One of the permits, free again when dropped.
+/// A handshake permit, released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
-    gate: Arc<Gate>,
+    gate: Arc<HandshakeLimiter>,
     number: u64,
     claim: oneshot::Receiver<Infallible>,
 }
 
-impl Gate {
+impl HandshakeLimiter {
     pub(super) fn new(limits: Limits) -> Self {
         Self { limits, waiting: Mutex::default() }
     }
 
-    /// A permit for a connection from that address, by which a peer is `known` or not.
+    /// Issues a permit for a connection from `address`. `known` means that the address belongs to a peer.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
         let Waiting { permits, count } = &mut *waiting;
-        make_room(permits, self.limits.half_open_each, |held| held.address == address);
+        evict_oldest(permits, self.limits.half_open_each, |held| held.address == address);
         if !known {
-            make_room(permits, self.limits.half_open_strangers, |held| !held.known);
+            evict_oldest(permits, self.limits.half_open_strangers, |held| !held.known);
         }
         *count += 1;
         let (number, (held, claim)) = (*count, oneshot::channel());
-        permits.push(Held { number, address, known, _claim: held });
+        permits.push(PermitEntry { number, address, known, _claim: held });
         Permit { gate: Arc::clone(self), number, claim }
     }
 
@@ -87,8 +87,8 @@ impl Gate {
     }
 }
 
-/// Leaves room for one more among those that are `alike`.
-fn make_room(permits: &mut Vec<Held>, most: usize, alike: impl Fn(&Held) -> bool) {
+/// Evicts the oldest permit that matches `alike`, if such permits have reached the limit.
+fn evict_oldest(permits: &mut Vec<PermitEntry>, most: usize, alike: impl Fn(&PermitEntry) -> bool) {
     if permits.iter().filter(|held| alike(held)).count() >= most
         && let Some(oldest) = permits.iter().position(alike)
     {
@@ -97,7 +97,7 @@ fn make_room(permits: &mut Vec<Held>, most: usize, alike: impl Fn(&Held) -> bool
 }
 
 impl Permit {
-    /// Waits until another connection has got the permit.
+    /// Waits until this permit is evicted.
     pub(super) async fn lost(&mut self) {
         let _ = (&mut self.claim).await;
     }
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn the_oldest_makes_room_for_its_like_and_for_nobody_else() {
         let limits = Limits { half_open_each: 2, half_open_strangers: 3, ..Limits::default() };
-        let gate = Arc::new(Gate::new(limits));
+        let gate = Arc::new(HandshakeLimiter::new(limits));
         let address = |n: u8| IpAddr::from([10, 0, 0, n]);
         let mut peer = [1, 2].map(|n| gate.enter(address(n), true));
         let mut strangers: Vec<Permit> =
@@ -131,11 +131,11 @@ mod tests {
             (left, is_lost(&mut strangers[16]), is_lost(&mut strangers[17])),
             (3, true, false)
         );
-        // A permit that is free again costs nobody his.
+        // A released permit is reused without an eviction.
         drop(strangers.pop());
         let _other = gate.enter(address(99), false);
         assert!(!is_lost(&mut strangers[17]));
-        // One address, even a peer's, has fewer.
+        // The per-address limit also applies to known peers.
         let _more = [(); 2].map(|()| gate.enter(address(1), true));
         assert!(is_lost(&mut peer[0]) && !is_lost(&mut peer[1]));
         drop((peer, strangers));

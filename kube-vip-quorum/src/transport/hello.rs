@@ -1,4 +1,4 @@
-//! What two hosts tell each other first.
+//! The handshake's `Hello` message and the compatibility check between peers.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,20 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeId;
 
-/// The versions of the protocol that this program speaks.
+/// Supported protocol versions.
 pub const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
 
-/// A range of versions.
+/// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// The oldest that is spoken.
     pub oldest: u16,
-    /// The newest.
     pub newest: u16,
 }
 
 impl Versions {
-    /// The newest version that both speak.
+    /// The newest version in both ranges.
     pub fn common(self, other: Self) -> Option<u16> {
         let newest = self.newest.min(other.newest);
         (newest >= self.oldest && newest >= other.oldest).then_some(newest)
@@ -34,7 +32,7 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Which cluster a host belongs to; drawn when a cluster begins.
+/// Cluster identifier, chosen at random during bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u64);
@@ -51,91 +49,68 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// What a host says of itself. Fields that a later version adds are ignored by an earlier one.
+/// A host's identity and parameters, sent in the handshake. Unknown fields are ignored for forward compatibility.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// What it speaks.
     pub versions: Versions,
-    /// Its cluster, if it belongs to one yet.
+    /// `None` until the host has joined a cluster.
     pub cluster: Option<ClusterId>,
-    /// Its number.
     pub node: NodeId,
-    /// Its id in the configuration.
+    /// Host ID from the configuration.
     pub name: String,
-    /// Length of a lease in nanoseconds. Voters withhold their votes by it.
+    /// Lease duration in nanoseconds, which must match on both hosts.
     pub lease: u64,
 }
 
-/// Why two hosts do not go together.
+/// An incompatibility between two hosts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// No version is spoken by both.
     #[error(
-        "{name} speaks version {theirs} of the protocol between hosts, this host {ours}; \
-         run releases of kube-vip on both that are no further apart"
+        "{name} speaks version {theirs} of the protocol, but this host speaks {ours}; run \
+         compatible kube-vip releases on both"
     )]
     Versions {
-        /// The other host.
         name: String,
-        /// What it speaks.
         theirs: Versions,
-        /// What we speak.
         ours: Versions,
     },
-    /// They belong to different clusters.
     #[error(
-        "{name} belongs to cluster {theirs}, this host to {ours}; empty the state directory of \
-         the one that is to join the other's cluster"
+        "{name} belongs to cluster {theirs}, this host to {ours}; empty the state directory \
+         of the host that should join the other cluster"
     )]
     Cluster {
-        /// The other host.
         name: String,
-        /// Its cluster.
         theirs: ClusterId,
-        /// Ours.
         ours: ClusterId,
     },
-    /// Their leases have different lengths: a voter would vote before a grant has ended.
+    /// The lease durations differ, so a voter could vote before a grant has expired.
     #[error(
-        "{name} has a lease of {theirs:?}, this host one of {ours:?}; set the same `lease` on all \
-         hosts"
+        "{name} has a lease of {theirs:?}, but this host has {ours:?}; set the same `lease` \
+         on all hosts"
     )]
     Lease {
-        /// The other host.
         name: String,
-        /// Its lease.
         theirs: Duration,
-        /// Ours.
         ours: Duration,
     },
-    /// Two hosts have one name.
-    #[error("another host calls itself {name} too; give each host an id of its own")]
+    #[error("duplicate host id {name}; give each host its own id")]
     Name {
-        /// The name of both.
         name: String,
     },
-    /// Two hosts have one number: one's state directory is a copy of the other's.
     #[error(
-        "{name} has the same number {node:x} as this host; its state directory is a copy: empty \
-         it on one of them"
+        "{name} has the same node ID {node:x} as this host, so a state directory was copied; \
+         empty it on one of the two hosts"
     )]
     Node {
-        /// The other host.
         name: String,
-        /// The number.
         node: NodeId,
     },
-    /// It is not what a host says.
-    #[error("what the other host said of itself cannot be read: {0}")]
+    #[error("invalid handshake message from peer: {0}")]
     Unreadable(String),
 }
 
 impl Hello {
-    /// The version to speak with that host.
-    ///
-    /// # Errors
-    ///
-    /// They do not go together.
+    /// Checks that `other` is compatible, and returns the protocol version to use.
     pub fn meet(&self, other: &Self) -> Result<u16, HelloError> {
         let name = || other.name.clone();
         if self.node == other.node && self.name != other.name {
@@ -164,7 +139,7 @@ impl Hello {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("strings and numbers")
+        serde_json::to_vec(self).expect("`Hello` serializes to JSON")
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, HelloError> {
@@ -202,12 +177,12 @@ mod tests {
         let ours = hello(1, "n1", Some(7), (2, 4));
         let slow = Hello { lease: 1_000_000, ..hello(2, "n2", Some(7), (2, 4)) };
         let cases = [
-            (slow, "n2 has a lease of 1ms, this host one of 5ns; set the same"),
+            (slow, "n2 has a lease of 1ms, but this host has 5ns; set the same"),
             (hello(2, "n2", Some(7), (5, 9)), "n2 speaks version 5 to 9 of the protocol"),
             (hello(2, "n2", Some(7), (1, 1)), "n2 speaks version 1 of the protocol"),
             (hello(2, "n2", Some(8), (2, 4)), "n2 belongs to cluster 0000000000000008, this"),
-            (hello(2, "n1", Some(7), (2, 4)), "another host calls itself n1 too"),
-            (hello(1, "n2", Some(7), (2, 4)), "n2 has the same number 1 as this host"),
+            (hello(2, "n1", Some(7), (2, 4)), "duplicate host id n1"),
+            (hello(1, "n2", Some(7), (2, 4)), "n2 has the same node ID 1 as this host"),
         ];
         for (other, begins) in cases {
             let error = ours.meet(&other).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! The secrets that a host goes by: one, and two while another takes its place.
+//! A host's shared secrets: normally one, and two during a rotation.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use tokio::sync::watch;
 
 use super::{Secret, SecretError};
 
-/// What hosts know each other by. With two secrets this host begins with the first, and takes either:
-/// so all hosts can go from one to the next, one after the other, and none is without the rest.
+/// One or two shared secrets. A host connects with the first and accepts either, so hosts can rotate one at a time
+/// without losing contact.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
     first: Secret,
@@ -17,22 +17,22 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Those that count, in the order in which they are tried.
+    /// The secrets, in the order in which they are tried.
     pub fn iter(&self) -> impl Iterator<Item = &Secret> {
         std::iter::once(&self.first).chain(&self.second)
     }
 
-    /// As they are written down, a line for each.
+    /// Formats the secrets one per line.
     pub fn text(&self) -> String {
         self.iter().map(|secret| secret.text() + "\n").collect()
     }
 
-    /// These with a new one before them, and the one that was on its way out gone.
+    /// Starts a rotation: `new` becomes the first secret, and the current first one the second.
     pub fn renewed(&self, new: Secret) -> Self {
         Self { first: new, second: Some(self.first.clone()) }
     }
 
-    /// The one that all hosts have had the longest.
+    /// The old secret during a rotation, otherwise the only one.
     pub fn oldest(&self) -> &Secret {
         self.second.as_ref().unwrap_or(&self.first)
     }
@@ -47,7 +47,7 @@ impl From<Secret> for Secrets {
 impl FromStr for Secrets {
     type Err = SecretError;
 
-    /// One or two, with a space or a line's end between.
+    /// Parses one or two whitespace-separated secrets.
     fn from_str(text: &str) -> Result<Self, SecretError> {
         let mut words = text.split_whitespace();
         let first: Secret = words.next().unwrap_or_default().parse()?;
@@ -59,14 +59,14 @@ impl FromStr for Secrets {
     }
 }
 
-/// The secrets that count at this moment, for all connections of a host. Clones are the same.
+/// The current secrets for all connections of a host. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     secrets: Arc<watch::Sender<Secrets>>,
     seed: Arc<AtomicU64>,
 }
 
-/// What seeds are called where they are drawn from a secret.
+/// Domain separator for deriving the hash seed from a secret.
 const SEED: &str = "kube-vip: the seed of tables";
 
 impl<T: Into<Secrets>> From<T> for Keyring {
@@ -78,13 +78,11 @@ impl<T: Into<Secrets>> From<T> for Keyring {
 }
 
 impl Keyring {
-    /// Those that count now.
     pub fn secrets(&self) -> Secrets {
         self.secrets.borrow().clone()
     }
 
-    /// These count from now on; true if they are others. Connections that were made by one that is gone
-    /// end.
+    /// Replaces the secrets and returns true if they changed. Connections that used a removed secret are closed.
     pub fn set(&self, secrets: Secrets) -> bool {
         self.secrets.send_if_modified(|known| {
             let changed = *known != secrets;
@@ -93,29 +91,28 @@ impl Keyring {
         })
     }
 
-    /// A number that is the same on all hosts. It follows from their secret, and stays when they go on to
-    /// another one.
+    /// The cluster-wide hash seed. It is derived from the secret, and survives a rotation.
     pub fn seed(&self) -> u64 {
         self.seed.load(Ordering::Relaxed)
     }
 
-    /// The hosts have that number.
+    /// Adopts the leader's hash seed.
     pub(crate) fn agree(&self, seed: u64) {
         self.seed.store(seed, Ordering::Relaxed);
     }
 
-    /// What a connection that was made by that secret hangs on.
+    /// Returns a credential that is revoked when `secret` is removed.
     pub(super) fn credential(&self, secret: Secret) -> Credential {
         Credential(Some((secret, self.secrets.subscribe())))
     }
 }
 
-/// The secret that a connection was made by, where it was made by one.
+/// The secret that authenticated a connection, if any.
 #[derive(Debug, Default)]
 pub(super) struct Credential(Option<(Secret, watch::Receiver<Secrets>)>);
 
 impl Credential {
-    /// Waits until it counts no more.
+    /// Waits until the secret is removed from the keyring.
     pub(super) async fn revoked(&mut self) {
         if let Some((secret, secrets)) = &mut self.0
             && secrets.wait_for(|all| all.iter().all(|it| it != secret)).await.is_ok()

@@ -1,5 +1,4 @@
-//! Keys of each host's own, for hosts that share no secret. Whose key is which they are told by
-//! somebody whom they all believe.
+//! Per-host key pairs, for hosts without a shared secret. The caller supplies the trusted public keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,29 +16,28 @@ use crate::cluster::NodeId;
 
 const LENGTH: usize = 32;
 
-/// The half of a host's key pair that everybody may know. It is written in base64.
+/// A host's public key, formatted as base64.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey([u8; LENGTH]);
 
-/// A text is no public key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no public key, which is 32 bytes in base64")]
+#[error("invalid public key {0:?}: expected 32 bytes in base64")]
 pub struct PublicKeyError(String);
 
-/// This host's key pair, and the hosts whose keys it believes in. Clones are the same.
+/// This host's key pair and the trusted peer keys. Clones share them.
 #[derive(Clone)]
 pub struct Keys {
     own: Arc<Keypair>,
     listed: Arc<Mutex<Listed>>,
 }
 
-/// Names and keys of other hosts, by number.
+/// Names and public keys of trusted peers, by node ID.
 pub type Listed = BTreeMap<NodeId, (String, PublicKey)>;
 
 impl PublicKey {
-    /// The number of the host of that name, as long as this is its key. Whoever lists somebody else's
-    /// key as his own has another one.
+    /// Derives a node ID from this key and a host name, so that a host that publishes another's key gets a different
+    /// ID.
     pub fn number(&self, name: &str) -> NodeId {
         let digest = Blake2s256::new().chain_update(self.0).chain_update(name).finalize();
         digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
@@ -86,35 +84,30 @@ impl From<PublicKey> for String {
 }
 
 impl Keys {
-    /// With a new key pair. No other host is believed yet.
-    ///
-    /// # Errors
-    ///
-    /// The kernel gave no random numbers.
+    /// Generates a key pair, with no trusted peers.
     pub fn random() -> Result<Self, snow::Error> {
         let own = super::session::key_pair()?;
         Ok(Self { own: Arc::new(own), listed: Arc::default() })
     }
 
-    /// What others have to know of this host.
     pub fn public(&self) -> PublicKey {
         let mut key = [0; LENGTH];
         key.copy_from_slice(&self.own.public);
         PublicKey(key)
     }
 
-    /// These hosts are believed from now on, and no others.
+    /// Replaces the trusted peers.
     pub fn list(&self, hosts: Listed) {
         *self.listed() = hosts;
     }
 
-    /// The key of the host with that number.
+    /// The public key of a trusted peer.
     pub(super) fn of(&self, node: NodeId) -> Option<PublicKey> {
         self.listed().get(&node).map(|(_, key)| *key)
     }
 
-    /// Whether the owner of a key is the host that it says it is.
-    pub(super) fn vouch(&self, key: &[u8], hello: &Hello) -> bool {
+    /// Whether `key` is the trusted key for the node ID and name in `hello`.
+    pub(super) fn is_trusted(&self, key: &[u8], hello: &Hello) -> bool {
         let listed = self.listed();
         listed.get(&hello.node).is_some_and(|(name, known)| known.0 == key && *name == hello.name)
     }
@@ -147,7 +140,7 @@ mod tests {
         assert_ne!(Keys::random().unwrap().public(), key);
         for text in ["", "swordfish", "AAAA", &"A".repeat(100_000)] {
             let error = text.parse::<PublicKey>().unwrap_err().to_string();
-            assert!(error.contains("is no public key") && error.len() < 200, "{error}");
+            assert!(error.contains("invalid public key") && error.len() < 200, "{error}");
         }
     }
 

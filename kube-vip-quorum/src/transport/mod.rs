@@ -1,10 +1,8 @@
-//! How hosts talk: requests and answers over TCP, encrypted and authenticated by one secret, or by a
-//! key of each host's own.
+//! RPC over TCP, encrypted and authenticated with a shared secret or per-host keys.
 //!
-//! A connection begins with a handshake (`Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s`, and with keys
-//! `Noise_IK_25519_ChaChaPoly_BLAKE2s`): who does not know the secret, or has no key that is listed,
-//! cannot make the first message, so it gets no answer at all; who replays one cannot make the
-//! second. `frame` and `hello` are free of I/O.
+//! The handshake is `Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s` with a secret, and `Noise_IK_25519_ChaChaPoly_BLAKE2s`
+//! with keys. A client without valid credentials cannot produce the first message, and gets no response. A client
+//! that replays it cannot produce the next one.
 
 mod client;
 mod connection;
@@ -31,19 +29,19 @@ pub use secret::{Secret, SecretError};
 pub use server::{Answering, Handler, Server};
 pub use session::HandshakeError;
 
-/// What protects what the hosts say to each other.
+/// Authentication and encryption of peer traffic.
 #[derive(Clone, Debug)]
 pub enum Protection {
     /// The secret that all hosts share.
     Secret(Keyring),
-    /// Keys: each host has one of its own and knows the others'.
+    /// Each host has its own key pair and knows the peers' public keys.
     Keys(Keys),
-    /// Nothing: whoever reaches the port can take part.
+    /// No authentication or encryption: any client that reaches the port can join.
     Insecure,
 }
 
 impl Protection {
-    /// The secrets, where hosts share some.
+    /// The shared secrets; `None` in the other modes.
     pub fn keyring(&self) -> Option<&Keyring> {
         match self {
             Self::Secret(keyring) => Some(keyring),
@@ -51,13 +49,12 @@ impl Protection {
         }
     }
 
-    /// How often a host that does not understand this one is to be tried: it may know only the second of
-    /// two secrets yet.
+    /// Number of handshake attempts: one per secret, since a peer may know only the older one.
     fn turns(&self) -> usize {
         self.keyring().map_or(1, |keyring| keyring.secrets().iter().count())
     }
 
-    /// What a connection hangs on that was made by that secret.
+    /// The revocable credential of a connection that `secret` authenticated.
     fn credential(&self, secret: Option<Secret>) -> keyring::Credential {
         let credential = self.keyring().zip(secret);
         credential.map(|(keyring, secret)| keyring.credential(secret)).unwrap_or_default()

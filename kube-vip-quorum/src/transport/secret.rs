@@ -13,58 +13,48 @@ const LENGTH: usize = 32;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; LENGTH]);
 
-/// Why a text is no secret. The text itself is not repeated: it may be one nearly.
+/// An invalid secret. Messages omit the input, which may be a real secret with a typo.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecretError {
-    /// Nothing was written.
-    #[error("secret: empty; write what `kube-vip secret` prints, the same on all hosts")]
+    #[error("secret: empty; generate one with `kube-vip secret` and use it on all hosts")]
     Empty,
-    /// A character that belongs to neither notation.
     #[error(
-        "secret: {character:?} at place {place} is neither base64 nor a hexadecimal digit; \
-         write what `kube-vip secret` prints"
+        "secret: invalid character {character:?} at position {place}: expected base64 or \
+         hexadecimal; generate one with `kube-vip secret`"
     )]
     Character {
-        /// The first such character.
         character: char,
-        /// Where it is, counted from 1.
+        /// 1-based position of the character.
         place: usize,
     },
-    /// It is not 32 bytes long.
     #[error(
-        "secret: {characters} characters are not 32 bytes (43 or 44 characters of base64, or 64 \
-         hexadecimal digits); write what `kube-vip secret` prints, not a password"
+        "secret: {characters} characters do not encode 32 bytes (43 or 44 characters of \
+         base64, or 64 hexadecimal digits); use the output of `kube-vip secret`, not a \
+         password"
     )]
     Length {
-        /// How many characters there were.
         characters: usize,
     },
-    /// All bytes are the same.
-    #[error("secret: all of its bytes are the same; write what `kube-vip secret` prints")]
+    #[error("secret: all of its bytes are the same; generate one with `kube-vip secret`")]
     Trivial,
-    /// There are more than two.
-    #[error("secret: more than two; write the new one, and behind it the one that it replaces")]
+    #[error("secret: more than two given; list the new secret, followed by the one it replaces")]
     Many,
 }
 
 impl Secret {
-    /// A new one, from the kernel's random numbers.
-    ///
-    /// # Errors
-    ///
-    /// The kernel gave none.
+    /// Generates a secret with the kernel's random number generator.
     pub fn random() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; LENGTH];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
-    /// Base64, as users write it down.
+    /// Encodes the secret as base64.
     pub fn text(&self) -> String {
         STANDARD.encode(self.0)
     }
 
-    /// A number that all hosts with this secret come to, and from which nobody comes to the secret.
+    /// Derives a number from the secret with a one-way hash. `purpose` is a domain separator.
     pub fn number(&self, purpose: &str) -> u64 {
         let digest = Blake2s256::new().chain_update(purpose).chain_update(self.0).finalize();
         digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
@@ -140,8 +130,8 @@ mod tests {
     fn refusal_says_what_is_wrong_and_not_what_was_written() {
         let cases = [
             ("  ", "secret: empty; "),
-            ("correct horse", "secret: ' ' at place 8 is neither"),
-            ("swordfish", "secret: 9 characters are not 32 bytes"),
+            ("correct horse", "secret: invalid character ' ' at position 8"),
+            ("swordfish", "secret: 9 characters do not encode 32 bytes"),
             (&"ab".repeat(31), "secret: 62 characters"),
             (&"zz".repeat(32), "secret: 64 characters"),
             (&"00".repeat(32), "secret: all of its bytes are the same"),

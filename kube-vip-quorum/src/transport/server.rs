@@ -1,4 +1,4 @@
-//! The side that is connected to.
+//! RPC server: accepts and authenticates peer connections, and dispatches their requests.
 
 use std::future::Future;
 use std::io;
@@ -15,28 +15,31 @@ use tokio::time::timeout;
 
 use super::connection::{self, ConnectionError, Reader, Writer};
 use super::frame::{Kind, MAX_ASIDE, Message};
-use super::handshake_limit::{Gate, Permit};
+use super::handshake_limit::{HandshakeLimiter, Permit};
 use super::{Hello, Limits, Protection};
 
-/// Answers requests of peers.
+/// A few handshakes fail while peers start, so rejections are warnings only from this count on.
+const MIN_REJECTIONS_TO_WARN: u64 = 8;
+
+/// Handles requests from peers.
 pub trait Handler: Send + Sync + 'static {
-    /// What this host says of itself to whom it meets now.
+    /// This host's current handshake message.
     fn hello(&self) -> Hello;
 
-    /// Whether a configured peer has that address; strangers share fewer permits.
+    /// Whether `address` belongs to a known peer. Unknown addresses share one connection limit.
     fn knows(&self, address: IpAddr) -> bool;
 
-    /// The answer to a request; nothing where the peer is better left to run into its timeout.
+    /// Handles a quorum request. `None` sends no response, so the peer times out.
     fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> Answering;
 
-    /// The answer to what is somebody else's, as [`handle`](Self::handle).
+    /// Handles an application message, like [`handle`](Self::handle).
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> Answering;
 }
 
-/// An answer under way.
+/// A future that resolves to a response body, or `None` for no response.
 pub type Answering = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send>>;
 
-/// A port that peers connect to. Dropping it ends all of its connections.
+/// Listener for peer connections. Dropping it closes them all.
 #[derive(Debug)]
 pub struct Server {
     address: SocketAddr,
@@ -44,19 +47,15 @@ pub struct Server {
     tasks: JoinSet<()>,
 }
 
-struct Entrance {
+struct Acceptor {
     protection: Protection,
     limits: Limits,
-    gate: Arc<Gate>,
+    gate: Arc<HandshakeLimiter>,
     refused: Arc<AtomicU64>,
 }
 
 impl Server {
-    /// Listens at that address.
-    ///
-    /// # Errors
-    ///
-    /// The address is not this host's, or the port is taken.
+    /// Binds `address` and starts accepting connections.
     pub async fn listen(
         address: SocketAddr,
         protection: Protection,
@@ -66,30 +65,30 @@ impl Server {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
         let refused = Arc::new(AtomicU64::new(0));
-        let gate = Arc::new(Gate::new(limits));
-        let entrance = Entrance { protection, limits, gate, refused: Arc::clone(&refused) };
+        let gate = Arc::new(HandshakeLimiter::new(limits));
+        let entrance = Acceptor { protection, limits, gate, refused: Arc::clone(&refused) };
         let mut tasks = JoinSet::new();
         tasks.spawn(accept(listener, Arc::new(entrance), handler));
         Ok(Self { address, refused, tasks })
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Ends all connections; the port is free when this returns.
+    /// Closes all connections; the port is free when this returns.
     pub async fn close(&mut self) {
         self.tasks.shutdown().await;
     }
 
-    /// How many connections were turned away: too many, too slow, or without the secret or a key.
+    /// Number of connections rejected because of a limit, a timeout or a failed handshake.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 }
 
-async fn accept(listener: TcpListener, entrance: Arc<Entrance>, handler: Arc<impl Handler>) {
+async fn accept(listener: TcpListener, entrance: Arc<Acceptor>, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -97,12 +96,12 @@ async fn accept(listener: TcpListener, entrance: Arc<Entrance>, handler: Arc<imp
             Ok(accepted) => accepted,
             Err(error) => {
                 // Out of file descriptors, most likely: without a pause this would spin.
-                tracing::warn!(%error, "cannot accept a peer's connection");
+                tracing::warn!(%error, "failed to accept a peer connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
-        // At a port for both families one of IPv4 is written as one of IPv6.
+        // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         let permit = entrance.gate.enter(from.ip(), handler.knows(from.ip()));
         let (entrance, handler) = (Arc::clone(&entrance), Arc::clone(&handler));
@@ -164,12 +163,12 @@ async fn serve(
         ended = reading => ended,
     };
     if let Err(error) = ended {
-        tracing::debug!(peer = peer.name, %error, "connection of a peer ended");
+        tracing::debug!(peer = peer.name, %error, "peer connection closed");
     }
 }
 
-impl Entrance {
-    /// Shakes hands. The permit is kept until the other side has proved itself.
+impl Acceptor {
+    /// Runs the handshake, holding the permit until the peer is authenticated.
     async fn admit(
         &self,
         stream: TcpStream,
@@ -187,19 +186,23 @@ impl Entrance {
         tokio::select! {
             shaken = shaken => match shaken {
                 Ok(shaken) => shaken.map_err(|error: ConnectionError| error.to_string()),
-                Err(_) => Err(format!("no proof within {:?}", self.limits.handshake)),
+                Err(_) => Err(format!("handshake timed out after {:?}", self.limits.handshake)),
             },
             () = permit.lost() => {
-                Err("too many connections that have proved nothing: it was the oldest".to_owned())
+                Err("too many unauthenticated connections; evicted the oldest".to_owned())
             }
         }
     }
 
     fn refuse(&self, from: SocketAddr, why: &str) {
-        // A flood must not become one of log lines.
+        // Log only at powers of two, so that a connection flood cannot flood the log.
         let count = self.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() {
-            tracing::warn!(%from, count, "connection to the peers' port refused: {why}");
+            if count < MIN_REJECTIONS_TO_WARN {
+                tracing::info!(%from, count, reason = why, "rejected a peer connection");
+            } else {
+                tracing::warn!(%from, count, reason = why, "rejected a peer connection");
+            }
         }
     }
 }

@@ -10,39 +10,38 @@ const BY_SECRET: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 const BY_KEYS: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"kube-vip quorum";
 
-/// Why two hosts did not come to talk.
+/// Failure of a handshake or of an encrypted session.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The other side does not know the secret, or is something else altogether.
-    #[error("the other side does not know the secret (`secret` must be the same on all hosts)")]
+    /// The peer has a different secret, or does not speak this protocol.
+    #[error("authentication failed: the peer does not know the secret (`secret` must be the same on \
+     all hosts)")]
     Secret,
-    /// The other side is not who it should be, or does not know this host.
-    #[error("one of the two hosts does not know the other's key, or knows an older one")]
+    /// One of the two hosts does not trust the other's key.
+    #[error("authentication failed: unknown or outdated public key")]
     Key,
-    /// What came was not sealed by the other side, or not for this place.
-    #[error("a part of a message is not the other side's")]
+    /// A chunk was corrupt, forged or out of order.
+    #[error("message authentication failed")]
     Chunk,
-    /// They can talk, but the hosts do not go together.
+    /// The peer is authenticated but incompatible.
     #[error(transparent)]
     Hello(#[from] HelloError),
 }
 
-/// Who does what in a handshake.
+/// This host's role in a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Side {
-    /// Has connected, to the host of that number if a certain one was meant. With each turn it tries the
-    /// next secret, where there are two.
+    /// The connecting side. `node` is the expected peer, and `turn` the index of the secret to try.
     Initiator { node: Option<NodeId>, turn: usize },
-    /// Was connected to.
     Responder,
 }
 
-/// A handshake that is under way.
+/// A handshake in progress.
 #[derive(Debug)]
 pub(super) struct Handshake {
-    /// One for each secret by which the other side may begin; none where nothing protects.
+    /// One Noise state per secret that the peer may use; empty in insecure mode.
     noise: Vec<Candidate>,
-    /// Where hosts are known by their keys.
+    /// Set if peers authenticate by public key.
     keys: Option<Keys>,
     own: Hello,
 }
@@ -53,27 +52,26 @@ struct Candidate {
     secret: Option<Secret>,
 }
 
-/// An open connection: seals and opens chunks, each in its order and once.
+/// An established session. Each chunk must be encrypted and decrypted exactly once, in order.
 #[derive(Debug)]
 pub(super) struct Session {
     noise: Option<Box<TransportState>>,
-    /// Who is at the other end; whether it is really there is known once a chunk has been opened.
+    /// The peer's `Hello`, which could be a replay until the first chunk is decrypted.
     pub(super) peer: Hello,
-    /// The secret that it was made by, where it was made by one.
+    /// The secret that authenticated this session, if any.
     pub(super) secret: Option<Secret>,
 }
 
-/// A new key pair.
 pub(super) fn key_pair() -> Result<Keypair, snow::Error> {
     Builder::new(BY_KEYS.parse()?).generate_keypair()
 }
 
 impl Handshake {
-    /// One side of a handshake.
+    /// Starts a handshake.
     ///
     /// # Errors
     ///
-    /// The key of the host that is meant is not known.
+    /// The expected peer's public key is unknown.
     pub(super) fn new(
         protection: &Protection,
         side: Side,
@@ -94,7 +92,7 @@ impl Handshake {
             Protection::Secret(keyring) => {
                 let secrets = keyring.secrets();
                 let tried: Vec<&Secret> = match side {
-                    // There may be fewer by now.
+                    // A secret may have been removed since the last attempt.
                     Side::Initiator { turn, .. } => {
                         secrets.iter().take(turn + 1).last().into_iter().collect()
                     }
@@ -122,12 +120,12 @@ impl Handshake {
         Ok(Self { noise, keys, own })
     }
 
-    /// What it means that the other side cannot be understood, or hangs up.
+    /// The error to report when decryption fails or the peer closes the connection.
     pub(super) fn refusal(&self) -> HandshakeError {
         if self.keys.is_some() { HandshakeError::Key } else { HandshakeError::Secret }
     }
 
-    /// This side's message.
+    /// Builds this side's handshake message.
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
         let (hello, refusal) = (self.own.encode(), self.refusal());
         let Some(Candidate { state, .. }) = self.noise.first_mut() else { return Ok(hello) };
@@ -137,7 +135,7 @@ impl Handshake {
         Ok(message)
     }
 
-    /// The other side's message. From then on only the secret counts by which it can be read.
+    /// Reads the peer's handshake message, and keeps only the secret that decrypts it.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
         if self.noise.is_empty() {
             return Ok(Hello::decode(message)?);
@@ -152,13 +150,13 @@ impl Handshake {
         self.noise.truncate(1);
         let hello = Hello::decode(&hello[..length])?;
         match (&self.keys, self.noise[0].state.get_remote_static()) {
-            (Some(keys), Some(key)) if keys.vouch(key, &hello) => Ok(hello),
+            (Some(keys), Some(key)) if keys.is_trusted(key, &hello) => Ok(hello),
             (Some(_), _) => Err(self.refusal()),
             (None, _) => Ok(hello),
         }
     }
 
-    /// Both messages are through. The hosts may still not go together.
+    /// Completes the handshake and checks that the peer is compatible.
     pub(super) fn finish(mut self, peer: Hello) -> Result<Session, HandshakeError> {
         self.own.meet(&peer)?;
         let refusal = self.refusal();
@@ -171,7 +169,7 @@ impl Handshake {
 }
 
 impl Session {
-    /// What to send of a chunk.
+    /// Encrypts a chunk.
     pub(super) fn seal(&mut self, chunk: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let Some(noise) = &mut self.noise else { return Ok(chunk.to_vec()) };
         let mut sealed = vec![0; MAX_CHUNK.min(chunk.len() + 16)];
@@ -180,8 +178,7 @@ impl Session {
         Ok(sealed)
     }
 
-    /// The chunk in what has come. Anything that the other side has not sealed, or not in this
-    /// place of this connection, is refused.
+    /// Decrypts a chunk. Rejects forged, replayed and reordered chunks.
     pub(super) fn open(&mut self, sealed: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let Some(noise) = &mut self.noise else { return Ok(sealed.to_vec()) };
         let mut chunk = vec![0; sealed.len()];

@@ -1,4 +1,4 @@
-//! Both sides on loopback, and what strangers can do.
+//! Client and server tests on loopback, including unauthenticated clients.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use super::*;
 use crate::cluster::NodeId;
 
 const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const LONG: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Answers every request with its bytes reversed; nothing to one that says so.
+/// Responds with the request's bytes reversed, and ignores the request "nothing".
 struct Reverse {
     hello: Hello,
     handled: AtomicU64,
@@ -38,7 +38,7 @@ impl Handler for Reverse {
         })
     }
 
-    /// Slowly, and told from the others.
+    /// Responds after a delay, with a prefix that marks application messages.
     fn aside(self: Arc<Self>, _: Arc<Hello>, body: Vec<u8>) -> Answering {
         Box::pin(async move {
             sleep(Duration::from_millis(200)).await;
@@ -67,7 +67,7 @@ fn secret() -> Protection {
     Protection::Secret(Secret::random().unwrap().into())
 }
 
-/// Those of n1 and n2, which know each other.
+/// Mutually trusted keys for n1 and n2.
 fn keys() -> [Protection; 2] {
     let [n1, n2] = [(); 2].map(|()| Keys::random().unwrap());
     n1.list([(2, ("n2".to_owned(), n2.public()))].into());
@@ -85,11 +85,11 @@ async fn requests_are_answered_on_every_lane() {
         let (server, handler) = server(&ours, Limits::default(), hello(1)).await;
         let client = client(server.address(), &theirs, hello(2));
         for lane in [Lane::Bulk, Lane::Urgent(0), Lane::Urgent(1)] {
-            let answer = client.call(lane, b"abc".to_vec(), LONG).await;
+            let answer = client.call(lane, b"abc".to_vec(), TEST_TIMEOUT).await;
             assert_eq!(answer, Ok(b"cba".to_vec()));
         }
         let long: Vec<u8> = (0..1_000_000u32).map(|n| n as u8).collect();
-        let answer = client.call(Lane::Bulk, long.clone(), LONG).await.unwrap();
+        let answer = client.call(Lane::Bulk, long.clone(), TEST_TIMEOUT).await.unwrap();
         assert!(answer.iter().rev().eq(&long));
         assert_eq!(client.met(), Some(hello(1)));
         assert_eq!(handler.handled.load(Ordering::Relaxed), 4);
@@ -105,17 +105,17 @@ async fn what_is_somebody_elses_goes_aside_and_holds_nothing_up() {
     let long = vec![7; MAX_ASIDE];
     let aside = {
         let (client, long) = (Arc::clone(&client), long.clone());
-        tokio::spawn(async move { client.call(Lane::Aside, long, LONG).await })
+        tokio::spawn(async move { client.call(Lane::Aside, long, TEST_TIMEOUT).await })
     };
     for number in 0..20 {
-        client.call(Lane::Urgent(number), b"abc".to_vec(), LONG).await.unwrap();
+        client.call(Lane::Urgent(number), b"abc".to_vec(), TEST_TIMEOUT).await.unwrap();
     }
     assert!(!aside.is_finished(), "it takes 200 ms");
     let answer = aside.await.unwrap().unwrap();
     assert_eq!(answer, [b"aside: ", &long[..]].concat());
     assert_eq!(handler.handled.load(Ordering::Relaxed), 20, "it is no request");
     let longer = vec![7; MAX_ASIDE + 1];
-    let refused = client.call(Lane::Aside, longer, LONG).await;
+    let refused = client.call(Lane::Aside, longer, TEST_TIMEOUT).await;
     assert_eq!(refused, Err(CallError::TooLong(MAX_ASIDE + 1)));
 }
 
@@ -128,7 +128,7 @@ async fn answers_find_their_requests() {
         let client = Arc::clone(&client);
         tokio::spawn(async move {
             let body = n.to_be_bytes();
-            let answer = client.call(Lane::Urgent(0), body.to_vec(), LONG).await.unwrap();
+            let answer = client.call(Lane::Urgent(0), body.to_vec(), TEST_TIMEOUT).await.unwrap();
             assert_eq!(answer, n.to_le_bytes());
         })
     });
@@ -142,7 +142,7 @@ async fn wrong_secret_is_named_and_reaches_no_handler() {
     let (server, handler) = server(&secret(), Limits::default(), hello(1)).await;
     for protection in [secret(), Protection::Insecure] {
         let client = client(server.address(), &protection, hello(2));
-        let error = client.call(Lane::Bulk, b"abc".to_vec(), LONG).await.unwrap_err();
+        let error = client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err();
         let text = error.to_string();
         assert!(text.contains("does not know the secret"), "{text}");
         assert_eq!(client.met(), None, "it has learned nothing");
@@ -158,7 +158,7 @@ async fn hosts_that_do_not_go_together_both_say_so() {
     let (server, handler) =
         server(&protection, Limits::default(), Hello { versions: later, ..hello(1) }).await;
     let client = client(server.address(), &protection, hello(2));
-    let error = client.call(Lane::Bulk, b"abc".to_vec(), LONG).await.unwrap_err().to_string();
+    let error = client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
     assert!(error.contains("n1 speaks version 8 to 9"), "{error}");
     assert_eq!((server.refused(), handler.handled.load(Ordering::Relaxed)), (1, 0));
 }
@@ -169,12 +169,12 @@ async fn other_host_than_the_one_that_was_meant_is_not_spoken_to() {
     let (server, handler) = server(&protection, Limits::default(), hello(1)).await;
     let own = || hello(2);
     let client = Client::new(&[server.address()], Some(7), &protection, own);
-    let error = client.call(Lane::Bulk, b"abc".to_vec(), LONG).await.unwrap_err().to_string();
-    assert!(error.contains("n1 is there with a new state directory"), "{error}");
+    let error = client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
+    assert!(error.contains("n1 has a different node ID"), "{error}");
     assert_eq!(handler.handled.load(Ordering::Relaxed), 0);
 }
 
-/// Copies one connection to the server and keeps what the client has sent.
+/// Proxies one connection to the server and returns the bytes that the client sent.
 async fn record(listener: TcpListener, server: SocketAddr) -> Vec<u8> {
     let (mut near, _) = listener.accept().await.unwrap();
     let mut far = TcpStream::connect(server).await.unwrap();
@@ -208,7 +208,7 @@ async fn refuse_replay(ours: &Protection, theirs: &Protection) {
     let through = listener.local_addr().unwrap();
     let recording = tokio::spawn(record(listener, server.address()));
     let client = client(through, theirs, hello(2));
-    assert!(client.call(Lane::Bulk, b"abc".to_vec(), LONG).await.is_ok());
+    assert!(client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.is_ok());
     drop(client);
     let recorded = recording.await.unwrap();
     assert_eq!(handler.handled.load(Ordering::Relaxed), 1);
@@ -216,14 +216,14 @@ async fn refuse_replay(ours: &Protection, theirs: &Protection) {
     let mut replay = TcpStream::connect(server.address()).await.unwrap();
     replay.write_all(&recorded).await.unwrap();
     let mut answer = Vec::new();
-    timeout(LONG, replay.read_to_end(&mut answer)).await.unwrap().unwrap();
-    // The server's half of the handshake comes, with another key in it, and nothing else.
+    timeout(TEST_TIMEOUT, replay.read_to_end(&mut answer)).await.unwrap().unwrap();
+    // The server sends only its handshake message, with a new ephemeral key.
     assert!(answer.len() < 400, "{}", answer.len());
     assert!(!answer.windows(2).any(|bytes| bytes == b"n1"), "and it says nothing");
     assert_eq!(handler.handled.load(Ordering::Relaxed), 1, "the request was not heard twice");
 }
 
-/// The first message of a handshake can be sent again by anybody who has seen it.
+/// An eavesdropper can replay the first handshake message.
 #[tokio::test]
 async fn replayed_handshake_that_says_nothing_more_ends_in_time() {
     for [ours, theirs] in [shared(secret()), keys()] {
@@ -233,7 +233,7 @@ async fn replayed_handshake_that_says_nothing_more_ends_in_time() {
         let through = listener.local_addr().unwrap();
         let recording = tokio::spawn(record(listener, server.address()));
         let client = client(through, &theirs, hello(2));
-        assert!(client.call(Lane::Bulk, b"abc".to_vec(), LONG).await.is_ok());
+        assert!(client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.is_ok());
         drop(client);
         let recorded = recording.await.unwrap();
         let first = 2 + usize::from(u16::from_be_bytes([recorded[0], recorded[1]]));
@@ -243,7 +243,7 @@ async fn replayed_handshake_that_says_nothing_more_ends_in_time() {
             replay.write_all(&[&recorded[..first], more].concat()).await.unwrap();
             let began = Instant::now();
             let mut answer = Vec::new();
-            let _ = timeout(LONG, replay.read_to_end(&mut answer)).await.expect("it is ended");
+            let _ = timeout(TEST_TIMEOUT, replay.read_to_end(&mut answer)).await.expect("it is ended");
             assert!(began.elapsed() >= limits.handshake / 2, "{:?}", began.elapsed());
             assert_eq!(server.refused(), refused + 1);
         }
@@ -262,9 +262,9 @@ async fn secret_is_exchanged_host_by_host_and_the_old_one_opens_nothing_afterwar
         client(server.address(), &protection, hello(2))
     };
     let earlier = connect(&theirs);
-    let ask = async |client: &Client| client.call(Lane::Bulk, b"ab".to_vec(), LONG).await;
+    let ask = async |client: &Client| client.call(Lane::Bulk, b"ab".to_vec(), TEST_TIMEOUT).await;
     assert!(ask(&earlier).await.is_ok());
-    // Either side may be first.
+    // Either side may get the new secret first.
     theirs.set(both.clone());
     assert!(ask(&connect(&theirs)).await.is_ok() && ask(&earlier).await.is_ok());
     ours.set(both);
@@ -272,8 +272,8 @@ async fn secret_is_exchanged_host_by_host_and_the_old_one_opens_nothing_afterwar
     let removed = connect(&Keyring::from(old));
     assert!(ask(&removed).await.is_ok());
     ours.set(new.into());
-    // The connection itself ends, and there is no other.
-    let deadline = Instant::now() + LONG;
+    // The connection that used the old secret is closed, and reconnecting fails.
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while ask(&removed).await.is_ok() {
         assert!(Instant::now() < deadline);
     }
@@ -305,7 +305,7 @@ async fn refuse_garbage(protection: &Protection) {
         let mut stream = TcpStream::connect(server.address()).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
-        let _ = timeout(LONG, stream.read_to_end(&mut answer)).await.unwrap();
+        let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap();
         assert_eq!(answer, b"", "after {garbage:?}");
         assert_eq!(server.refused(), count as u64 + 1);
     }
@@ -321,15 +321,15 @@ async fn stranger(to: SocketAddr, from: [u8; 4]) -> TcpStream {
 #[tokio::test]
 async fn flood_of_half_open_connections_keeps_no_peer_out() {
     let protection = secret();
-    let limits = Limits { half_open_strangers: 16, handshake: LONG, ..Limits::default() };
+    let limits = Limits { half_open_strangers: 16, handshake: TEST_TIMEOUT, ..Limits::default() };
     let (server, _) = server(&protection, limits, hello(1)).await;
     let established = client(server.address(), &protection, hello(2));
-    assert!(established.call(Lane::Bulk, b"abc".to_vec(), LONG).await.is_ok());
+    assert!(established.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.is_ok());
     let mut flood = Vec::new();
     for n in 0..200 {
         flood.push(stranger(server.address(), [127, 0, 0, 2 + n % 20]).await);
     }
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while server.refused() < 200 - 16 && Instant::now() < deadline {
         sleep(Duration::from_millis(5)).await;
     }
@@ -339,7 +339,7 @@ async fn flood_of_half_open_connections_keeps_no_peer_out() {
         let answer = client.call(Lane::Bulk, b"abc".to_vec(), Duration::from_secs(2)).await;
         assert_eq!(answer, Ok(b"cba".to_vec()));
     }
-    // One address has fewer places, even a peer's, and a newer connection gets the oldest one's.
+    // The per-address limit also applies to known peers; a new connection evicts the oldest.
     for _ in 0..20 {
         flood.push(stranger(server.address(), [127, 0, 0, 1]).await);
     }
@@ -362,7 +362,7 @@ async fn slow_handshake_is_ended() {
     let mut stream = TcpStream::connect(server.address()).await.unwrap();
     stream.write_all(&[0, 200, 1]).await.unwrap();
     let mut answer = Vec::new();
-    let _ = timeout(LONG, stream.read_to_end(&mut answer)).await.unwrap();
+    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer)).await.unwrap();
     assert_eq!((answer.len(), server.refused()), (0, 1));
 }
 
@@ -374,7 +374,7 @@ async fn silent_request_runs_into_its_timeout_and_the_next_is_answered() {
     let within = Duration::from_millis(50);
     let answer = client.call(Lane::Bulk, b"nothing".to_vec(), within).await;
     assert_eq!(answer, Err(CallError::Timeout(within)));
-    assert_eq!(client.call(Lane::Bulk, b"ab".to_vec(), LONG).await, Ok(b"ba".to_vec()));
+    assert_eq!(client.call(Lane::Bulk, b"ab".to_vec(), TEST_TIMEOUT).await, Ok(b"ba".to_vec()));
 }
 
 #[tokio::test]
@@ -383,14 +383,14 @@ async fn client_connects_anew_to_a_peer_that_comes_back() {
     let (mut server, _) = server(&protection, Limits::default(), hello(1)).await;
     let address = server.address();
     let client = client(address, &protection, hello(2));
-    assert!(client.call(Lane::Urgent(0), b"a".to_vec(), LONG).await.is_ok());
+    assert!(client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await.is_ok());
     server.close().await;
-    let error = client.call(Lane::Urgent(0), b"a".to_vec(), LONG).await.unwrap_err();
+    let error = client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, CallError::Broken | CallError::Unreachable { .. }), "{error}");
     let handler = Arc::new(Reverse { hello: hello(1), handled: AtomicU64::new(0) });
     let _server = Server::listen(address, protection, Limits::default(), handler).await.unwrap();
-    let deadline = Instant::now() + LONG;
-    while client.call(Lane::Urgent(0), b"a".to_vec(), LONG).await.is_err() {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await.is_err() {
         assert!(Instant::now() < deadline);
     }
 }
@@ -399,7 +399,7 @@ async fn client_connects_anew_to_a_peer_that_comes_back() {
 async fn peer_that_falls_silent_is_given_up() {
     let listener = TcpListener::bind((HOME, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
-    // It takes connections and shakes hands, and then says nothing more.
+    // The server completes the handshake but never responds to a request.
     let mute = tokio::spawn(async move {
         let mut held = Vec::new();
         for _ in 0..2 {
@@ -409,8 +409,8 @@ async fn peer_that_falls_silent_is_given_up() {
         held
     });
     let client = client(address, &Protection::Insecure, hello(2));
-    assert_eq!(client.call(Lane::Urgent(0), b"a".to_vec(), LONG).await, Err(CallError::Broken));
-    let second = client.call(Lane::Urgent(0), b"a".to_vec(), LONG).await;
+    assert_eq!(client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await, Err(CallError::Broken));
+    let second = client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await;
     assert_eq!(second, Err(CallError::Broken));
-    timeout(LONG, mute).await.expect("a second connection was made").unwrap();
+    timeout(TEST_TIMEOUT, mute).await.expect("a second connection was made").unwrap();
 }

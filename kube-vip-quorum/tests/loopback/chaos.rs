@@ -1,5 +1,5 @@
-//! Random faults among real hosts. What happens is not determined by the seed alone: times are
-//! real. `tests/simulation` has the same with virtual time.
+//! Random fault injection on real nodes. It runs in real time, so the seed does not fully determine a run;
+//! `tests/simulation` is deterministic.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Hosts in one process: real connections on loopback, real files, one clock. Every write of a
-//! lease is checked against what all others hold at that moment.
+//! Test harness that runs several nodes in one process, with real sockets and files. Every lease write is checked for
+//! a second owner.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,14 +19,14 @@ use kube_vip_quorum::time::{Boot, Clock, SystemClock, Timing};
 use kube_vip_quorum::transport::{Keyring, Protection, Secret};
 use tokio::time::{Instant, sleep};
 
-/// Generous: the machine may be busy.
-pub(crate) const LONG: Duration = Duration::from_secs(30);
+/// A generous timeout, since the machine may be busy.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What all kernels hold. They outlive their processes, as real ones do.
+/// The leases in all simulated kernels. As in real kernels, they outlive the process.
 #[derive(Debug, Default)]
 pub(crate) struct Kernels {
     leases: Mutex<BTreeMap<(String, IpAddr), Lease>>,
-    /// Found by a host's task, whose panic nobody would see.
+    /// Collected here because a panic in a node's task would go unnoticed.
     violations: Mutex<Vec<String>>,
 }
 
@@ -52,7 +52,6 @@ impl Fence for Kernel {
 }
 
 impl Kernels {
-    /// Who owns a VIP now.
     pub(crate) fn owner(&self, vip: IpAddr) -> Option<String> {
         let now = SystemClock.now();
         let all = self.leases.lock().unwrap();
@@ -60,13 +59,13 @@ impl Kernels {
         holds.next().map(|((name, _), _)| name.clone())
     }
 
-    /// Until when a host owns a VIP at most.
+    /// Expiry of a host's lease on a VIP.
     pub(crate) fn until(&self, name: &str, vip: IpAddr) -> Boot {
         let all = self.leases.lock().unwrap();
         all.get(&(name.to_owned(), vip)).map_or(Boot(0), |lease| lease.until)
     }
 
-    /// Since when a host owns a VIP.
+    /// Start of a host's lease on a VIP.
     pub(crate) fn since(&self, name: &str, vip: IpAddr) -> Boot {
         self.leases.lock().unwrap()[&(name.to_owned(), vip)].since
     }
@@ -85,13 +84,13 @@ pub(crate) fn vip(n: u8) -> IpAddr {
 }
 
 impl Hosts {
-    /// Settings of so many hosts and VIPs; n1 may begin the cluster.
+    /// Configures `count` hosts and `vips` VIPs; n1 may bootstrap the cluster.
     pub(crate) fn new(count: usize, vips: u8) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let directory = format!("kube-vip-loopback-{}-{number}", std::process::id());
         let directory = std::env::temp_dir().join(directory);
-        // Addresses of their own: outgoing connections come from 127.0.0.1 and take no port here.
+        // Use dedicated loopback addresses, so that ephemeral ports on 127.0.0.1 cannot collide with the listeners.
         let network = [127, 64 + (std::process::id() % 128) as u8, number as u8];
         let [a, b, c] = network;
         let address = |at: usize| SocketAddr::from(([a, b, c, at as u8 + 1], 10000));
@@ -127,12 +126,12 @@ impl Hosts {
         self.settings.get_mut(name).unwrap()
     }
 
-    /// The secrets that a host goes by, also while it runs.
+    /// A host's keyring, shared with the running node.
     pub(crate) fn keyring(&self, name: &str) -> &Keyring {
         self.settings[name].protection.keyring().unwrap()
     }
 
-    /// A host is reached at another address than it listens at.
+    /// Makes peers connect to a host at `address` instead of its listen address.
     pub(crate) fn reach_at(&mut self, name: &str, address: SocketAddr) {
         for (other, settings) in &mut self.settings {
             if other == name {
@@ -170,7 +169,7 @@ impl Hosts {
         }
     }
 
-    /// As if the process were killed.
+    /// Stops a host without a handover.
     pub(crate) async fn kill(&mut self, name: &str) {
         self.nodes.remove(name).unwrap().abort().await;
     }
@@ -192,9 +191,9 @@ impl Hosts {
         leaders.next().cloned()
     }
 
-    /// Waits until something is true of the hosts.
+    /// Waits until the condition holds, and panics on timeout.
     pub(crate) async fn until(&self, what: &str, mut is_true: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while !is_true(self) {
             if Instant::now() >= deadline {
                 let standings = self.nodes.keys().map(|name| (name, self.standing(name)));
@@ -205,7 +204,7 @@ impl Hosts {
         }
     }
 
-    /// Waits until so many hosts vote and all VIPs have owners.
+    /// Waits until there are `voters` voters and every VIP has an owner.
     pub(crate) async fn settled(&self, voters: usize) {
         self.until(&format!("{voters} voters and every VIP owned"), |hosts| {
             let vips = hosts.settings["n1"].vips.keys();

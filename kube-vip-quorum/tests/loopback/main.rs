@@ -1,4 +1,4 @@
-//! Real hosts on loopback: openraft, TCP, files.
+//! Integration tests of real nodes on loopback, with openraft, TCP and state files.
 
 mod chaos;
 mod hosts;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hosts::{Hosts, LONG, vip};
+use hosts::{Hosts, TEST_TIMEOUT, vip};
 use kube_vip_quorum::messaging::Receiver;
 use kube_vip_quorum::node::{self, Bootstrap, Lookout, Order, OrderError, Role, StartError};
 use kube_vip_quorum::readiness::Sight;
@@ -17,13 +17,12 @@ use kube_vip_quorum::time::{Clock, SystemClock};
 use kube_vip_quorum::transport::{Answering, CallError, Protection, Secret, Secrets};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How often a loss or a stop is tried; `KUBE_VIP_LOOPBACK_ROUNDS`.
+/// Number of failovers per test, from `KUBE_VIP_LOOPBACK_ROUNDS`.
 fn rounds() -> usize {
     let rounds = std::env::var("KUBE_VIP_LOOPBACK_ROUNDS");
     rounds.map_or(5, |rounds| rounds.parse().expect("KUBE_VIP_LOOPBACK_ROUNDS: a number"))
 }
 
-/// The value that so many percent do not exceed.
 fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)]
 }
@@ -34,7 +33,7 @@ async fn hosts_find_each_other_and_share_the_vips() {
     hosts.start_all().await;
     hosts.settled(3).await;
     let owners: BTreeSet<_> = (1..=6).filter_map(|n| hosts.kernels.owner(vip(n))).collect();
-    // Those that joined later take nothing from those that are there: no move without a reason.
+    // VIPs are not rebalanced when a host joins, so one host may own all.
     assert!(!owners.is_empty());
     let clusters: BTreeSet<_> =
         hosts.running().iter().map(|name| hosts.standing(name).cluster).collect();
@@ -49,7 +48,7 @@ async fn hosts_find_each_other_and_share_the_vips() {
     }
 }
 
-/// Answers with its name, the sender's and what was said.
+/// Responds with its own name, the sender's name and the message.
 struct Parrot(&'static str);
 
 impl Receiver for Parrot {
@@ -70,10 +69,10 @@ async fn hosts_carry_messages_of_others() {
     let post = hosts.node("n1").post();
     hosts.until("all known", |_| post.hosts().len() == 2).await;
     for (number, name) in post.hosts() {
-        let answer = post.send(number, b"hello".to_vec(), LONG).await.unwrap();
+        let answer = post.send(number, b"hello".to_vec(), TEST_TIMEOUT).await.unwrap();
         assert_eq!(String::from_utf8(answer).unwrap(), format!("{name} hears n1: hello"));
     }
-    // To one that has nobody for it, and to nobody.
+    // Send to a host without a receiver, then to an unknown node.
     let post = hosts.node("n2").post();
     let (n1, _) = post.hosts().into_iter().find(|(_, name)| name == "n1").unwrap();
     let within = Duration::from_millis(300);
@@ -146,8 +145,8 @@ async fn planned_stop_hands_over_at_once() {
             })
             .await;
         gaps.push(gap);
-        timeout(LONG, stopping).await.unwrap().unwrap();
-        // The successor was named, so nobody had to wait for the end of a lease.
+        timeout(TEST_TIMEOUT, stopping).await.unwrap().unwrap();
+        // Leadership was transferred, so the election does not wait for a lease to expire.
         hosts.until("another leader", |it| it.leader().is_some()).await;
         hosts.start(&leader).await;
         hosts.settled(3).await;
@@ -179,7 +178,7 @@ async fn orders_are_carried_out_wherever_they_are_given() {
     let refused = hosts.node("n2").order(order).await.unwrap_err();
     assert_eq!(
         refused,
-        OrderError::Refused("no host is called \"n9\"; there are n1, n2, n3".to_owned())
+        OrderError::Refused("unknown host \"n9\"; the members are n1, n2, n3".to_owned())
     );
 }
 
@@ -191,8 +190,8 @@ async fn voter_that_the_list_of_hosts_lacks_is_in_it_again() {
     let leader = hosts.leader().unwrap();
     let mut followers = hosts.running().into_iter().filter(|name| *name != leader);
     let (lost, other) = (followers.next().unwrap(), followers.next().unwrap());
-    // The name of one is given to the other, which then says who it is. So it was, too, where the host that had
-    // begun the cluster lost the lead at once.
+    // Erase one follower's record by giving its name to the other. A record is also missing when the bootstrap host
+    // loses leadership immediately.
     let (id, applied) = (hosts.node(&lost).id(), hosts.node(&leader).applied());
     let host = applied.borrow().cluster.hosts[&id].clone();
     let order = Order::Describe { node: hosts.node(&other).id(), host };
@@ -244,7 +243,7 @@ async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_le
     }
     hosts.until("taken in again", |it| is_out(it) == [false].into()).await;
 
-    // One alone knows what it sees, and nothing of the others.
+    // Without a majority, the last host cannot change the shared readiness.
     let rest = hosts.running();
     hosts.kill(&rest[0]).await;
     see(&hosts, &rest[1], Sight::Down);
@@ -285,7 +284,7 @@ async fn host_that_has_lost_its_disk_comes_back_under_another_number() {
     let mut hosts = Hosts::new(3, 1);
     hosts.start_all().await;
     hosts.settled(3).await;
-    // n1 may begin clusters: with an empty disk it must join all the same.
+    // n1 may bootstrap, but must join the existing cluster even with an empty disk.
     for name in ["n3", "n1"] {
         let old = hosts.node(name).id();
         let cluster = hosts.standing(name).cluster;
@@ -325,7 +324,7 @@ async fn host_with_another_lease_stays_outside_and_says_why() {
     hosts
         .until("outside", |it| {
             let trouble = it.standing("n2").trouble;
-            trouble.is_some_and(|why| why.contains("n1 has a lease of 180ms, this host one of 1s"))
+            trouble.is_some_and(|why| why.contains("n1 has a lease of 180ms, but this host has 1s"))
         })
         .await;
     assert_eq!(hosts.standing("n2").role, Role::Outside);
@@ -369,10 +368,10 @@ async fn removed_host_stays_outside_until_it_is_let_in() {
             it.standing(&removed).trouble.is_some_and(|why| why.contains("kube-vip peers add"))
         })
         .await;
-    // It has the secret still, and knows who leads.
+    // The removed host still has the secret and knows the leader, but must not readmit itself.
     let itself = Order::Admit { host: removed.clone() };
     let error = hosts.node(&removed).order(itself).await.unwrap_err().to_string();
-    assert!(error.contains("takes no part") || error.contains("no leader"), "{error}");
+    assert!(error.contains("not a cluster member") || error.contains("no leader"), "{error}");
     assert_eq!(hosts.standing(&leader).voters().count(), 2);
     hosts.node(&leader).order(Order::Admit { host: removed.clone() }).await.unwrap();
     hosts.settled(3).await;
@@ -407,15 +406,15 @@ async fn hosts_go_on_to_another_secret_one_after_the_other_and_nobody_notices() 
             }
         }
     }
-    // One that starts with the new one alone is told what tables are seeded from.
+    // A host that starts with only the new secret gets the hash seed from the leader.
     let follower = names.iter().find(|name| Some(*name) != hosts.leader().as_ref()).unwrap();
     hosts.kill(follower).await;
     hosts.settings(follower).protection = Protection::Secret(new.into());
     assert_ne!(Some(hosts.keyring(follower).seed()), seed);
     hosts.start(follower).await;
-    hosts.node(follower).catch_up(LONG).await;
+    hosts.node(follower).catch_up(TEST_TIMEOUT).await;
     assert_eq!(Some(hosts.keyring(follower).seed()), seed);
-    // Who knows only the old one stays outside.
+    // A host with only the old secret cannot join.
     hosts.kill(follower).await;
     hosts.settings(follower).protection = Protection::Secret(old.into());
     hosts.start(follower).await;
@@ -474,7 +473,7 @@ async fn host_that_is_heard_is_not_retired_and_a_silent_one_may_come_back() {
     let other = hosts.running().into_iter().find(|name| *name != leader).unwrap();
     let retire = Order::Retire { host: other.clone() };
     let refused = hosts.node(&leader).order(retire.clone()).await.unwrap_err();
-    assert!(refused.to_string().contains("takes part"), "{refused}");
+    assert!(refused.to_string().contains("is still active"), "{refused}");
     hosts.kill(&other).await;
     hosts.until("a leader", |it| it.leader().is_some()).await;
     hosts.node(&leader).order(retire).await.unwrap();
@@ -527,14 +526,14 @@ async fn cluster_of_one_gives_way_to_one_that_owns_and_to_no_other() {
         let settings = hosts.settings(name);
         settings.bootstrap = Bootstrap::Told;
         settings.peers.clear();
-        // The test does not let two own one VIP.
+        // Use separate VIPs, because the harness rejects two owners of one VIP.
         settings.vips.retain(|vip, _| *vip == own);
         hosts.start(name).await;
     }
     hosts.until("two clusters", |it| (1..=2).all(|n| it.kernels.owner(vip(n)).is_some())).await;
     let [first, second] = ["n1", "n2"].map(|name| hosts.standing(name).cluster);
     assert_ne!(first, second);
-    // Without a sign of an owner there, the other may be what is left of an old one.
+    // n1 must not merge until it detects a VIP owner, since the other cluster may be stale.
     hosts.settings("n1").lookout = Lookout::new(move || {
         let sight = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
         Box::pin(async move { sight })

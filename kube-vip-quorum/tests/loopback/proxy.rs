@@ -1,4 +1,4 @@
-//! A relay in front of a host, for what its peers send to it.
+//! A TCP proxy that injects faults into a host's incoming connections.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,16 +8,15 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// What gets through.
+/// State of the proxied link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Link {
-    /// Everything.
     Open,
-    /// Everything, later.
+    /// Delays all data.
     Slow(Duration),
-    /// Nothing, as long as it lasts.
+    /// Holds data back but keeps connections open.
     Stalled,
-    /// Nothing; what was connected is so no more.
+    /// Closes all connections.
     Cut,
 }
 

@@ -1,5 +1,4 @@
-//! One host's process: the pure machines of the crate over the small log, as the agent runs them
-//! over openraft.
+//! A simulated agent: runs the grant state machines on the minimal Raft instead of openraft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,8 +12,8 @@ use crate::raft::{Disk, Entry, Last, Payload, Raft};
 use crate::rng::Rng;
 use crate::world::Mutation;
 
-/// In place of a host's number: all hosts that the configuration names.
-pub(crate) const EVERYBODY: NodeId = 0;
+/// Pseudo node ID that addresses all other hosts.
+pub(crate) const BROADCAST: NodeId = 0;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
@@ -34,7 +33,7 @@ pub(crate) enum Message {
 }
 
 impl Message {
-    /// Whether something has to be on disk before it leaves.
+    /// Whether sending this message requires a disk sync first.
     pub(crate) fn waits_for_disk(&self) -> bool {
         matches!(
             self,
@@ -43,11 +42,11 @@ impl Message {
     }
 }
 
-/// What a step of a process leads to.
+/// Output of one step of a process.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     pub(crate) send: Vec<(NodeId, Message)>,
-    /// To be written into the kernel, in this order.
+    /// Leases to write to the kernel, in order.
     pub(crate) write: Vec<Lease>,
 }
 
@@ -63,7 +62,7 @@ pub(crate) struct Process {
     mutation: Option<Mutation>,
     voter: Voter,
     tenure: Option<Tenure>,
-    /// An entry of the tenure has been applied.
+    /// An entry of the current leadership term has been applied.
     ready: bool,
     claim: Option<TenureId>,
     predecessor: Option<NodeId>,
@@ -72,7 +71,7 @@ pub(crate) struct Process {
     next_ask: Boot,
     asked: BTreeMap<u64, Boot>,
     leaving: Option<Boot>,
-    /// It has handed over; the process ends.
+    /// The handover is complete and the process exits.
     pub(crate) left: bool,
 }
 
@@ -113,7 +112,7 @@ impl Process {
         }
     }
 
-    /// A planned stop: give back what is held, then name a successor.
+    /// Starts a graceful shutdown: releases the VIPs, then transfers leadership.
     pub(crate) fn leave(&mut self, now: Boot) -> Effects {
         self.holder.set_eligible(false);
         self.leaving = Some(now.plus(Duration::from_millis(300)));
@@ -132,7 +131,7 @@ impl Process {
         }
     }
 
-    /// The kernel knows these leases now.
+    /// Confirms that the leases were written to the kernel.
     pub(crate) fn written(&mut self, leases: &[Lease], now: Boot) -> Effects {
         let mut effects = Effects::default();
         let given_back = leases.iter().any(|lease| lease.until == Boot(0));
@@ -157,7 +156,7 @@ impl Process {
         }
         if !self.raft.voters().0.contains(self.raft.id) {
             if self.rng.permille(50) {
-                effects.send.push((EVERYBODY, Message::Join { name: self.name.clone() }));
+                effects.send.push((BROADCAST, Message::Join { name: self.name.clone() }));
             }
         } else if !self.raft.leads() {
             self.election(now, &mut effects);
@@ -201,7 +200,7 @@ impl Process {
         self.elected(now);
     }
 
-    /// Begins or ends the tenure with the leadership.
+    /// Creates or drops the leader state to match the Raft role.
     fn elected(&mut self, now: Boot) {
         let own = self.raft.leads().then_some(self.raft.disk.vote);
         if self.tenure.as_ref().map(Tenure::id) == own {
@@ -241,14 +240,14 @@ impl Process {
         self.next_ask = now.plus(self.timing.heartbeat);
         if let Some(leader) = self.raft.follows() {
             let ask = self.holder.ask(self.applied as u64);
-            // The answer names the question; when that was asked, only this process knows.
+            // The response echoes only the request ID; the send time stays local.
             let number = self.rng.next();
             self.asked.insert(number, now);
             effects.send.push((leader.leader, Message::Ask { number, ask }));
         }
     }
 
-    /// What the leader does besides heartbeats.
+    /// On the leader, proposes assignments and completes membership changes.
     fn lead(&mut self, now: Boot, effects: &mut Effects) {
         let (true, Some(tenure)) = (self.ready, &mut self.tenure) else { return };
         for command in tenure.plan(&self.cluster, now) {
@@ -397,7 +396,7 @@ impl Process {
     }
 }
 
-/// The set that a change of voters leads to.
+/// The target voter set of a membership change.
 fn newest(voters: &Voters) -> Option<BTreeSet<NodeId>> {
     voters.sets().last().cloned()
 }

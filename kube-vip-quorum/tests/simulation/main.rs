@@ -1,8 +1,7 @@
-//! The machines of `kube_vip_quorum::grant` under random faults, in virtual time, over a small
-//! consensus log.
+//! Deterministic simulation of `kube_vip_quorum::grant` under random faults, with virtual time and a minimal Raft.
 //!
-//! `KUBE_VIP_SIM_SCHEDULES` says how many schedules (400), `KUBE_VIP_SIM_FIRST` the seed of the first
-//! (1), and `KUBE_VIP_SIM_SEED` runs the schedule of one seed and prints what happens.
+//! `KUBE_VIP_SIM_SCHEDULES` sets the number of schedules (default 400), and `KUBE_VIP_SIM_FIRST` the first seed
+//! (default 1). `KUBE_VIP_SIM_SEED` runs a single seed and prints a trace.
 
 mod host;
 mod raft;
@@ -15,15 +14,15 @@ use std::env;
 use rng::Rng;
 use world::{Fault, MS, Mutation, World};
 
-/// After the last fault every VIP has an owner again within this.
-const BOUND: u64 = 2500 * MS;
+/// Time after the last fault within which every VIP must have an owner.
+const MAX_RECOVERY_TIME: u64 = 2500 * MS;
 
 fn number(variable: &str) -> Option<u64> {
     let value = env::var(variable).ok()?;
     Some(value.parse().unwrap_or_else(|_| panic!("{variable}: {value:?} is not a number")))
 }
 
-/// One schedule; an error tells what was violated.
+/// Runs one fault schedule. An error describes the violated invariant.
 fn schedule(seed: u64, mutation: Option<Mutation>, trace: bool) -> (World, Result<(), String>) {
     let mut rng = Rng(seed);
     let hosts = rng.pick(&[3, 3, 4, 5]);
@@ -35,15 +34,15 @@ fn schedule(seed: u64, mutation: Option<Mutation>, trace: bool) -> (World, Resul
     for (at, fault) in schedule::random(&mut rng, hosts, end) {
         world.schedule(at, fault);
     }
-    let result = judge(&mut world, end);
+    let result = check_recovery(&mut world, end);
     (world, result)
 }
 
-fn judge(world: &mut World, end: u64) -> Result<(), String> {
+fn check_recovery(world: &mut World, end: u64) -> Result<(), String> {
     world.run(end)?;
     world.heal();
-    // The longest time a process is down, and the bound.
-    let settled = end + 1700 * MS + BOUND;
+    // Wait for the longest downtime plus the recovery time.
+    let settled = end + 1700 * MS + MAX_RECOVERY_TIME;
     world.run(settled)?;
     for step in 0..100 {
         for vip in world.vips().to_vec() {
@@ -96,8 +95,8 @@ fn broken_variants_are_caught() {
     }
 }
 
-/// The owner is cut off, and within a lease of that the leader stops and names a successor, who has
-/// a majority but not the owner's ear.
+/// Isolates the owner, then transfers leadership within one lease. The successor has a majority but cannot reach the
+/// owner.
 fn succession(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
     let mut world = World::new(seed, 5, 1, mutation);
     world.run(2000 * MS)?;
@@ -127,7 +126,7 @@ fn a_named_successor_waits_for_what_its_predecessor_granted() {
     assert!(caught > 0, "a successor that moves at once was not noticed");
 }
 
-/// How long a VIP has no owner after a host is lost: its owner, or owner and leader in one.
+/// Sorted failover times in milliseconds after losing the owner, which is also the leader if `leader_too`.
 fn outages(leader_too: bool) -> Vec<u64> {
     let mut outages: Vec<u64> = (1..=200)
         .map(|seed| {

@@ -1,5 +1,5 @@
-//! A small consensus log: votes ordered as openraft orders them, elections, replication, joint
-//! voters. No time and no I/O; what comes back of a call has to be sent.
+//! A minimal Raft with openraft's vote ordering, elections, replication and joint consensus. No clock or I/O: the
+//! caller sends the returned messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,16 +21,16 @@ pub(crate) struct Entry {
     pub(crate) payload: Payload,
 }
 
-/// What survives the process.
+/// Persistent Raft state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) vote: TenureId,
     pub(crate) elected: bool,
-    /// Entry 1 is at place 0.
+    /// Log index 1 is stored at position 0.
     pub(crate) log: Vec<Entry>,
 }
 
-/// Tenure and index of a log's last entry; the greater one has more of what is committed.
+/// Term and index of a log's last entry. The greater value is the more up-to-date log.
 pub(crate) type Last = (TenureId, usize);
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub(crate) struct Raft {
 type Out = Vec<(NodeId, Message)>;
 
 impl Raft {
-    /// After a start. One that led before the stop has to be elected anew.
+    /// Restores the state from disk. A former leader must be re-elected.
     pub(crate) fn new(id: NodeId, mut disk: Disk) -> Self {
         if disk.vote.leader == id {
             disk.elected = false;
@@ -73,7 +73,7 @@ impl Raft {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The leader that the vote on disk names.
+    /// The elected leader in the persisted vote, if any.
     pub(crate) fn follows(&self) -> Option<TenureId> {
         self.disk.elected.then_some(self.disk.vote)
     }
@@ -151,7 +151,7 @@ impl Raft {
         }
     }
 
-    /// Appends an entry of the leader and sends it to everybody.
+    /// Appends an entry as the leader and replicates it.
     pub(crate) fn propose(&mut self, payload: Payload) -> Out {
         assert!(self.leads(), "only a leader proposes");
         self.disk.log.push(Entry { tenure: self.disk.vote, payload });
@@ -159,7 +159,7 @@ impl Raft {
         self.replicate()
     }
 
-    /// The leader replicates to that host, voter or not.
+    /// Starts replicating to `node`.
     pub(crate) fn add_learner(&mut self, node: NodeId) {
         let next = self.disk.log.len() + 1;
         if let Role::Leader(progress) = &mut self.role {
@@ -172,7 +172,7 @@ impl Raft {
         progress.get(&node).map_or(0, |it| it.matched)
     }
 
-    /// What every other host still lacks, or a sign of life.
+    /// Builds an append request for every peer; an empty one serves as a heartbeat.
     pub(crate) fn replicate(&mut self) -> Out {
         for node in self.voters().0.all() {
             if node != self.id {
@@ -194,7 +194,7 @@ impl Raft {
         }
     }
 
-    /// A leader's entries have come; what is answered.
+    /// Handles an append request and returns the response.
     pub(crate) fn appended(
         &mut self,
         tenure: TenureId,
@@ -235,7 +235,7 @@ impl Raft {
         Message::Appended { tenure, theirs: self.disk.vote, matched: Some(matched), hint: 0 }
     }
 
-    /// A host has answered; what to send it next.
+    /// Handles an append response and returns the next messages.
     pub(crate) fn replicated(
         &mut self,
         from: NodeId,
@@ -270,7 +270,7 @@ impl Raft {
         if next <= length { vec![(from, self.append(next))] } else { Vec::new() }
     }
 
-    /// What a majority has is committed, if it is of this tenure.
+    /// Commits the newest entry that a majority has stored, if it is from the current term.
     fn advance(&mut self) {
         let Role::Leader(progress) = &self.role else { return };
         let length = self.disk.log.len();

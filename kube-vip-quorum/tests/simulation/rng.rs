@@ -1,4 +1,4 @@
-//! Random numbers that a seed determines. The simulation of `kube-vip-kubernetes` shares this file.
+//! Seeded random number generator, shared with the simulation of `kube-vip-kubernetes`.
 
 /// Splitmix64.
 #[derive(Clone, Debug)]
@@ -13,12 +13,12 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// From `from` to just below `to`.
+    /// A random number in `from..to`.
     pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.next() % (to - from)
     }
 
-    /// True so many times out of a thousand.
+    /// Returns true with probability `chance` / 1000.
     pub(crate) fn permille(&mut self, chance: u64) -> bool {
         self.between(0, 1000) < chance
     }

@@ -1,5 +1,4 @@
-//! Machines with drifting clocks, a network with faults, and true time. Checks at every write into
-//! a kernel that nobody else owns the VIP at that instant.
+//! Simulates machines with drifting clocks on a faulty network. Every lease write is checked for a second owner.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -9,43 +8,43 @@ use kube_vip_quorum::cluster::{Command, Host, NodeId, Vip};
 use kube_vip_quorum::grant::{Lease, Voters};
 use kube_vip_quorum::time::{Boot, Timing};
 
-use crate::host::{EVERYBODY, Effects, Message, Process};
+use crate::host::{BROADCAST, Effects, Message, Process};
 use crate::raft::{Disk, Entry, Payload};
 use crate::rng::Rng;
 
 pub(crate) const MS: u64 = 1_000_000;
 
-/// What is broken on purpose, to see that the checks notice.
+/// A deliberate protocol bug that the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutation {
-    /// The programs in the kernel do not look at the deadline.
+    /// The kernel ignores lease deadlines.
     DeadlineIgnored,
-    /// A leader takes its heartbeats for acknowledged by everybody.
+    /// The leader treats every heartbeat as acknowledged by all voters.
     LeaderNeedsNoQuorum,
     /// Voters vote at any time.
     VotersDoNotWithhold,
     /// Voters forget at a restart that they may have acknowledged something.
     VotersForgetAtStart,
-    /// A host counts what remains from when the answer came.
+    /// A holder counts its grant from the response instead of the request.
     CountsFromTheAnswer,
     /// A named successor moves VIPs as if it had been elected.
     SuccessorMovesAtOnce,
 }
 
-/// One thing that goes wrong.
+/// An injected fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
-    /// The process dies; the kernel goes on.
+    /// The process dies; its leases stay in the kernel.
     Kill {
         machine: usize,
         down: u64,
     },
-    /// Kernel and clock begin anew.
+    /// Clears the kernel's leases and resets the clock.
     Reboot {
         machine: usize,
         down: u64,
     },
-    /// The process is stopped as planned, and started again.
+    /// Graceful shutdown and restart.
     Stop {
         machine: usize,
         down: u64,
@@ -58,31 +57,31 @@ pub(crate) enum Fault {
         machine: usize,
         length: u64,
     },
-    /// Nothing gets from one to the other.
+    /// Drops all messages in one direction of a link.
     Cut {
         from: usize,
         to: usize,
         length: u64,
     },
-    /// Nothing gets in, or out, or both.
+    /// Drops a machine's inbound or outbound messages, or both.
     Isolate {
         machine: usize,
         inward: bool,
         outward: bool,
         length: u64,
     },
-    /// All links lose and delay.
+    /// Adds loss and delay to all links.
     Weather {
         loss: u64,
         delay: u64,
         length: u64,
     },
-    /// A clock changes its speed, by so many millionths.
+    /// Sets a clock's drift, in parts per million.
     Drift {
         machine: usize,
         millionths: i64,
     },
-    /// A machine's uplink has no carrier.
+    /// A machine's uplink loses or regains its carrier.
     Carrier {
         machine: usize,
         fit: bool,
@@ -109,17 +108,17 @@ enum Event {
 struct Machine {
     id: NodeId,
     name: String,
-    /// True time and boot time at the last change of speed, and the speed since.
+    /// True time and boot time at the last drift change, and the current drift in ppm.
     clock: (u64, u64, i64),
     kernel: BTreeMap<IpAddr, Lease>,
     disk: Disk,
     process: Option<Process>,
-    /// How long it is down after a planned stop.
+    /// Downtime after a graceful shutdown.
     down: u64,
-    /// Counts starts, so that what belongs to an earlier one is dropped.
+    /// Restart counter, used to drop the events of earlier processes.
     life: u32,
     frozen_until: u64,
-    /// Writes happen in order.
+    /// Time of the last scheduled kernel write, which keeps writes in order.
     wrote_until: u64,
     waiting: Vec<(NodeId, Message)>,
 }
@@ -144,7 +143,7 @@ pub(crate) struct World {
     sequence: u64,
     cut: BTreeMap<(usize, usize), u32>,
     weather: (u64, u64, u32),
-    /// Now and then a process sleeps between what it has decided and the kernel's knowing.
+    /// Occasionally stall a process between computing a lease and writing it to the kernel.
     pub(crate) stalls: bool,
     next_id: NodeId,
     committed: Vec<Entry>,
@@ -227,7 +226,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends what is wrong: links, weather, speeds stay what they are.
+    /// Ends network faults, freezes and carrier loss. Clock drift remains.
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
         self.stalls = false;
@@ -332,7 +331,7 @@ impl World {
         }
     }
 
-    /// Lets a process do something, unless it is frozen or dead.
+    /// Runs one step of a process, unless it is frozen or dead.
     fn step(&mut self, at: usize, act: impl FnOnce(&mut Process, Boot) -> Effects) {
         let time = self.time;
         let machine = &mut self.machines[at];
@@ -343,7 +342,7 @@ impl World {
         let Some(process) = &mut machine.process else { return };
         let led = process.raft.leads();
         let effects = act(process, now);
-        // What the process holds to be on disk is written before anything that says so leaves.
+        // Persist the state before sending messages that depend on it.
         machine.disk = process.raft.disk.clone();
         let leads = process.raft.leads();
         if leads != led {
@@ -372,7 +371,7 @@ impl World {
     fn send(&mut self, at: usize, from: NodeId, to: NodeId, message: &Message) {
         let disk = if message.waits_for_disk() { self.rng.between(0, 8 * MS) } else { 0 };
         for target in 0..self.machines.len() {
-            let meant = if to == EVERYBODY { target != at } else { self.machines[target].id == to };
+            let meant = if to == BROADCAST { target != at } else { self.machines[target].id == to };
             if !meant {
                 continue;
             }
@@ -430,7 +429,7 @@ impl World {
         self.step(at, |process, now| process.written(leases, now));
     }
 
-    /// All hosts apply the same entries in the same places.
+    /// Checks that all hosts commit the same entry at the same index.
     fn same_log(&mut self, at: usize) {
         let Some(process) = &self.machines[at].process else { return };
         let committed = process.raft.commit;
@@ -482,7 +481,7 @@ impl World {
                     _ => None,
                 });
                 let voters = settled.unwrap_or_default();
-                // More disks than that are not survived by any log.
+                // Lose only one disk at a time, so that a majority keeps its state.
                 if voters.sets().len() == 1 && self.machines.iter().all(|it| voters.contains(it.id))
                 {
                     self.end(machine, down);

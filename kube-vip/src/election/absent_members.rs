@@ -1,30 +1,28 @@
-//! Hosts that take part and that nobody names any more, where the others are found and not written
-//! down. Pure.
+//! Tracks quorum members that peer discovery no longer lists. No I/O.
 //!
-//! A node that was deleted must not count for a majority for ever. But a list of nodes can be wrong
-//! for a while, or empty, and that must not take a vote from anybody. So an absence has to last, and
-//! the leader asks whether the host is silent too.
+//! A deleted node must not count towards the majority forever. But the node list can be briefly wrong or empty, so a
+//! member is removed only after a long absence, and only if the leader finds it unresponsive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// So long a host has to be missing. After another such time it is asked for again.
-pub(super) const LASTING: Duration = Duration::from_secs(600);
+/// How long a member must be missing before its removal is requested; also the retry interval.
+pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Since when which hosts are missing.
+/// The time since which each member has been missing.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Absences(BTreeMap<String, Instant>);
 
 impl Absences {
-    /// Notes who is missing now. Those that have been for long enough are returned, once.
+    /// Records the missing members, and returns those whose timeout has just expired.
     pub(super) fn note(&mut self, missing: &[String], now: Instant) -> Vec<String> {
         self.0.retain(|name, _| missing.contains(name));
         let mut lasting = Vec::new();
         for name in missing {
             let since = self.0.entry(name.clone()).or_insert(now);
-            if now.duration_since(*since) >= LASTING {
+            if now.duration_since(*since) >= ABSENCE_TIMEOUT {
                 *since = now;
                 lasting.push(name.clone());
             }
@@ -47,7 +45,7 @@ mod tests {
         };
         assert_eq!(at(0, &["n2", "n3"]), "");
         assert_eq!(at(300, &["n3"]), "");
-        // n2 was there in between.
+        // n2 reappeared at 300 s, which reset its timer.
         assert_eq!(at(301, &["n2", "n3"]), "");
         assert_eq!(at(600, &["n2", "n3"]), "n3");
         assert_eq!(at(900, &["n2", "n3"]), "");

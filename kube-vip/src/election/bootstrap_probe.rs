@@ -1,7 +1,7 @@
-//! Looks for an owner whose cluster cannot be reached, before this host begins a cluster of its own.
+//! Probes for an existing VIP owner with ARP or ND before this host bootstraps a cluster.
 //!
-//! The state directory of a host that was reinstalled is empty, and whoever it should ask may not be
-//! known yet or be cut off. An owner answers for its VIPs all the same: to everybody on its network.
+//! A reinstalled host has an empty state directory, and its peers may be undiscovered or unreachable. An owner still
+//! answers for its VIPs on the link.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,64 +17,65 @@ use crate::observe::conflicts::Claim;
 use crate::source::links;
 use crate::view::Mac;
 
-/// Questions and the time for their answers. Who takes over from a lost owner needs less than all of it.
-const QUESTIONS: u32 = 5;
-const PERIOD: Duration = Duration::from_millis(100);
+/// Number of probe rounds. Together they last longer than a failover.
+const PROBE_ROUNDS: u32 = 5;
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The VIPs of one cluster need not all be asked for.
-const ENOUGH: usize = 32;
+/// Probing this many VIPs is enough to detect a cluster.
+const MAX_PROBED_VIPS: usize = 32;
 
-/// The last claim that the kernel programs have told of. Where they run, no socket sees such frames.
+/// The last foreign claim to a VIP that the eBPF programs reported. They consume such frames before any socket sees
+/// them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Heard(Arc<Mutex<Option<(Instant, Claim)>>>);
+pub(super) struct LastClaim(Arc<Mutex<Option<(Instant, Claim)>>>);
 
-impl Heard {
+impl LastClaim {
     pub(super) fn note(&self, claim: &Claim) {
         let now = Instant::now();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
     }
 
     fn since(&self, start: Instant) -> Option<(IpAddr, Mac)> {
-        let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        heard.as_ref().filter(|(at, _)| *at >= start).map(|(_, it)| (it.address, it.mac))
+        let last_claim = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last_claim.as_ref().filter(|(at, _)| *at >= start).map(|(_, it)| (it.address, it.mac))
     }
 }
 
-/// Asks on the first uplink who has the VIPs.
-pub(super) fn on(config: &Config, heard: &Heard) -> Lookout {
-    let (interface, heard) = (config.interface.clone(), heard.clone());
-    let vips: Arc<[IpAddr]> = config.vips.addresses().take(ENOUGH).copied().collect();
+/// Creates a probe for VIP owners on the primary interface.
+pub(super) fn on(config: &Config, last_claim: &LastClaim) -> Lookout {
+    let (interface, last_claim) = (config.interface.clone(), last_claim.clone());
+    let vips: Arc<[IpAddr]> = config.vips.addresses().take(MAX_PROBED_VIPS).copied().collect();
     Lookout::new(move || {
-        let (interface, vips, heard) = (interface.clone(), Arc::clone(&vips), heard.clone());
+        let (interface, vips, last_claim) = (interface.clone(), Arc::clone(&vips), last_claim.clone());
         Box::pin(async move {
-            match look(&interface, vips, &heard).await {
+            match find_owner(&interface, vips, &last_claim).await {
                 Ok(found) => found.map(|(vip, mac)| format!("{mac} answers for {vip}")),
-                Err(error) => Some(format!("cannot ask who owns the virtual IPs: {error:#}")),
+                Err(error) => Some(format!("failed to probe for VIP owners: {error:#}")),
             }
         })
     })
 }
 
-async fn look(
+async fn find_owner(
     interface: &str,
     vips: Arc<[IpAddr]>,
-    heard: &Heard,
+    last_claim: &LastClaim,
 ) -> anyhow::Result<Option<(IpAddr, Mac)>> {
     let links = links::snapshot().await?;
-    let link = links.get(interface).with_context(|| format!("there is no {interface}"))?;
+    let link = links.get(interface).with_context(|| format!("interface {interface} not found"))?;
     let (index, mac, start) = (link.index, link.mac, Instant::now());
-    let answer = tokio::task::spawn_blocking(move || ask(index, mac, &vips)).await??;
-    Ok(answer.or_else(|| heard.since(start)))
+    let answer = tokio::task::spawn_blocking(move || send_probes(index, mac, &vips)).await??;
+    Ok(answer.or_else(|| last_claim.since(start)))
 }
 
-fn ask(interface: u32, mac: Mac, vips: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
+fn send_probes(interface: u32, mac: Mac, vips: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
     let mut socket = PacketSocket::open_listening()?;
     let mut buffer = [0; 128];
-    for _ in 0..QUESTIONS {
+    for _ in 0..PROBE_ROUNDS {
         for vip in vips {
             socket.send(interface, &frames::probe(mac, *vip))?;
         }
-        let end = Instant::now() + PERIOD;
+        let end = Instant::now() + PROBE_INTERVAL;
         while let left = end.saturating_duration_since(Instant::now())
             && !left.is_zero()
         {

@@ -1,4 +1,4 @@
-//! Whether a host may own VIPs whose uplink is down. No I/O, no clock of its own.
+//! Decides whether a host may own VIPs while its uplink has no carrier. No I/O.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use tokio::time::Instant;
 
 use crate::settings::Unlinked;
 
-/// A host without link that may own VIPs all the same lets others come first for so long.
-const OTHERS_FIRST: Duration = Duration::from_secs(3);
+/// A host that may own VIPs without a carrier first gives other hosts this long to take them.
+const NO_CARRIER_DELAY: Duration = Duration::from_secs(3);
 
-/// The uplink as it was so far.
+/// Carrier history of the uplink.
 #[derive(Debug)]
 pub(super) struct Carrier {
     unlinked: Unlinked,
-    /// It had a link when it was looked at last.
+    /// The uplink had a carrier at the last check.
     was_up: bool,
     down: Option<Down>,
 }
@@ -25,7 +25,6 @@ struct Down {
 }
 
 impl Carrier {
-    /// Nothing is known yet.
     pub(super) fn new(unlinked: Unlinked) -> Self {
         Self { unlinked, was_up: false, down: None }
     }
@@ -41,13 +40,13 @@ impl Carrier {
         let down = *self.down.get_or_insert(Down { since: now, patience });
         let time = now.duration_since(down.since);
         time < down.patience
-            || self.unlinked.alone && !others && time >= down.patience + OTHERS_FIRST
+            || self.unlinked.alone && !others && time >= down.patience + NO_CARRIER_DELAY
     }
 
-    /// How long nothing has to happen for the answer to become another one.
+    /// Time until a timeout may change this host's eligibility.
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
         let Down { since, patience } = self.down?;
-        let times = [patience, patience + OTHERS_FIRST];
+        let times = [patience, patience + NO_CARRIER_DELAY];
         times
             .iter()
             .filter_map(|time| (since + *time).checked_duration_since(now))
@@ -59,7 +58,7 @@ impl Carrier {
 mod tests {
     use super::*;
 
-    /// What a host may do at each second of a story: `(second, link, somebody else owns)`.
+    /// Returns the eligibility after each `(second, has carrier, another host owns)` step.
     fn story(unlinked: Unlinked, told: &[(u64, bool, bool)]) -> Vec<bool> {
         let (mut carrier, start) = (Carrier::new(unlinked), Instant::now());
         let at = |second| start + Duration::from_secs(second);

@@ -1,6 +1,6 @@
-//! The file says who owns the VIPs: `singleNode`, or `startAsLeader` on one of the hosts.
+//! Static VIP ownership from the configuration file: `singleNode`, or `startAsLeader` on one host.
 //!
-//! Nothing keeps two files from both saying it; that takes an election.
+//! Without an election, nothing prevents two hosts from both being configured as the owner.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,16 +17,16 @@ use crate::dataplane::{Fence, Term};
 use crate::host::boot_time;
 use crate::view::{Standing, Standings};
 
-/// How long ownership outlasts its last extension: past it the programs fall silent by themselves.
+/// How long ownership lasts after a renewal. The kernel then stops answering for the VIP.
 pub const TERM: Duration = Duration::from_secs(3);
 
-/// Time between two extensions: two may be late or lost.
+/// Interval between renewals; two may be late or lost.
 pub const EXTENSION: Duration = Duration::from_secs(1);
 
-/// The only grant there is.
+/// Static ownership never changes hands, so its epoch is constant.
 const EPOCH: u64 = 1;
 
-/// Extends the ownership that the file gives this host while the main loop lives.
+/// Renews the configured ownership as long as the main loop is responsive.
 pub struct Fixed {
     owned: watch::Sender<Owned>,
     fence: Fence,
@@ -34,7 +34,7 @@ pub struct Fixed {
 }
 
 impl Fixed {
-    /// Offers the first terms. `heartbeat` is when the main loop came round last.
+    /// Takes ownership and starts renewing it. `heartbeat` is the time of the main loop's last iteration.
     pub fn start(config: &Config, fence: Fence, heartbeat: watch::Receiver<Instant>) -> Self {
         let owned = watch::Sender::new(Owned::of(config));
         owned.borrow().offer(&fence);
@@ -46,7 +46,7 @@ impl Fixed {
 impl Election for Fixed {
     fn configure(&mut self, _before: &Config, config: &Config) {
         self.owned.send_replace(Owned::of(config));
-        // A new VIP need not wait for the next extension.
+        // A new VIP need not wait for the next renewal.
         self.owned.borrow().offer(&self.fence);
     }
 
@@ -62,18 +62,18 @@ impl Election for Fixed {
         Summary { first_epoch: EPOCH, ..Summary::default() }
     }
 
-    /// The terms run on, so that the next agent can extend them.
+    /// Leaves the ownership in place, so that a restarted agent can renew it.
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
         self.extension.abort();
         Box::pin(async {})
     }
 }
 
-/// The VIPs that the file gives this host.
+/// The VIPs that the configuration assigns to this host.
 #[derive(Clone, Debug)]
 struct Owned {
     vips: Vec<IpAddr>,
-    /// Their terms have no end.
+    /// Ownership never expires.
     forever: bool,
 }
 
@@ -83,13 +83,13 @@ impl Owned {
         Self { vips: vips.copied().collect(), forever: config.single_node }
     }
 
-    /// Offers a term for each VIP, from now.
+    /// Renews the ownership of each VIP.
     fn offer(&self, fence: &Fence) {
         let end = boot_time() + TERM.as_nanos() as u64;
         let term = Term { epoch: EPOCH, until: if self.forever { u64::MAX } else { end } };
         for vip in &self.vips {
             if let Err(error) = fence.offer(vip, term) {
-                error!("{error}");
+                error!(%error, %vip, "failed to renew VIP ownership");
             }
         }
     }

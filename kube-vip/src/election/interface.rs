@@ -1,4 +1,4 @@
-//! What the agent asks of an election, and what it tells one.
+//! The interface between the agent and the election backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,19 +12,19 @@ use super::quorum::Member;
 use crate::config::{Config, ServicePorts};
 use crate::view::{Check, Health, Link, Standings};
 
-/// One way of choosing owners. `config` is always the configuration in force. The defaults are those of an election
-/// without failover.
+/// An election backend. `config` is always the active configuration. The default methods suit an election without
+/// failover.
 pub trait Election: Send + Sync {
-    /// Goes by a changed configuration.
+    /// Applies a changed configuration.
     fn configure(&mut self, before: &Config, config: &Config);
 
-    /// Takes the steps that have become due; called before each plan.
+    /// Runs pending work; called before each plan.
     fn settle(&mut self, _config: &Config) {}
 
-    /// Where this host stands, for each VIP.
+    /// This host's election state for each VIP.
     fn standings(&self, config: &Config) -> Standings;
 
-    /// What holds for all VIPs.
+    /// The election state that is common to all VIPs.
     fn summary(&self) -> Summary;
 
     /// Whether this host holds a Lease, even one without VIPs. `None` is the main one, or a quorum's leadership.
@@ -32,13 +32,13 @@ pub trait Election: Send + Sync {
         false
     }
 
-    /// Says whether this host may own VIPs.
+    /// Sets whether this host may own VIPs.
     fn set_eligibility(&mut self, _config: &Config, _eligibility: Eligibility<'_>) {}
 
-    /// Says whether other hosts should get VIPs before this one.
+    /// Sets whether other hosts are preferred as owners.
     fn set_priority(&mut self, _config: &Config, _priority: Priority<'_>) {}
 
-    /// Says where Services are best owned.
+    /// Updates the inputs for placing Service Leases on nodes.
     fn set_placement(&mut self, _placement: Placement) {}
 
     /// Whether some host has checked a VIP for conflicts; `None` if the election keeps no such record.
@@ -46,7 +46,7 @@ pub trait Election: Send + Sync {
         None
     }
 
-    /// Says which VIPs have not passed conflict detection on this host.
+    /// Sets the VIPs that have not passed conflict detection on this host.
     fn set_unverified(&mut self, _vips: &BTreeSet<IpAddr>) {}
 
     /// Housekeeping, once a second.
@@ -54,43 +54,43 @@ pub trait Election: Send + Sync {
         Box::pin(async {})
     }
 
-    /// Waits until the standings may have changed since the agent's `last` turn. Cancel safe.
+    /// Waits until the election state may have changed since the last main loop iteration. Cancel safe.
     fn changed(&mut self, _last: Turn) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    /// Hands over the VIPs that another host can take, and ends.
+    /// Hands over the VIPs that another host can take, and stops the election.
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()>;
 
-    /// What only a quorum can do.
+    /// The quorum member; `None` for other election backends.
     fn member(&mut self) -> Option<&mut Member> {
         None
     }
 }
 
-/// The state of an election, as far as it is not about single VIPs.
+/// Election state that is not specific to one VIP.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// This host owns a VIP that another host could take over.
     pub can_hand_over: bool,
-    /// Whether this host holds the main Lease; `None` where there is none.
+    /// Whether this host holds the main Lease; `None` if there is no such Lease.
     pub leads: Option<bool>,
     /// The epoch of a VIP's first owner.
     pub first_epoch: u64,
     /// The seed of all hosts' tables, from the secret or the Lease that they share.
     pub seed: Option<u64>,
-    /// Why this host owns less than it might, or others could own more than they should.
+    /// A warning about the election, for `kube-vip status`.
     pub notice: Option<String>,
-    /// The time after which the standings may change without any event.
+    /// Time until a timeout may change the election state.
     pub changes_in: Option<Duration>,
 }
 
-/// What decides whether this host may own VIPs.
+/// Inputs that decide whether this host may own VIPs.
 #[derive(Clone, Copy, Debug)]
 pub struct Eligibility<'a> {
-    /// The kernel ends ownership on time, also when the agent hangs.
+    /// The kernel enforces the ownership deadline, even if the agent hangs.
     pub fenced: bool,
-    /// The agent is about to end, or the host is drained.
+    /// The agent is shutting down, or the host is drained.
     pub leaving: bool,
     /// This host's interfaces.
     pub links: &'a BTreeMap<String, Link>,
@@ -104,18 +104,18 @@ impl Eligibility<'_> {
     }
 }
 
-/// What decides whether other hosts come first.
+/// Inputs that decide whether other hosts are preferred as owners.
 #[derive(Clone, Copy, Debug)]
 pub struct Priority<'a> {
-    /// This host balances without kernel programs.
+    /// This host balances without eBPF.
     pub degraded: bool,
-    /// This host has yet to learn the connections that the owner translates.
+    /// This host has not yet received the owner's NAT flows.
     pub catching_up: bool,
     /// The results of this host's health checks.
     pub health: &'a BTreeMap<Check, Health>,
 }
 
-/// What decides which node should hold a Service's Lease.
+/// Inputs that decide which node should hold a Service's Lease.
 #[derive(Clone, Debug, Default)]
 pub struct Placement {
     /// The Services' ports and backends.
@@ -126,17 +126,15 @@ pub struct Placement {
     pub forwards: bool,
 }
 
-/// One turn of the agent's main loop.
+/// Start and end time of one iteration of the agent's main loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
-    /// Its beginning.
     pub began: Instant,
-    /// Its end.
     pub ended: Instant,
 }
 
 impl Turn {
-    /// A turn that ends now.
+    /// An iteration that ends now.
     pub fn since(began: Instant) -> Self {
         Self { began, ended: Instant::now() }
     }

@@ -1,5 +1,5 @@
-//! Whether this host should own VIPs whose clients the kernel leads to a server of its own: not while that is down
-//! and another host's may not be. No I/O, no clock of its own.
+//! Decides whether to release the control-plane VIP while the local API server, which serves its clients, is down. No
+//! I/O.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use tokio::time::Instant;
 
 use crate::view::Health;
 
-/// Others have so long to take what this host has given back. If nobody does they are no better off.
-const TURN: Duration = Duration::from_secs(3);
+/// Time for other hosts to take a released VIP. If none does, their servers are presumably down too.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is known of the server.
+/// Health history of the local API server.
 #[derive(Debug, Default)]
 pub(super) struct LocalServer {
-    /// It has been up since this agent began: what nobody ever saw answer may not be meant to.
+    /// The server has been up since the agent started. If it never was, this node may not be meant to run one.
     was_up: bool,
-    /// When this host has given the VIPs back on its account.
+    /// When this host released the VIPs because the server was down.
     left: Option<Instant>,
 }
 
 impl LocalServer {
-    /// What this host is to do now, that the server's check says this.
+    /// Decides this host's election action from the server's health.
     pub(super) fn part(&mut self, health: Option<&Health>, owns: bool, now: Instant) -> Part {
         let known = health.filter(|health| health.sure);
         if known.is_none_or(|health| health.up) {
@@ -33,7 +33,7 @@ impl LocalServer {
             self.left = Some(now);
         }
         match self.left {
-            Some(left) if now < left + TURN => Part::Leaves,
+            Some(left) if now < left + HANDOVER_TIMEOUT => Part::Leaves,
             _ => Part::Waits,
         }
     }

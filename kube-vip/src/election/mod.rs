@@ -1,7 +1,7 @@
-//! Who owns the VIPs.
+//! Election of VIP owners: static, by Raft quorum, or through Kubernetes Leases or etcd.
 //!
-//! An [`Election`] says where this host stands ([`Standing`](crate::view::Standing)), which becomes part of the view,
-//! and offers terms to the [`Fence`](crate::dataplane::Fence) for as long as its own right lasts.
+//! An [`Election`] reports this host's state per VIP ([`Standing`](crate::view::Standing)) for planning, and renews
+//! the ownership deadlines in the [`Fence`](crate::dataplane::Fence).
 
 mod absent_members;
 mod bootstrap_probe;

@@ -1,4 +1,4 @@
-//! A majority of the hosts says who owns which VIP, and for how long.
+//! The Raft quorum election backend, built on `kube_vip_quorum`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,9 +21,9 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::absent_members::Absences;
-use super::bootstrap_probe::{self, Heard};
+use super::bootstrap_probe::{self, LastClaim};
 use super::carrier::Carrier;
-use super::secret::{self, Follower};
+use super::secret::{self, SecretWatcher};
 use super::watchdog::watch_over;
 use super::{Election, Eligibility, Priority, Summary, Turn};
 use crate::config::{self, Config, Owner, Peer, Quorum, ServicePorts};
@@ -33,50 +33,50 @@ use crate::observe::conflicts::Claim;
 use crate::settings::Unlinked;
 use crate::view::{Standing, Standings};
 
-/// A host that may begin a new cluster looks for one that long first.
+/// How long to search for an existing cluster before bootstrapping one.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
 
-/// A host that starts hears within this time what the others have agreed on, if there are others.
-const CATCH_UP: Duration = Duration::from_millis(500);
+/// How long startup waits to catch up with the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A host whose log has ended (a full disk, for instance) tries this often to take part again.
-const REVIVAL: Duration = Duration::from_secs(5);
+/// Interval between attempts to restart a failed node, for example after a full disk.
+const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 
-/// This host among the others.
+/// This host's membership in the quorum.
 pub struct Member {
     settings: Settings,
-    secret: Follower,
+    secret: SecretWatcher,
     fence: Fence,
     node: Option<Arc<Node>>,
-    /// Where a node is not there, the last one's.
+    /// The node's status. While `node` is `None`, this is its last status.
     standing: watch::Receiver<node::Standing>,
     applied: watch::Receiver<Applied>,
     orders: watch::Sender<Option<Orders>>,
     post: watch::Sender<Option<Post>>,
     receiver: Option<Arc<dyn Receiver>>,
     reserve: bool,
-    /// Of the first uplink.
+    /// Carrier state of the primary interface.
     carrier: Carrier,
     /// Whether this host can answer for VIPs.
     eligible: watch::Sender<bool>,
-    /// When the main loop came round last.
+    /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
     watch: JoinHandle<()>,
-    /// Some backends had not been looked at for long enough when the others were told last.
+    /// The last health report had undecided backends.
     unsure: bool,
-    /// When this host tried last to take part again.
-    revived: Instant,
-    /// Who is missing, where the other hosts are found.
+    /// Time of the last attempt to restart the node.
+    restarted_at: Instant,
+    /// Members missing from peer discovery; `None` with a static peer list.
     absences: Option<Absences>,
-    /// What others claim.
-    heard: Heard,
+    /// The last foreign claim to a VIP, for the bootstrap probe.
+    last_claim: LastClaim,
 }
 
 impl Member {
-    /// Takes part from now on. `heartbeat` is when the agent last came round.
+    /// Starts the quorum node. `heartbeat` is the time of the main loop's last iteration.
     ///
     /// # Errors
-    /// The secret, the state directory or the port does not work.
+    /// The secret is invalid, or the state directory or the port is unusable.
     pub async fn start(
         config: &Config,
         quorum: &Quorum,
@@ -88,13 +88,13 @@ impl Member {
         let addresses = addresses(&config.local_peer);
         let mut listen = *addresses.first().context("localPeer has no address to listen at")?;
         if quorum.discovered {
-            // Others may have found another address of this host.
+            // Listen on all addresses, because peers may have discovered a different one.
             listen.set_ip(match listen.ip() {
                 IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                 IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
             });
         }
-        let heard = Heard::default();
+        let last_claim = LastClaim::default();
         let settings = Settings {
             directory: quorum.state_dir.join(&config.instance),
             name: config.local_peer.id.clone(),
@@ -107,21 +107,21 @@ impl Member {
             timing: quorum.timing,
             bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
             bootstrap_wait: BOOTSTRAP_WAIT,
-            lookout: bootstrap_probe::on(config, &heard),
+            lookout: bootstrap_probe::on(config, &last_claim),
         };
-        // A process that was killed may have left a lease that its successor knows nothing of, and
-        // would say it has given back.
+        // Revoke leases left by a killed agent, or this one would report them as released while they are still in
+        // effect.
         fence.end_left()?;
         let node = start(&settings, &fence).await?;
-        // Else the first tables would have the backends that all others leave out.
-        node.catch_up(CATCH_UP).await;
+        // Catch up first, or the initial tables would include backends that the other hosts exclude.
+        node.catch_up(CATCH_UP_TIMEOUT).await;
         let (standing, applied) = (node.standing(), node.applied());
         let orders = watch::Sender::new(Some(node.orders()));
         let post = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
-        let watch = tokio::spawn(watch_over(tell(&node), eligible.subscribe(), heartbeat.clone()));
+        let watch = tokio::spawn(watch_over(eligibility_setter(&node), eligible.subscribe(), heartbeat.clone()));
         Ok(Self {
-            secret: Follower::new(&quorum.secret, &settings.protection),
+            secret: SecretWatcher::new(&quorum.secret, &settings.protection),
             settings,
             fence,
             node: Some(node),
@@ -136,24 +136,24 @@ impl Member {
             heartbeat,
             watch,
             unsure: false,
-            revived: Instant::now(),
+            restarted_at: Instant::now(),
             absences: quorum.discovered.then(Absences::default),
-            heard,
+            last_claim,
         })
     }
 
-    /// What this host is among the others.
+    /// The quorum node's status.
     pub fn standing(&self) -> node::Standing {
         self.standing.borrow().clone()
     }
 
-    /// What the hosts have agreed to leave out; nothing without a majority.
+    /// The backends that the quorum excludes; `None` without a majority.
     pub fn unready(&self) -> Option<BTreeSet<String>> {
         let agreeing = self.standing.borrow().agreeing;
         agreeing.then(|| self.applied.borrow().cluster.unready.clone())
     }
 
-    /// Tells the others what this host sees of backends.
+    /// Reports the local health check results to the leader.
     pub fn tell(&mut self, sights: &BTreeMap<String, Sight>) {
         self.unsure = sights.values().any(|sight| *sight == Sight::Unsure);
         if let Some(node) = &self.node {
@@ -161,17 +161,17 @@ impl Member {
         }
     }
 
-    /// Whether it was not sure of all of them.
+    /// Whether the last health report had undecided backends.
     pub fn was_unsure(&self) -> bool {
         self.unsure
     }
 
-    /// The way to the other hosts, for what agents say to each other besides.
+    /// Watches the handle for sending application messages to peers.
     pub fn post(&self) -> watch::Receiver<Option<Post>> {
         self.post.subscribe()
     }
 
-    /// Who takes that here.
+    /// Sets the handler for application messages from peers.
     pub fn set_receiver(&mut self, receiver: Arc<dyn Receiver>) {
         if let Some(node) = &self.node {
             node.set_receiver(Arc::clone(&receiver));
@@ -179,7 +179,7 @@ impl Member {
         self.receiver = Some(receiver);
     }
 
-    /// The other hosts that take part and that the file does not name.
+    /// The cluster members that are missing from the configuration.
     pub fn unnamed(&self, config: &Config) -> Vec<Peer> {
         let applied = self.applied.borrow();
         let hosts = applied.cluster.hosts.values();
@@ -196,19 +196,19 @@ impl Member {
         unnamed
     }
 
-    /// A way to the leader.
+    /// Watches the handle for admin commands.
     pub fn orders(&self) -> watch::Receiver<Option<Orders>> {
         self.orders.subscribe()
     }
 
-    /// Goes by hosts that were found. They may join, because this host knows them, unless somebody
-    /// has removed them; who is missing is not removed before [`Self::miss`] says so.
-    fn find(&mut self, before: &Config, config: &Config) {
+    /// Updates the bootstrap policy after peer discovery. Discovered peers may join unless they were removed
+    /// explicitly; [`Self::retire_absent`] removes missing ones.
+    fn update_bootstrap(&mut self, before: &Config, config: &Config) {
         let told = before.start_as_leader && before.remote_peers == config.remote_peers;
         self.settings.bootstrap = match config.start_as_leader {
             false => Bootstrap::Never,
             true if told => return,
-            // There are others: they have to agree.
+            // Peers were discovered, so all of them must confirm that no cluster exists.
             true => Bootstrap::AllAgree,
         };
         if let Some(node) = &self.node {
@@ -216,12 +216,12 @@ impl Member {
         }
     }
 
-    /// Has hosts removed that have been missing for long and are silent.
-    fn miss(&mut self, config: &Config) {
+    /// Requests the removal of members that are long missing and unresponsive.
+    fn retire_absent(&mut self, config: &Config) {
         if self.absences.is_none() {
             return;
         }
-        // Before the others have been found nobody is missing.
+        // No member counts as missing before discovery has found peers.
         let missing: Vec<String> = match config.remote_peers.is_empty() {
             true => Vec::new(),
             false => self.unnamed(config).into_iter().map(|peer| peer.id).collect(),
@@ -234,24 +234,24 @@ impl Member {
         }
     }
 
-    /// Somebody else claims a VIP.
+    /// Records another host's claim to a VIP.
     pub fn hear(&self, claim: &Claim) {
-        self.heard.note(claim);
+        self.last_claim.note(claim);
     }
 
-    /// Takes part again, if this host's log has ended.
-    async fn revive(&mut self) {
+    /// Restarts the node if it has failed.
+    async fn restart_if_failed(&mut self) {
         let failed = self.node.is_none() || self.standing.borrow().failed;
-        if !failed || self.revived.elapsed() < REVIVAL {
+        if !failed || self.restarted_at.elapsed() < RESTART_INTERVAL {
             return;
         }
-        self.revived = Instant::now();
+        self.restarted_at = Instant::now();
         self.watch.abort();
         self.orders.send_replace(None);
         self.post.send_replace(None);
         match self.node.take().map(Arc::try_unwrap) {
             Some(Ok(node)) => node.abort().await,
-            // The task that watches has not ended yet.
+            // The watchdog task still holds the node; retry later.
             Some(Err(node)) => {
                 self.node = Some(node);
                 return;
@@ -260,7 +260,7 @@ impl Member {
         }
         match start(&self.settings, &self.fence).await {
             Ok(node) => {
-                tracing::info!("taking part again");
+                tracing::info!("restarted the quorum node");
                 (self.standing, self.applied) = (node.standing(), node.applied());
                 node.set_reserve(self.reserve);
                 self.orders.send_replace(Some(node.orders()));
@@ -269,23 +269,22 @@ impl Member {
                 }
                 self.post.send_replace(Some(node.post()));
                 let (eligible, heartbeat) = (self.eligible.subscribe(), self.heartbeat.clone());
-                self.watch = tokio::spawn(watch_over(tell(&node), eligible, heartbeat));
+                self.watch = tokio::spawn(watch_over(eligibility_setter(&node), eligible, heartbeat));
                 self.node = Some(node);
             }
-            Err(error) => tracing::error!("cannot take part again yet: {error:#}"),
+            Err(error) => tracing::error!("failed to restart the quorum node, retrying: {error:#}"),
         }
     }
 }
 
 impl Election for Member {
-    /// Hosts that the file names and did not name before may join,
-    /// those that it names no more are removed.
+    /// Admits peers that were added to the configuration, and removes those that were deleted from it.
     fn configure(&mut self, before: &Config, config: &Config) {
         if let (config::Election::Quorum(old), config::Election::Quorum(new)) =
             (&before.election, &config.election)
             && old.secret != new.secret
         {
-            self.secret.take_up(&new.secret);
+            self.secret.set_source(&new.secret);
         }
         self.settings.vips = vips(config);
         self.settings.peers = config.remote_peers.iter().map(peer).collect();
@@ -294,7 +293,7 @@ impl Election for Member {
             node.set_peers(self.settings.peers.clone());
         }
         if self.absences.is_some() {
-            self.find(before, config);
+            self.update_bootstrap(before, config);
             return;
         }
         let added = missing(config, before).map(|host| Order::Admit { host });
@@ -306,8 +305,9 @@ impl Election for Member {
         match self.orders.borrow().clone() {
             Some(orders) => drop(tokio::spawn(change_hosts(orders, changes))),
             None => tracing::error!(
-                ?changes,
-                "not done, because this host takes no part now; repeat it by `kube-vip peers`"
+                changes = changes.iter().map(describe).collect::<Vec<_>>().join(", "),
+                "failed to change quorum membership: the local node is not running; retry with \
+                 `kube-vip peers`"
             ),
         }
     }
@@ -319,7 +319,7 @@ impl Election for Member {
             if let Some(epoch) = standing.holding.get(vip) {
                 return Standing::Owner { epoch: *epoch };
             }
-            // What is assigned to this host is not owned before it is granted.
+            // A VIP assigned to this host has no owner until it is granted.
             let host = cluster.assignments.get(vip).and_then(|it| cluster.hosts.get(&it.node));
             let host = host.filter(|host| host.name != self.settings.name);
             Standing::Follower { owner: host.map(|host| (&host.name).into()) }
@@ -361,8 +361,8 @@ impl Election for Member {
 
     fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
         Box::pin(async {
-            self.revive().await;
-            self.miss(config);
+            self.restart_if_failed().await;
+            self.retire_absent(config);
         })
     }
 
@@ -385,7 +385,7 @@ impl Election for Member {
             let _ = watch.await;
             match node.map(Arc::try_unwrap) {
                 Some(Ok(node)) => node.stop().await,
-                Some(Err(_)) => tracing::warn!("what this host owns ends by its deadline"),
+                Some(Err(_)) => tracing::warn!("failed to hand over the VIPs; ownership expires at its deadline"),
                 None => {}
             }
         })
@@ -399,37 +399,51 @@ impl Election for Member {
 async fn start(settings: &Settings, fence: &Fence) -> anyhow::Result<Arc<Node>> {
     let (clock, writer) = (Arc::new(KernelClock), Arc::new(Writer(fence.clone())));
     let node = Node::start(settings.clone(), clock, writer).await?;
-    // Not before the main loop says so.
+    // The host is ineligible until the main loop reports otherwise.
     node.set_eligible(false);
     Ok(Arc::new(node))
 }
 
-/// The peers that one file names and another does not.
+/// IDs of the peers that are in `named` but not in `other`.
 fn missing<'a>(named: &'a Config, other: &'a Config) -> impl Iterator<Item = String> + 'a {
     let missing = |id: &&String| other.remote_peers.iter().all(|peer| peer.id != **id);
     named.remote_peers.iter().map(|peer| &peer.id).filter(missing).cloned()
 }
 
-/// Carries out what a changed file says of the hosts. Each host's agent does that for its own file,
-/// so that most find it done.
+/// Describes a membership change for the log.
+fn describe(order: &Order) -> String {
+    match order {
+        Order::Admit { host } => format!("add {host}"),
+        Order::Remove { host } | Order::Retire { host } => format!("remove {host}"),
+        _ => "update".to_owned(),
+    }
+}
+
+/// Applies membership changes. Every agent submits them for its own configuration, so most find them already done.
 async fn change_hosts(orders: Orders, changes: Vec<Order>) {
     for order in changes {
-        match orders.give(order.clone()).await {
-            Ok(()) => tracing::info!(?order, "as the changed configuration says"),
-            Err(OrderError::Refused(why)) => tracing::info!(?order, "nothing to do: {why}"),
+        let change = describe(&order);
+        match orders.give(order).await {
+            Ok(()) => tracing::info!(change, "changed quorum membership"),
+            Err(OrderError::Refused(reason)) => {
+                tracing::info!(change, %reason, "skipped a quorum membership change");
+            }
             Err(error) => {
-                tracing::error!(?order, "not done, repeat it by `kube-vip peers`: {error}");
+                tracing::error!(
+                    change, %error,
+                    "failed to change quorum membership; retry with `kube-vip peers`"
+                );
             }
         }
     }
 }
 
-fn tell(node: &Arc<Node>) -> impl Fn(bool) + Send + use<> {
+fn eligibility_setter(node: &Arc<Node>) -> impl Fn(bool) + Send + use<> {
     let node = Arc::clone(node);
     move |eligible| node.set_eligible(eligible)
 }
 
-/// The kernel programs' time.
+/// The clock that the eBPF programs use.
 struct KernelClock;
 
 impl Clock for KernelClock {
@@ -438,7 +452,7 @@ impl Clock for KernelClock {
     }
 }
 
-/// Leases go to the fence.
+/// Writes quorum leases to the data plane's fence.
 struct Writer(Fence);
 
 impl node::Fence for Writer {
@@ -470,7 +484,7 @@ fn peer(peer: &Peer) -> node::Peer {
 /// Checks the secret, before anything is changed on the host.
 ///
 /// # Errors
-/// There is no secret that protects the hosts' messages, or it is malformed.
+/// The secret is missing or invalid.
 pub fn check(quorum: &Quorum) -> anyhow::Result<()> {
     secret::protection(&quorum.secret).map(drop)
 }

@@ -1,5 +1,4 @@
-//! The secret that hosts share: where it is, who else can read it, and that it may become another one
-//! while the agent runs.
+//! Loads the quorum's shared secret, checks its file permissions, and reloads it on change.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,17 +14,16 @@ use crate::config::SecretSource;
 use crate::host::secret_file::exposure;
 use crate::text::read_file;
 
-/// Names the secret, where the file does not.
+/// Environment variable that holds the secret if the configuration has none.
 const VARIABLE: &str = "vip_secret";
 
-/// Between two looks at the secret's file. What two looks in a row agree on counts: a file is not
-/// written in one go.
-const LOOK: Duration = Duration::from_secs(1);
+/// Poll interval of the secret file. Two consecutive reads must match, because writes may not be atomic.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What protects the hosts' talk.
+/// Loads the credentials for peer traffic.
 ///
 /// # Errors
-/// There is no secret, or none that is one.
+/// The secret is missing or invalid.
 pub(super) fn protection(source: &SecretSource) -> anyhow::Result<Protection> {
     match source {
         SecretSource::Insecure => Ok(Protection::Insecure),
@@ -40,9 +38,9 @@ fn read(source: &SecretSource) -> anyhow::Result<Secrets> {
         SecretSource::Environment | SecretSource::Insecure => match std::env::var(VARIABLE) {
             Ok(text) if !text.is_empty() => text.parse().context(VARIABLE),
             _ => Err(anyhow!(
-                "secret: missing, so anybody who reaches this host could take the VIPs; write what \
-                 `kube-vip secret` prints under `secret` (or in a file under `secretFile`, or in \
-                 the variable {VARIABLE}), the same on all hosts, or `insecurePeers: true`"
+                "secret: missing, so any client that reaches this host could take the VIPs; \
+                 generate one with `kube-vip secret` and set it on all hosts in `secret`, \
+                 `secretFile` or the variable {VARIABLE}, or set `insecurePeers: true`"
             )),
         },
     }
@@ -52,47 +50,47 @@ fn read_path(path: &Path) -> anyhow::Result<Secrets> {
     let shown = path.display();
     let bytes = read_file(path).with_context(|| {
         format!(
-            "secretFile: {shown} cannot be read; `kube-vip secret {shown}` on one host makes it, then \
-             copy it to the others"
+            "secretFile: failed to read {shown}; create it with `kube-vip secret {shown}` on \
+             one host, then copy it to the others"
         )
     })?;
     String::from_utf8_lossy(&bytes).parse().with_context(|| format!("secretFile: {shown}"))
 }
 
-/// Goes by what the source says for as long as it is there.
-pub(super) struct Follower {
+/// Keeps the keyring in sync with the secret's source until dropped.
+pub(super) struct SecretWatcher {
     keyring: Option<Keyring>,
-    /// Who else can read the secret.
+    /// A warning if other users can read the secret file.
     exposed: watch::Sender<Option<String>>,
     task: Option<JoinHandle<()>>,
 }
 
-impl Follower {
-    /// Follows where what protects the hosts' talk was read from.
+impl SecretWatcher {
+    /// Starts watching `source`, from which `protection` was loaded.
     pub(super) fn new(source: &SecretSource, protection: &Protection) -> Self {
         let keyring = protection.keyring().cloned();
         let mut follower = Self { keyring, exposed: watch::Sender::default(), task: None };
-        follower.look_at(source);
+        follower.start_watching(source);
         follower
     }
 
-    /// The secret is here from now on. Where it cannot be read the last one counts.
-    pub(super) fn take_up(&mut self, source: &SecretSource) {
+    /// Switches to a new source. Keeps the current secret if that cannot be read.
+    pub(super) fn set_source(&mut self, source: &SecretSource) {
         if let Some(keyring) = &self.keyring {
             match read(source) {
                 Ok(secrets) => exchange(keyring, secrets),
-                Err(error) => warn!("the secret stays what it was: {error:#}"),
+                Err(error) => warn!("failed to reload the secret; keeping the current one: {error:#}"),
             }
         }
-        self.look_at(source);
+        self.start_watching(source);
     }
 
-    /// A note, where others on this host can read the secret.
+    /// A warning if other users can read the secret file.
     pub(super) fn exposed(&self) -> Option<String> {
         self.exposed.borrow().clone()
     }
 
-    fn look_at(&mut self, source: &SecretSource) {
+    fn start_watching(&mut self, source: &SecretSource) {
         if let Some(task) = self.task.take() {
             task.abort();
         }
@@ -105,7 +103,7 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for SecretWatcher {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
             task.abort();
@@ -116,9 +114,9 @@ impl Drop for Follower {
 async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
     let (mut before, mut told) = (None, None);
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let place = path.clone();
-        // It may be on a file system that hangs.
+        // The read may block on a hung file system.
         let look = spawn_blocking(move || {
             let secrets = read_path(&place).map_err(|error| format!("{error:#}"));
             (secrets, exposure(&place))
@@ -132,7 +130,7 @@ async fn follow(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<S
                 exchange(&keyring, secrets.clone());
             }
             Err(error) if agree && told.as_ref() != Some(error) => {
-                warn!("the secret stays what it was: {error}");
+                warn!("failed to reload the secret; keeping the current one: {error}");
                 told = Some(error.clone());
             }
             _ => {}
@@ -145,8 +143,8 @@ fn exchange(keyring: &Keyring, secrets: Secrets) {
     let count = secrets.iter().count();
     if keyring.set(secrets) {
         match count {
-            1 => info!("the secret is another one: hosts that do not know it take no part"),
-            _ => info!("there are two secrets: hosts that know one of them take part"),
+            1 => info!("reloaded the secret; peers without it are rejected"),
+            _ => info!("loaded two secrets for rotation; peers with either one are accepted"),
         }
     }
 }
@@ -180,7 +178,7 @@ mod tests {
         let source = SecretSource::File(path.clone());
         let protection = protection(&source).unwrap();
         let keyring = protection.keyring().unwrap().clone();
-        let follower = Follower::new(&source, &protection);
+        let follower = SecretWatcher::new(&source, &protection);
         assert!(follower.exposed().is_some(), "mode 0644 in /tmp");
         let both = format!("{new}\n{old}\n");
         for (text, counts) in
@@ -188,14 +186,14 @@ mod tests {
         {
             fs::write(&path, text).unwrap();
             let counts: Secrets = counts.parse().unwrap();
-            let deadline = tokio::time::Instant::now() + 10 * LOOK;
-            while keyring.secrets() != counts || tokio::time::Instant::now() + 5 * LOOK < deadline {
+            let deadline = tokio::time::Instant::now() + 10 * POLL_INTERVAL;
+            while keyring.secrets() != counts || tokio::time::Instant::now() + 5 * POLL_INTERVAL < deadline {
                 assert!(tokio::time::Instant::now() < deadline, "{text}");
-                sleep(LOOK / 4).await;
+                sleep(POLL_INTERVAL / 4).await;
             }
         }
         fs::remove_file(&path).unwrap();
-        sleep(5 * LOOK).await;
+        sleep(5 * POLL_INTERVAL).await;
         assert_eq!(keyring.secrets(), new.parse().unwrap());
     }
 }

@@ -1,8 +1,7 @@
-//! Which host takes which of the Leases that Services' addresses hang on. Pure.
+//! Assigns Service Leases to hosts. No I/O.
 //!
-//! Each host decides for itself, by what all of them see: who holds which Lease, and which hosts can have
-//! any. Where they see different things a Lease moves once more, or a second later: that it has one holder
-//! is the API server's business, not theirs.
+//! Each host decides independently, from the current holders and the eligible hosts. If their views differ, a Lease
+//! moves late or once more; the API server still guarantees a single holder.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,18 +10,18 @@ use kube_vip_kubernetes::Part;
 
 use crate::plan;
 
-/// A Lease by its name, with its holder.
+/// A Lease's name and holder.
 pub(super) type Held<'a> = (&'a str, Option<&'a str>);
 
-/// What `host` does about each of the Leases that addresses are spread over, so that all hosts have as many
-/// as others and none moves without need. `able` are those that can have any.
+/// The action of `host` for each Lease shard. Spreads the shards evenly over the eligible hosts (`able`) with minimal
+/// movement.
 pub(super) fn of_shared<'a>(
     host: &str,
     able: &BTreeSet<&'a str>,
     leases: &[Held<'a>],
 ) -> Vec<Part> {
     let even = place(able, leases);
-    // Whoever is to take what a host has, should that be lost.
+    // For each holder, the placement that would apply if it failed.
     let mut heirs: BTreeMap<&str, Vec<Option<&str>>> = BTreeMap::new();
     let mut parts = Vec::new();
     for ((at, (_, holder)), place_of) in leases.iter().enumerate().zip(&even) {
@@ -38,8 +37,8 @@ pub(super) fn of_shared<'a>(
     parts
 }
 
-/// What `host` does about the Lease that a single Service has. `near` are hosts that should have it rather
-/// than others. One host is to take it when it is free: where all try, all but one have asked in vain.
+/// The action of `host` for a per-Service Lease. `near` are the preferred hosts. Only one host tries to acquire a
+/// free Lease, to avoid conflicting API writes.
 pub(super) fn of_own<'a>(
     host: &str,
     able: &BTreeSet<&'a str>,
@@ -64,7 +63,8 @@ fn part(host: &str, holder: Option<&str>, takes: bool) -> Part {
     }
 }
 
-/// Where each Lease is to be: where it is, unless that host has two more than another; nowhere without hosts.
+/// The target host of each Lease: its holder, unless that holds at least two more than another host. `None` if no
+/// host is eligible.
 fn place<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
     let mut shares: BTreeMap<&str, usize> = able.iter().map(|host| (*host, 0)).collect();
     let mut places = Vec::new();
@@ -91,14 +91,14 @@ fn place<'a>(able: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a st
     places
 }
 
-/// A host that has two more than another, and that one.
+/// The most and the least loaded host, if they differ by at least two Leases.
 fn uneven<'a>(shares: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
     let (most, has) = shares.iter().max_by_key(|(_, has)| **has)?;
     let (least, lacks) = shares.iter().min_by_key(|(_, has)| **has)?;
     (*has >= lacks + 2).then_some((*most, *least))
 }
 
-/// Which of several hosts gets a Lease is left to chance, but all hosts come to the same.
+/// Pseudo-random tie-breaker that is identical on all hosts.
 fn score(lease: &str, host: &str) -> u64 {
     plan::seed(format!("{lease} {host}").as_bytes())
 }
@@ -118,7 +118,7 @@ mod tests {
         LEASES.into_iter().zip(holders.iter().copied()).collect()
     }
 
-    /// Who takes each Lease, of those that do not hold it; nobody else may be as quick.
+    /// The non-holder that would acquire a Lease. Asserts that there is at most one.
     fn taker(able: &BTreeSet<&'static str>, holders: &Holders, at: usize) -> Option<&'static str> {
         let takes = |host: &&&str| {
             holders[at] != Some(**host) && of_shared(host, able, &held(holders))[at] == Part::Takes
@@ -128,7 +128,7 @@ mod tests {
         takers.first().map(|host| **host)
     }
 
-    /// Everybody does his part once; how many Leases have changed hands.
+    /// Runs one round on all hosts, and returns how many Leases moved.
     fn turn(able: &BTreeSet<&'static str>, holders: &mut Holders) -> usize {
         let before = holders.clone();
         for (at, holder) in before.iter().enumerate() {
@@ -171,7 +171,7 @@ mod tests {
         #[test]
         fn what_a_lost_host_had_goes_to_the_others_and_nothing_else_moves(
             mut holders in holders(),
-            able in able().prop_filter("somebody is left", |able| able.len() > 1),
+            able in able().prop_filter("at least one host remains", |able| able.len() > 1),
             lost in any::<prop::sample::Index>(),
         ) {
             turn(&able, &mut holders);
@@ -180,13 +180,13 @@ mod tests {
             left.remove(lost);
             for at in 0..before.len() {
                 if before[at] == Some(lost) {
-                    // Before anybody knows that its holder is gone.
+                    // The successor is chosen before the hosts notice the holder's failure.
                     holders[at] = taker(&able, &before, at);
                     prop_assert!(holders[at].is_some_and(|host| left.contains(host)));
                 }
             }
             prop_assert_eq!(turn(&left, &mut holders), 0);
-            // Nor more than its share when it comes back.
+            // When the host returns, at most its share of the Leases moves.
             prop_assert!(turn(&able, &mut holders) <= holders.len().div_ceil(able.len()));
         }
     }

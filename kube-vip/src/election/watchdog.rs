@@ -1,17 +1,16 @@
-//! An agent whose main loop hangs gives up its VIPs, though the election's tasks go on.
+//! Gives up the VIPs if the main loop stalls while the election tasks keep running.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// A main loop that has not come round for this long hangs. Its longest single step, ten thousand tables, takes less.
+/// The main loop counts as stalled after this long. Its longest step, building 10,000 tables, takes less.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Says whether this host can answer for VIPs: not before its data plane is there, and not with an
-/// agent that hangs while this task goes on.
+/// Forwards this host's eligibility to the election, and overrides it with false while the main loop is stalled.
 pub(super) async fn watch_over(
-    tell: impl Fn(bool) + Send,
+    set_eligible: impl Fn(bool) + Send,
     mut able: watch::Receiver<bool>,
     heartbeat: watch::Receiver<Instant>,
 ) {
@@ -20,11 +19,11 @@ pub(super) async fn watch_over(
         let eligible = *able.borrow_and_update();
         let hangs = heartbeat.borrow().elapsed() > PATIENCE;
         if hangs && told == Some(true) {
-            tracing::error!("the agent has not come round for {PATIENCE:?}: other hosts take over");
+            tracing::error!("main loop stalled for {PATIENCE:?}; releasing the VIPs to other hosts");
         }
         let now = eligible && !hangs;
         if told.replace(now) != Some(now) {
-            tell(now);
+            set_eligible(now);
         }
         tokio::select! {
             changed = able.changed() => if changed.is_err() { return },

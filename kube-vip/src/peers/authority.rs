@@ -1,6 +1,6 @@
-//! Which agent is believed about what, by the owners and backends that this host has seen. No I/O.
+//! Authorizes replicated records against the current and past owners and backends. No I/O.
 //!
-//! The transport proves who sends a record, not that the record is the sender's business.
+//! The transport authenticates a record's sender, but does not check that it may send that record.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -15,28 +15,28 @@ use crate::dataplane::World;
 use crate::host::memory::pack;
 use crate::plan::Frontend;
 
-/// Time for a former owner's last sweep, of a million flows.
-const SWEEP: Duration = Duration::from_secs(60);
+/// How long a former owner's records are accepted: enough to replicate a million flows.
+const FORMER_OWNER_GRACE: Duration = Duration::from_secs(60);
 
-/// Time for the last messages of a predecessor that this host has not seen as the owner.
-const HANDOVER: Duration = Duration::from_secs(5);
+/// How long after a takeover records are accepted from a predecessor that this host never saw as the owner.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(5);
 
-/// Ages travel in whole seconds, and hosts apply a change at different moments.
+/// Tolerance for flow ages, which are sent in whole seconds by hosts that apply changes at different times.
 const SKEW: Duration = Duration::from_secs(3);
 
 /// A frontend remembers as many removed backends as it had backends, and at least this many.
-const REMOVED: usize = 16;
+const MIN_REMOVED_HISTORY: usize = 16;
 
 /// The role that the sender of a record needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Role {
-    /// It translates a frontend's connections to this backend.
+    /// The sender performs NAT from this frontend to this backend.
     Translator(TransportAddr, SocketAddr),
-    /// It has connections of a frontend.
+    /// The sender serves connections of this frontend.
     FrontendHost(TransportAddr),
-    /// It runs this backend of a frontend.
+    /// The sender runs this backend of the frontend.
     BackendHost(TransportAddr, SocketAddr),
-    /// It owns a VIP now.
+    /// The sender currently owns a VIP.
     Owner,
 }
 
@@ -44,9 +44,9 @@ pub(super) enum Role {
 #[derive(Default)]
 pub(super) struct Authority {
     world: Arc<World>,
-    /// With the end of each tenure.
+    /// Each VIP's recent owners, with the time at which they lost it.
     former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
-    /// The VIPs that this host has just taken, with the start of each tenure.
+    /// The VIPs that this host has just acquired, with the acquisition time.
     owned: BTreeMap<IpAddr, Instant>,
     frontends: BTreeMap<TransportAddr, History>,
 }
@@ -55,21 +55,22 @@ pub(super) struct Authority {
 struct History {
     since: Instant,
     present: Arc<Frontend>,
-    /// The latest first.
+    /// Removed backends, newest first.
     removed: VecDeque<SocketAddr>,
-    /// Without expiry, because TCP connections outlast their backend's removal without limit.
+    /// Hosts of removed backends. They never expire, because TCP connections can outlive a backend's removal
+    /// indefinitely.
     former_hosts: BTreeSet<Symbol>,
 }
 
 impl Authority {
-    /// Takes up a new state of the maps.
+    /// Updates the history from a new data plane state.
     pub(super) fn observe(&mut self, world: &Arc<World>) {
         let (before, now) = (std::mem::replace(&mut self.world, Arc::clone(world)), Instant::now());
         self.former_owners.retain(|_, owners| {
-            owners.retain(|(_, until)| now - *until < SWEEP);
+            owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
             !owners.is_empty()
         });
-        self.owned.retain(|_, since| now - *since < HANDOVER);
+        self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
         for Change { key: vip, .. } in before.vips.changes(&world.vips) {
             if let Some(owner) = before.owner(vip).filter(|it| world.owner(vip) != Some(*it)) {
                 self.former_owners.entry(*vip).or_default().push((owner, now));
@@ -91,7 +92,7 @@ impl Authority {
         }
     }
 
-    /// Takes up the present backends of one frontend.
+    /// Records the current backends of one frontend.
     fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
         let history = self.frontends.entry(port);
         history.and_modify(|it| it.advance(frontend)).or_insert_with(|| History {
@@ -106,15 +107,15 @@ impl Authority {
     pub(super) fn grants(&self, host: Symbol, role: Role) -> bool {
         match role {
             Role::Translator(port, server) => self.frontends.get(&port).is_some_and(|history| {
-                // An owner is believed about any backend: its configuration may be newer or older than this host's.
+                // Accept any backend from an owner, whose configuration may be newer or older than this host's.
                 if self.is_recent_owner(host, port.0) {
                     return true;
                 }
-                // A watch may skip a short tenure. An owner's records are never overwritten.
-                let is_new = self.owned.get(&port.0).is_some_and(|it| it.elapsed() < HANDOVER);
+                // The watch may have missed a short-lived owner. This host's own records are never overwritten.
+                let is_new = self.owned.get(&port.0).is_some_and(|it| it.elapsed() < TAKEOVER_GRACE);
                 is_new && history.had_backend(server)
             }),
-            // The owner corrects strays of slots that lead to hosts without agent.
+            // The owner also sends corrections, for slots that map to hosts without an agent.
             Role::FrontendHost(port) => self.frontends.get(&port).is_some_and(|history| {
                 self.is_recent_owner(host, port.0) || history.had_host(host)
             }),
@@ -130,14 +131,14 @@ impl Authority {
         }
     }
 
-    /// Whether a host owns a VIP, or may still be telling of its tenure.
+    /// Whether a host owns a VIP, or lost it so recently that it may still be replicating flows.
     fn is_recent_owner(&self, host: Symbol, vip: IpAddr) -> bool {
         let mut former = self.former_owners.get(&vip).into_iter().flatten();
         self.world.owner(&vip) == Some(host)
-            || former.any(|(owner, until)| *owner == host && until.elapsed() < SWEEP)
+            || former.any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
     }
 
-    /// Whether a connection of that age began before the history of its frontend.
+    /// Whether a connection of this age began before this agent first saw its frontend.
     pub(super) fn predates(&self, port: &TransportAddr, age: Duration) -> bool {
         self.frontends.get(port).is_some_and(|history| history.since.elapsed() < age + SKEW)
     }
@@ -150,7 +151,7 @@ impl History {
         }
         let before = std::mem::replace(&mut self.present, Arc::clone(next));
         let staying: HashSet<_> = backends(next).collect();
-        let room = backends(&before).count().max(self.removed.len()).max(REMOVED);
+        let room = backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
         for (server, host) in backends(&before).filter(|it| !staying.contains(it)) {
             self.removed.truncate(room - 1);
             self.removed.push_front(server);

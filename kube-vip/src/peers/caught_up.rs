@@ -1,5 +1,5 @@
-//! Which hosts have told this one of all that they translate since its agent began: it can take their VIPs over
-//! then and lose no connection.
+//! Tracks which peers have completed their initial NAT flow sync. This host can then take over their VIPs without
+//! losing connections.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Who has said nothing by then may never do.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Time after startup at which this host stops waiting for the initial sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The greetings of each host, by id. One that finds another agent than before tells it everything, and greets it
-/// again when that is done.
+/// Counts greetings per peer. A peer greets a new agent, sends all flows and greets again, so the second greeting
+/// marks a complete sync.
 pub(super) struct CaughtUp {
     began: Instant,
     greetings: Mutex<BTreeMap<String, u8>>,
@@ -26,7 +26,7 @@ impl CaughtUp {
         self.greetings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A host has greeted this one.
+    /// Records a greeting from a peer.
     pub(super) fn greeted(&self, by: &str) {
         let mut greetings = self.greetings();
         match greetings.get_mut(by) {
@@ -35,15 +35,15 @@ impl CaughtUp {
         }
     }
 
-    /// What a host has told could not be taken: it begins once more.
+    /// Resets a peer's count after its message was rejected, which restarts the sync.
     pub(super) fn refused(&self, by: &str) {
         self.greetings().remove(by);
     }
 
-    /// Whether this host has yet to hear from one of these.
+    /// Whether the initial sync from any of `hosts` is still pending.
     pub(super) fn awaits<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
         let greetings = self.greetings();
-        self.began.elapsed() < PATIENCE
+        self.began.elapsed() < SYNC_TIMEOUT
             && hosts.any(|host| greetings.get(host).is_none_or(|count| *count < 2))
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         caught_up.greeted("n1");
         assert!(!awaits(&["n1"]));
         assert!(awaits(&["n1", "n2"]));
-        tokio::time::advance(PATIENCE).await;
+        tokio::time::advance(SYNC_TIMEOUT).await;
         assert!(!awaits(&["n1", "n2"]), "n2 never will");
     }
 }

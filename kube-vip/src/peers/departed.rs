@@ -1,5 +1,5 @@
-//! Whether this host can have connections at a frontend that has just been added: only if it was here before. Otherwise
-//! nobody has to go through the flow tables for it. No I/O.
+//! Remembers removed frontends to avoid needless flow table scans: a newly added frontend can have flows only if it
+//! existed before. No I/O.
 
 use std::time::Duration;
 
@@ -9,22 +9,22 @@ use tokio::time::Instant;
 use crate::config::TransportAddr;
 use crate::dataplane::World;
 
-/// An earlier agent's frontends have come back by then.
-const START: Duration = Duration::from_secs(60);
+/// For this long after startup, any new frontend may have flows from a previous agent.
+const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
-/// The frontends that have been here.
+/// The set of removed frontends.
 pub(super) struct Departed {
     began: Instant,
-    /// A set bit means "perhaps".
+    /// Bitmap filter, which may give false positives.
     ports: Box<Filter>,
 }
 
-/// What a change of the maps means for the connections in them.
+/// The flow table scans that a data plane change requires.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
-    /// Some may be looked for on other hosts now.
+    /// Some local flows may now hash to other hosts.
     pub(super) strays: bool,
-    /// This host has taken a VIP at which it may know translated ones.
+    /// This host acquired a VIP for which it may have NAT flows.
     pub(super) takeover: bool,
 }
 
@@ -33,10 +33,10 @@ impl Departed {
         Self { began: Instant::now(), ports: Box::new(Filter::EMPTY) }
     }
 
-    /// Takes in a change.
+    /// Records removed frontends, and returns the scans that the change requires.
     pub(super) fn note(&mut self, before: &World, now: &World) -> Effects {
         let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
-        let (mut returns, mut strays) = (self.began.elapsed() < START, false);
+        let (mut returns, mut strays) = (self.began.elapsed() < STARTUP_GRACE, false);
         for change in before.frontends.changes(&now.frontends) {
             match (change.old, change.new) {
                 (Some(_), Some(_)) => strays = true,
@@ -62,7 +62,7 @@ mod tests {
     use crate::dataplane::Balanced;
     use crate::plan::{Grant, Vip};
 
-    /// One VIP with that owner and these ports, each with a table of that seed.
+    /// One VIP with the given owner and `(port, table seed)` frontends.
     fn world(owner: Option<&str>, ports: &[(u16, u64)]) -> World {
         let address = [10, 0, 0, 9].into();
         let grant = (owner == Some("here")).then_some(Grant { epoch: 1 });
@@ -87,7 +87,7 @@ mod tests {
             (strays, takeover)
         };
         assert_eq!(after(Some("here"), &[(22, 1)]), (true, true), "an earlier agent's, perhaps");
-        tokio::time::advance(START).await;
+        tokio::time::advance(STARTUP_GRACE).await;
         assert_eq!(after(None, &[]), (false, false));
         assert_eq!(after(Some("here"), &[(80, 1)]), (false, false), "a new Service");
         assert_eq!(after(Some("here"), &[(80, 2)]), (true, false), "another table");

@@ -1,10 +1,9 @@
-//! How agents find each other that share nothing but a Kubernetes Lease: each writes its port and its
-//! public key into an annotation on its Node, and talks with those whose it finds on the others'.
+//! Peer discovery for Lease elections: each agent publishes its port and public key in a Node annotation, and
+//! connects to the agents that it finds on other Nodes.
 //!
-//! So whoever may change a node's object speaks for that node. For everybody else the port is silent.
+//! Write access to a Node therefore allows impersonating its agent. Clients without a published key get no response.
 //!
-//! Keys on Nodes need no shared secret, which the Go program's manifests lack, and whoever may change Nodes is
-//! trusted already.
+//! This needs no shared secret, which Go kube-vip's manifests lack, and write access to Nodes is already privileged.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,67 +22,67 @@ use tracing::{info, warn};
 
 use crate::peer_annotation::PeerAnnotation;
 
-/// Between two tries to have the port.
-const RETRY: Duration = Duration::from_secs(5);
+/// Interval between attempts to bind the port.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// At the end the API server gets so long to take the annotation away.
-const PARTING: Duration = Duration::from_secs(1);
+/// Timeout for removing the annotation at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What an agent has to know to find the others.
+/// Settings for peer discovery.
 pub struct Discovery {
-    /// The way to the API server.
+    /// API server access.
     pub server: Access,
     /// This node's name.
     pub node: String,
-    /// The annotation's key, one for agents that serve the same.
+    /// Annotation key. Only agents with the same key discover each other.
     pub key: &'static str,
-    /// Where this agent listens.
+    /// TCP port for peer connections.
     pub port: u16,
-    /// The addresses of this node that its object does not have.
+    /// Local addresses that the Node object does not list.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Addresses that are no certain node's.
+    /// VIPs, which are never used as a peer's address.
     pub vips: Vec<IpAddr>,
-    /// The nodes, as the API has them.
+    /// All Nodes, from the API watch.
     pub nodes: watch::Receiver<Option<Nodes>>,
-    /// How many Leases Services' addresses are spread over here.
+    /// This agent's number of Lease shards (`svc_leases`).
     pub leases: u32,
 }
 
-/// This agent, as long as the others can find it.
-pub(super) struct Presence {
-    trouble: watch::Receiver<Option<String>>,
+/// Handle to the running discovery task.
+pub(super) struct DiscoveryTask {
+    last_error: watch::Receiver<Option<String>>,
     end: oneshot::Sender<()>,
     tasks: JoinSet<()>,
 }
 
 impl Discovery {
-    /// Begins. `post` has the way to the others, and `receiver` what they say.
+    /// Starts discovery. Publishes the sending handle on `post`, and passes incoming messages to `receiver`.
     pub(super) fn start(
         self,
         post: watch::Sender<Option<Post>>,
         receiver: Arc<dyn Receiver>,
-    ) -> Presence {
+    ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
-        let (told, trouble) = watch::channel(None);
+        let (told, last_error) = watch::channel(None);
         let mut tasks = JoinSet::new();
         tasks.spawn(self.run(post, receiver, told, ended));
-        Presence { trouble, end, tasks }
+        DiscoveryTask { last_error, end, tasks }
     }
 
     async fn run(
         mut self,
         post: watch::Sender<Option<Post>>,
         receiver: Arc<dyn Receiver>,
-        trouble: watch::Sender<Option<String>>,
+        last_error: watch::Sender<Option<String>>,
         mut ended: oneshot::Receiver<()>,
     ) {
         let mesh = tokio::select! {
-            mesh = self.listen(&receiver, &trouble) => mesh,
+            mesh = self.listen(&receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
         let card = self.card(&mesh);
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
-        let annotation = Annotation::start(server, &self.node, (self.key, &card), nodes, trouble);
+        let annotation = Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
         post.send_replace(Some(mesh.post()));
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
@@ -99,17 +98,17 @@ impl Discovery {
                 _ = &mut ended => break,
             }
         }
-        annotation.stop(PARTING).await;
+        annotation.stop(SHUTDOWN_TIMEOUT).await;
     }
 
     fn card(&self, mesh: &Mesh) -> String {
         let (port, leases, addresses) = (self.port, self.leases, self.addresses.borrow().clone());
         serde_json::to_string(&PeerAnnotation { port, key: mesh.key(), leases, addresses })
-            .expect("numbers and texts")
+            .expect("the annotation serializes to JSON")
     }
 
-    /// Whom this agent can talk with: nobody before the API shows its own `card`, since they would not
-    /// know who it is.
+    /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
+    /// reject it.
     fn others(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
         let card = |node: &Node| node.peers.get(self.key).cloned();
         if nodes.get(&self.node).and_then(card).as_deref() != Some(own) {
@@ -125,52 +124,52 @@ impl Discovery {
         found.collect()
     }
 
-    /// Tries until the port can be had: another agent may be about to end.
+    /// Retries until the port can be bound, since a previous agent may still be shutting down.
     async fn listen(
         &self,
         receiver: &Arc<dyn Receiver>,
-        trouble: &watch::Sender<Option<String>>,
+        last_error: &watch::Sender<Option<String>>,
     ) -> Mesh {
         loop {
             match listen(&self.node, self.port, receiver).await {
                 Ok(mesh) => {
-                    if trouble.send_replace(None).is_some() {
+                    if last_error.send_replace(None).is_some() {
                         info!("agents on other nodes can reach this one now");
                     }
                     return mesh;
                 }
                 Err(error) => {
                     let port = self.port;
-                    let told = format!("cannot listen at TCP port {port} (vip_peerport): {error}");
-                    if trouble.borrow().as_ref() != Some(&told) {
+                    let told = format!("failed to listen on TCP port {port} (vip_peerport): {error}");
+                    if last_error.borrow().as_ref() != Some(&told) {
                         warn!("agents on other nodes cannot reach this one: {told}");
-                        trouble.send_replace(Some(told));
+                        last_error.send_replace(Some(told));
                     }
                 }
             }
-            sleep(RETRY).await;
+            sleep(BIND_RETRY_INTERVAL).await;
         }
     }
 }
 
-impl Presence {
-    /// Why the others do not find this agent.
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+impl DiscoveryTask {
+    /// The error that keeps peers from discovering this agent, if any.
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.last_error.borrow().clone()
     }
 
-    /// Has the others forget this agent.
+    /// Removes the annotation and stops discovery.
     pub(super) async fn stop(mut self) {
         let _ = self.end.send(());
-        let _ = timeout(2 * PARTING, self.tasks.join_next()).await;
+        let _ = timeout(2 * SHUTDOWN_TIMEOUT, self.tasks.join_next()).await;
     }
 }
 
-/// At all addresses of this host: others may know it by any of them.
+/// Listens on all addresses, since peers may use any of them.
 async fn listen(node: &str, port: u16, receiver: &Arc<dyn Receiver>) -> io::Result<Mesh> {
     let at = |address: IpAddr| Mesh::listen(node, (address, port).into(), Arc::clone(receiver));
     match at(Ipv6Addr::UNSPECIFIED.into()).await {
-        // There may be no IPv6 here.
+        // Fall back to IPv4 if IPv6 is unavailable.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             at(Ipv4Addr::UNSPECIFIED.into()).await
         }

@@ -1,16 +1,16 @@
-//! What other agents say.
+//! Fuzzing entry point for replication messages.
 
-use super::message::{Answer, Message};
+use super::message::{Response, Message};
 
-/// A message, and an answer to one.
+/// Decodes the input as a message and as a response, and checks the round trip.
 pub fn peer(bytes: &[u8]) {
     if let Ok(message) = Message::decode(bytes) {
         let sent = message.encode();
-        // Questions are in their order, and each is there once.
+        // Decoding `Unready` sorts and deduplicates its keys, so the bytes may differ.
         assert!(sent == bytes || matches!(message, Message::Unready(_)));
         assert_eq!(Message::decode(&sent), Ok(message));
     }
-    if let Some(answer) = Answer::decode(bytes) {
+    if let Some(answer) = Response::decode(bytes) {
         assert_eq!(answer.encode(), bytes);
     }
 }

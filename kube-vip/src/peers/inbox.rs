@@ -1,4 +1,4 @@
-//! Takes what other agents say.
+//! Receives replicated records from peers, authorizes them and writes them to the eBPF maps.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,26 +10,26 @@ use kube_vip_quorum::transport::Answering;
 use tokio::task::spawn_blocking;
 
 use super::Shared;
-use super::message::{Answer, Message, Outcome, Stray, Translated, UNKNOWN};
+use super::message::{Response, Message, Outcome, Stray, NatRecord, UNKNOWN_AGE};
 use super::quarantine::{Quarantine, Record};
 use crate::dataplane::{Link, Put, Recorded, Records, SysError, Translation, Uplink, World};
 use crate::view::Mac;
 
-/// Takes what other agents say.
+/// Handler for replication messages.
 pub(super) struct Inbox(pub(super) Arc<Shared>);
 
 impl Receiver for Inbox {
     fn receive(&self, from: &str, body: Vec<u8>) -> Answering {
         let (shared, from) = (Arc::clone(&self.0), from.to_owned());
         Box::pin(async move {
-            // Maps are written beside what answers hosts in time.
+            // Write the maps on a blocking thread, so that quorum RPCs are not delayed.
             let answer = spawn_blocking(move || shared.answer(&from, &body)).await;
             Some(answer.ok()?.encode())
         })
     }
 }
 
-/// Judges the records in quarantine again after each change of owners or backends, for ever.
+/// Re-evaluates quarantined records after each change of owners or backends.
 pub(super) async fn review(shared: Arc<Shared>) {
     let mut world = shared.world.subscribe();
     loop {
@@ -42,7 +42,7 @@ pub(super) async fn review(shared: Arc<Shared>) {
 }
 
 impl Shared {
-    fn answer(&self, from: &str, body: &[u8]) -> Answer {
+    fn answer(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
@@ -54,22 +54,22 @@ impl Shared {
                 self.take(from, message, quarantine).unwrap_or_else(|error| unwritten(from, &error))
             }
             Err(error) => {
-                tracing::warn!(from, "a message of another agent is not understood: {error}");
-                Outcome::Strange
+                tracing::warn!(from, %error, "failed to decode a replication message");
+                Outcome::Unsupported
             }
         };
-        if outcome == Outcome::Later {
+        if outcome == Outcome::RetryLater {
             self.caught_up.refused(from);
         }
-        // Agents of all versions repeat everything to a host whose life has changed.
-        Answer { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
+        // A changed incarnation ID makes agents of all versions resend everything.
+        Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
     }
 
     fn review(&self) {
         for (from, quarantine) in self.quarantines().iter_mut() {
             let records = quarantine.review(|role| self.authority().grants(from.into(), role));
             let outcome = self.write(from, records).unwrap_or_else(|error| unwritten(from, &error));
-            if outcome == Outcome::Later {
+            if outcome == Outcome::RetryLater {
                 quarantine.request_resync();
             }
         }
@@ -85,19 +85,19 @@ impl Shared {
         let records = match message {
             Message::Greeting => {
                 self.caught_up.greeted(from);
-                return Ok(Outcome::Taken);
+                return Ok(Outcome::Accepted);
             }
-            _ if self.records.is_none() => return Ok(Outcome::Taken),
+            _ if self.records.is_none() => return Ok(Outcome::Accepted),
             Message::Unready(questions) => vec![Record::Unready(questions)],
-            // Its own data plane is not there yet.
-            _ if world.uplink.is_none() => return Ok(Outcome::Later),
-            // It would be taken for what this host does not serve.
+            // The local data plane is not ready yet.
+            _ if world.uplink.is_none() => return Ok(Outcome::RetryLater),
+            // Until the IPv6 programs are loaded, these records would be rejected as having no frontend.
             Message::Translations(records)
                 if world.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
             {
-                return Ok(Outcome::Later);
+                return Ok(Outcome::RetryLater);
             }
-            Message::Strays(_) if !world.nodes.contains_key(from) => return Ok(Outcome::Later),
+            Message::Strays(_) if !world.nodes.contains_key(from) => return Ok(Outcome::RetryLater),
             Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
             Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
             Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
@@ -105,7 +105,7 @@ impl Shared {
         let (mut accepted, mut verdicts) = (Vec::new(), HashMap::new());
         for record in records {
             let Some(role) = record.role() else {
-                count(&self.tally.refused, 1);
+                count(&self.counters.refused, 1);
                 continue;
             };
             if *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role)) {
@@ -115,10 +115,10 @@ impl Shared {
             }
             match &record {
                 Record::Stray(it) if self.offer_old_stray(&world, from, it)? => {
-                    count(&self.tally.strays, 1);
+                    count(&self.counters.strays, 1);
                 }
                 _ => {
-                    count(&self.tally.refused, 1);
+                    count(&self.counters.refused, 1);
                     quarantine.hold(role, record);
                 }
             }
@@ -126,7 +126,8 @@ impl Shared {
         self.write(from, accepted)
     }
 
-    /// Writes a stray whose backend may have been removed before this agent started; whether it did.
+    /// Writes a stray flow whose backend may have been removed before this agent started. Returns true if it was
+    /// written.
     fn offer_old_stray(&self, world: &World, from: &str, told: &Stray) -> Result<bool, SysError> {
         let age = Duration::from_secs(told.age.into());
         let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
@@ -137,7 +138,7 @@ impl Shared {
         Ok(put == Put::Written)
     }
 
-    /// Acts on accepted records.
+    /// Applies authorized records.
     fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
         let now = Records::now();
         let (mut strays, mut sessions) = (Vec::new(), Vec::new());
@@ -148,7 +149,7 @@ impl Shared {
                 Record::Session(it) => {
                     sessions.extend(it.flow.port().map(|port| it.session(port, now)));
                 }
-                Record::Unready(questions) => self.hear(from, questions),
+                Record::Unready(questions) => self.receive_unready(from, questions),
             }
         }
         if !sessions.is_empty() {
@@ -156,15 +157,15 @@ impl Shared {
         }
         if let Some(records) = self.records.as_ref().filter(|_| !strays.is_empty()) {
             let Some(node) = self.world().nodes.get(from).copied() else {
-                return Ok(Outcome::Later);
+                return Ok(Outcome::RetryLater);
             };
             self.correct(from, records.put_strays(&strays, node)?);
-            count(&self.tally.strays, strays.len());
+            count(&self.counters.strays, strays.len());
         }
-        Ok(Outcome::Taken)
+        Ok(Outcome::Accepted)
     }
 
-    fn write_translation(&self, record: &Translated) -> Result<(), SysError> {
+    fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
         let world = self.world();
         let written = match self.records.as_ref().zip(translation(&world, record)) {
             Some((records, translation)) => {
@@ -173,11 +174,11 @@ impl Shared {
             }
             None => false,
         };
-        count(if written { &self.tally.translations } else { &self.tally.refused }, 1);
+        count(if written { &self.counters.translations } else { &self.counters.refused }, 1);
         Ok(())
     }
 
-    /// Tells a host of newer connections with the ports of its strays.
+    /// Sends a peer the newer local flows that reuse the 5-tuples of its stray flows.
     fn correct(&self, host: &str, newer: Vec<Recorded>) {
         if !newer.is_empty()
             && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
@@ -192,31 +193,31 @@ fn count(counter: &AtomicU64, records: usize) {
 }
 
 fn unwritten(from: &str, error: &SysError) -> Outcome {
-    tracing::warn!(from, "what another host tells cannot be written: {error:#}");
-    Outcome::Later
+    tracing::warn!(from, "failed to write replicated flows to the eBPF maps: {error:#}");
+    Outcome::RetryLater
 }
 
-/// A stray by this host's clock. A connection from before the boot began in the first second.
+/// Converts a stray flow's age to a local timestamp. Flows older than the boot get second 1.
 fn recorded(stray: &Stray, now: u32) -> Recorded {
-    let since = if stray.age == UNKNOWN { 0 } else { now.saturating_sub(stray.age).max(1) };
+    let since = if stray.age == UNKNOWN_AGE { 0 } else { now.saturating_sub(stray.age).max(1) };
     Recorded { flow: stray.flow, since }
 }
 
-/// A translated flow as this host can use it; nothing where this host would not translate it.
-fn translation(world: &World, record: &Translated) -> Option<Translation> {
+/// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
+fn translation(world: &World, record: &NatRecord) -> Option<Translation> {
     let port = record.flow.port()?;
-    // The port must be one that replies are looked for at.
+    // The NAT source port must not be a frontend's port, or replies would not be recognized.
     let source = (port.0, record.port, port.2);
     let frontend = world.frontends.get(&port)?;
     if frontend.from_node || world.frontends.contains_key(&source) {
         return None;
     }
-    // A server here knows its client by the VIP, and would answer itself while that is this host's. Clients
-    // are to hear that, not to wait.
+    // A local backend sees the VIP as its client, and would reply to itself once this host owns the VIP. Skip the
+    // flow, so that the client gets a reset instead of a timeout.
     if world.uplink.is_some_and(|(_, own)| own == record.to_server) {
         return None;
     }
-    // Where it has been taken away, it still has connections.
+    // A removed backend may still have connections.
     let (backend, way) = world.backend(&port, record.server).unwrap_or_default();
     let told = |there: Mac, uplink: Option<Uplink>| {
         let (interface, own) = uplink.filter(|_| there != Mac::default())?;
@@ -229,7 +230,7 @@ fn translation(world: &World, record: &Translated) -> Option<Translation> {
         server: record.server,
         backend,
         state: record.state,
-        // A second more, so that the first packet of either end counts as news.
+        // Backdate by one second, so that the first packet from either side counts as an update.
         seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
         to_client: told(record.to_client, world.uplink_of(port.0)),
         to_server,

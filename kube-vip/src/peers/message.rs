@@ -1,17 +1,17 @@
-//! What agents say to each other, as bytes. No I/O.
+//! Wire format of replication messages. No I/O.
 //!
 //! ```text
 //! message      version (1 byte) | kind (1 byte) | records
-//! translation  family (1) | client | VIP | protocol (1) | server | port of the VIP (2) | state (2)
+//! translation  family (1) | client | VIP | protocol (1) | server | NAT source port (2) | state (2)
 //!              | seconds since it was last used (4) | next hop to the client (6) | to the server (6)
 //! stray        family (1) | client | VIP | protocol (1) | seconds since it began (4)
-//! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since it came (4)
-//! unready      length (2) | the question that a backend does not answer as it should
-//! answer       version (1) | what became of it (1) | life of the agent (8)
+//! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since last use (4)
+//! unready      length (2) | key of a failing health check
+//! answer       version (1) | outcome (1) | incarnation ID of the agent (8)
 //! ```
 //!
-//! Families are 4 and 6, an end is an address and a port (2); numbers are in network order. All
-//! records of a message are of one kind.
+//! The family is 4 or 6. An endpoint is an address and a port (2). Integers are in network byte order. All records of
+//! a message are of one kind.
 //!
 //! A translation carries both next hops: after a failover the first packet may be the backend's, and the new owner
 //! has never seen the client.
@@ -23,7 +23,7 @@ use crate::config::TransportAddr;
 use crate::dataplane::{Flow, Session};
 use crate::view::Mac;
 
-/// Of what is below. An agent takes no other version, and says so.
+/// Wire format version. Messages with any other version are rejected.
 const VERSION: u8 = 2;
 
 const GREETING: u8 = 0;
@@ -32,65 +32,63 @@ const STRAYS: u8 = 2;
 const UNREADY: u8 = 3;
 const SESSIONS: u8 = 4;
 
-/// Most records in a message: as long as they may be, they fit.
-pub(super) const MOST: usize = 500;
+/// Maximum records per message, chosen so that the largest records fit the transport's limit.
+pub(super) const MAX_BATCH: usize = 500;
 
-/// What an agent says.
+/// A replication message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// It is there.
+    /// Keepalive, which also marks the end of a full sync.
     Greeting,
-    /// It translates these.
-    Translations(Vec<Translated>),
-    /// It has these.
+    /// The sender's NAT flows.
+    Translations(Vec<NatRecord>),
+    /// Flows on the sender whose table slots now map to another host.
     Strays(Vec<Stray>),
-    /// These came to backends of its host, where clients are to stay with theirs.
-    Sessions(Vec<Came>),
-    /// It owns the VIPs and leaves these backends out.
+    /// Session affinity entries for the sender's local backends.
+    Sessions(Vec<AffinityRecord>),
+    /// The backends that the sender excludes as the VIP owner.
     Unready(BTreeSet<String>),
 }
 
-/// A translated flow, as another host can use it: interfaces and numbers are each host's own.
+/// A NAT flow in host-independent form, without interface indexes or backend IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Translated {
-    /// The connection.
+pub(super) struct NatRecord {
     pub flow: Flow,
-    /// The port of the VIP that it comes from at the backend.
+    /// NAT source port on the VIP.
     pub port: u16,
-    /// The backend.
+    /// Backend address.
     pub server: SocketAddr,
     /// See [`kube_vip_common::nat`].
     pub state: u16,
-    /// Seconds since it was last used.
+    /// Seconds since the flow was last used.
     pub idle: u32,
-    /// Where frames to the client go on the network that VIPs are on; all zero: not known.
+    /// Next hop to the client on the VIP's network; all zeros if unknown.
     pub to_client: Mac,
-    /// Where frames to the backend go there.
+    /// Next hop to the backend; all zeros if unknown.
     pub to_server: Mac,
 }
 
-/// A connection that the sender has.
+/// A flow on the sender whose table slot now maps to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stray {
-    /// The connection.
     pub flow: Flow,
-    /// Seconds since it began; [`UNKNOWN`] where that is not known.
+    /// Seconds since the flow began, or [`UNKNOWN_AGE`].
     pub age: u32,
 }
 
-/// A client that came to a backend.
+/// A session affinity entry: binds a client to a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Came {
-    /// From where to where; the client's port says nothing.
+pub(super) struct AffinityRecord {
+    /// Client and frontend; the client port is unused.
     pub flow: Flow,
-    /// The backend.
+    /// Backend address.
     pub server: SocketAddr,
-    /// Seconds since its last connection began.
+    /// Seconds since the client's last connection began.
     pub age: u32,
 }
 
-impl Came {
-    /// What others are told at that second of `CLOCK`.
+impl AffinityRecord {
+    /// Converts a local session to a record. `now` is in seconds of `CLOCK`.
     pub(super) fn of(session: &Session, now: u32) -> Self {
         let Session { port: (vip, port, protocol), client, server, seen } = *session;
         let (client, vip) = (SocketAddr::new(client, 0), SocketAddr::new(vip, port));
@@ -98,48 +96,46 @@ impl Came {
         Self { flow, server, age: now.saturating_sub(seen) }
     }
 
-    /// What this host makes of it at that second.
+    /// Converts the record to a local session.
     pub(super) fn session(&self, port: TransportAddr, now: u32) -> Session {
         let Self { flow, server, age } = *self;
         Session { port, client: flow.client.ip(), server, seen: now.saturating_sub(age).max(1) }
     }
 }
 
-/// No connection's age.
-pub(super) const UNKNOWN: u32 = u32::MAX;
+/// Marks an unknown flow age.
+pub(super) const UNKNOWN_AGE: u32 = u32::MAX;
 
-/// What became of a message.
+/// The receiver's result for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// It was taken.
-    Taken = 0,
-    /// The agent does not know enough yet.
-    Later = 1,
-    /// The agent does not understand it.
-    Strange = 2,
+    Accepted = 0,
+    /// The receiver is not ready; retry later.
+    RetryLater = 1,
+    /// The receiver failed to decode the message.
+    Unsupported = 2,
 }
 
-/// What is answered.
+/// Response to a replication message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub outcome: Outcome,
-    /// Of the agent that answers.
+    /// The responder's incarnation ID. A change triggers a full resync.
     pub life: u64,
 }
 
-/// It is none of these.
+/// Failure to decode a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MessageError {
-    #[error("version {0}, this agent speaks {VERSION}")]
+    #[error("unsupported version {0}, expected {VERSION}")]
     Version(u8),
-    #[error("kind {0} is not known")]
+    #[error("unknown message kind {0}")]
     Kind(u8),
-    #[error("it is cut short or has records that are none")]
+    #[error("truncated message or invalid record")]
     Records,
 }
 
 impl Message {
-    /// As it travels.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];
         match self {
@@ -157,7 +153,7 @@ impl Message {
             }
             Self::Sessions(records) => {
                 bytes.push(SESSIONS);
-                for Came { flow, server, age } in records {
+                for AffinityRecord { flow, server, age } in records {
                     write_flow(&mut bytes, flow);
                     write_end(&mut bytes, *server);
                     bytes.extend_from_slice(&age.to_be_bytes());
@@ -171,7 +167,6 @@ impl Message {
         bytes
     }
 
-    /// Out of what has come.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
         let mut bytes = Bytes(bytes);
         let version = bytes.byte().ok_or(MessageError::Records)?;
@@ -182,7 +177,7 @@ impl Message {
             GREETING => bytes.0.is_empty().then_some(Self::Greeting),
             TRANSLATIONS => bytes.all(read_translated).map(Self::Translations),
             STRAYS => bytes.all(read_stray).map(Self::Strays),
-            SESSIONS => bytes.all(read_came).map(Self::Sessions),
+            SESSIONS => bytes.all(read_affinity).map(Self::Sessions),
             UNREADY => {
                 bytes.all(Bytes::text).map(|texts| Self::Unready(texts.into_iter().collect()))
             }
@@ -192,22 +187,20 @@ impl Message {
     }
 }
 
-impl Answer {
-    /// As it travels.
+impl Response {
     pub(super) fn encode(self) -> Vec<u8> {
         [&[VERSION, self.outcome as u8][..], &self.life.to_be_bytes()].concat()
     }
 
-    /// Out of what has come.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = Bytes(bytes);
         if bytes.byte()? != VERSION {
             return None;
         }
         let outcome = match bytes.byte()? {
-            0 => Outcome::Taken,
-            1 => Outcome::Later,
-            2 => Outcome::Strange,
+            0 => Outcome::Accepted,
+            1 => Outcome::RetryLater,
+            2 => Outcome::Unsupported,
             _ => return None,
         };
         let life = u64::from_be_bytes(bytes.take()?);
@@ -215,7 +208,7 @@ impl Answer {
     }
 }
 
-fn write_translated(bytes: &mut Vec<u8>, record: &Translated) {
+fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
     write_flow(bytes, &record.flow);
     write_end(bytes, record.server);
     bytes.extend_from_slice(&record.port.to_be_bytes());
@@ -232,7 +225,7 @@ fn write_flow(bytes: &mut Vec<u8>, flow: &Flow) {
     bytes.push(flow.protocol);
 }
 
-/// Questions are short: what is longer than a length can say is cut.
+/// Writes a length-prefixed string, truncated to 65,535 bytes.
 fn write_text(bytes: &mut Vec<u8>, text: &str) {
     let text = &text.as_bytes()[..text.len().min(usize::from(u16::MAX))];
     bytes.extend_from_slice(&(text.len() as u16).to_be_bytes());
@@ -251,15 +244,15 @@ fn read_stray(bytes: &mut Bytes<'_>) -> Option<Stray> {
     Some(Stray { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
 }
 
-fn read_came(bytes: &mut Bytes<'_>) -> Option<Came> {
+fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
     let flow = read_flow(bytes)?;
     let server = bytes.end(flow.vip.is_ipv4())?;
-    Some(Came { flow, server, age: u32::from_be_bytes(bytes.take()?) })
+    Some(AffinityRecord { flow, server, age: u32::from_be_bytes(bytes.take()?) })
 }
 
-fn read_translated(bytes: &mut Bytes<'_>) -> Option<Translated> {
+fn read_translated(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
     let flow = read_flow(bytes)?;
-    Some(Translated {
+    Some(NatRecord {
         flow,
         server: bytes.end(flow.vip.is_ipv4())?,
         port: u16::from_be_bytes(bytes.take()?),
@@ -279,7 +272,7 @@ fn read_flow(bytes: &mut Bytes<'_>) -> Option<Flow> {
     Some(Flow { client: bytes.end(v4)?, vip: bytes.end(v4)?, protocol: bytes.byte()? })
 }
 
-/// What has not been read yet.
+/// Cursor over the unread input.
 struct Bytes<'a>(&'a [u8]);
 
 impl Bytes<'_> {
@@ -328,8 +321,8 @@ mod tests {
         Flow { client: client.parse().unwrap(), vip: vip.parse().unwrap(), protocol: 6 }
     }
 
-    fn translated(flow: Flow, server: &str) -> Translated {
-        Translated {
+    fn translated(flow: Flow, server: &str) -> NatRecord {
+        NatRecord {
             flow,
             port: 0x1234,
             server: server.parse().unwrap(),
@@ -365,12 +358,12 @@ mod tests {
                 [&[2, 2], &v4_bytes[..], &[0, 0, 1, 2], &v6_bytes, &[255; 4]].concat(),
                 Message::Strays(vec![
                     Stray { flow: v4(), age: 0x102 },
-                    Stray { flow: v6(), age: UNKNOWN },
+                    Stray { flow: v6(), age: UNKNOWN_AGE },
                 ]),
             ),
             (
                 [&[2, 4], &v4_bytes[..], &server, &[0, 0, 1, 2]].concat(),
-                Message::Sessions(vec![Came {
+                Message::Sessions(vec![AffinityRecord {
                     flow: v4(),
                     server: "10.0.0.9:8080".parse().unwrap(),
                     age: 0x102,
@@ -408,34 +401,34 @@ mod tests {
     #[test]
     fn bytes_and_answers() {
         let life = 0x0102_0304_0506_0708;
-        for (outcome, byte) in [(Outcome::Taken, 0), (Outcome::Later, 1), (Outcome::Strange, 2)] {
+        for (outcome, byte) in [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)] {
             let bytes = vec![2, byte, 1, 2, 3, 4, 5, 6, 7, 8];
-            let answer = Answer { outcome, life };
+            let answer = Response { outcome, life };
             assert_eq!(answer.encode(), bytes);
-            assert_eq!(Answer::decode(&bytes), Some(answer));
+            assert_eq!(Response::decode(&bytes), Some(answer));
         }
         let wrong: [&[u8]; 4] = [&[], &[1, 0, 1, 2, 3, 4, 5, 6, 7, 8], &[2, 3], &[2, 0, 1, 2, 3]];
         for bytes in wrong {
-            assert_eq!(Answer::decode(bytes), None);
+            assert_eq!(Response::decode(bytes), None);
         }
     }
 
     #[test]
     fn the_longest_message_may_be_sent() {
-        let longest = vec![translated(v6(), "[fd00::9]:8080"); MOST];
+        let longest = vec![translated(v6(), "[fd00::9]:8080"); MAX_BATCH];
         assert!(Message::Translations(longest).encode().len() <= MAX_ASIDE);
         assert!(
-            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MOST]).encode().len() <= MAX_ASIDE
+            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MAX_BATCH]).encode().len() <= MAX_ASIDE
         );
     }
 
     proptest! {
         #[test]
         fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..6) {
-            let _ = (Message::decode(&bytes), Answer::decode(&bytes));
+            let _ = (Message::decode(&bytes), Response::decode(&bytes));
             let framed = [&[VERSION, kind], &bytes[..]].concat();
             if let Ok(message) = Message::decode(&framed) {
-                // A set has an order of its own.
+                // Decoding `Unready` sorts its keys, so the bytes may differ.
                 let same = matches!(message, Message::Unready(_)) || message.encode() == framed;
                 prop_assert!(same, "{message:?}");
             }

@@ -1,9 +1,9 @@
-//! What agents tell each other of connections, so that those outlive the host that owns the VIP and
-//! the tables that led to them. It travels beside the hosts' own talk ([`Post`]), as protected as that;
-//! where a Lease says who owns, hosts have no other talk, and find each other by their Nodes.
+//! Replicates flow state between agents, so that connections survive failovers and table changes. Messages use the
+//! quorum's encrypted transport ([`Post`]); with a Lease election, agents discover each other through Node
+//! annotations.
 //!
 //! ```text
-//! programs ─> NAT_CHANGES ─> listen ─> outbox of each host ─> courier ══> inbox ─> NAT4, NAT6
+//! eBPF ─> NAT_CHANGES ─> ring_buffer ─> outbox per peer ───> sender ══════> inbox ─> NAT4, NAT6
 //! FLOWS4, FLOWS6 ─┬──────> strays ───────────┤                                ├─> STRAYS4, STRAYS6
 //!                 └──> agent/sessions ───────┘                                └─> AFFINITIES
 //! ```
@@ -11,8 +11,8 @@
 //! The inbox accepts a record only from a host with the role for it (`authority`); the others wait in
 //! `quarantine`.
 //!
-//! Nothing here is needed to own a VIP or to balance: where it is late or fails, connections that
-//! depend on it break, and `kube-vip status` says how late it is.
+//! VIP ownership and load balancing do not depend on replication. If it lags or fails, only the affected connections
+//! break. `kube-vip status` shows the lag.
 
 mod authority;
 mod caught_up;
@@ -45,74 +45,73 @@ use self::authority::Authority;
 use self::caught_up::CaughtUp;
 use self::departed::{Departed, Effects};
 pub use self::discovery::Discovery;
-use self::discovery::Presence;
+use self::discovery::DiscoveryTask;
 use self::outbox::Outbox;
 pub use self::outbox::Progress;
 use self::quarantine::Quarantine;
 pub use self::readiness::Said;
 use crate::dataplane::{Records, Sessions, Travels, World};
 
-/// How often it is looked which hosts there are.
-const LOOK: Duration = Duration::from_millis(200);
+/// Poll interval of the peer list.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The talk of this host's agent with the others.
+/// Flow replication between this agent and its peers.
 pub struct Peers {
     shared: Arc<Shared>,
-    /// Where hosts have to find each other.
-    presence: Option<Presence>,
+    /// Peer discovery, if there is no quorum.
+    presence: Option<DiscoveryTask>,
     departed: Mutex<Departed>,
     _tasks: JoinSet<()>,
 }
 
-/// What all tasks have in common.
+/// State shared by the replication tasks.
 struct Shared {
-    /// Nothing while this host takes no part.
+    /// `None` while the transport is not running.
     post: watch::Receiver<Option<Post>>,
-    /// `None` without kernel programs: the agent then only shows the others that it is alive.
+    /// `None` without eBPF; the agent then only sends keepalives.
     records: Option<Records>,
     sessions: Sessions,
     world: watch::Sender<Arc<World>>,
     authority: Mutex<Authority>,
-    /// By sender. Locked while records are written, so that none overtakes an older one.
+    /// Unauthorized records by sender. Locked while records are written, to keep them in order.
     quarantines: Mutex<BTreeMap<String, Quarantine>>,
     outboxes: Mutex<BTreeMap<NodeId, (String, Arc<Outbox>)>>,
-    /// Tells one life of an agent from the next: what was said to an earlier one may be forgotten.
+    /// Random ID of this process, from which peers detect a restart and resend their state.
     life: u64,
-    /// Connections may be strays that were none before.
+    /// Triggers a scan for stray flows.
     moved: Notify,
-    tally: Tally,
+    counters: Counters,
     caught_up: CaughtUp,
-    /// What this host leaves out as the owner, as the others are told.
+    /// The backends that this host excludes as the owner, as last sent to peers.
     unready: Mutex<Option<BTreeSet<String>>>,
     said: watch::Sender<Said>,
 }
 
-/// What came from other hosts.
+/// Counters of received records.
 #[derive(Default)]
-struct Tally {
+struct Counters {
     translations: AtomicU64,
     strays: AtomicU64,
     refused: AtomicU64,
 }
 
-/// How the talk goes.
+/// Replication status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// To each other host, by id.
+    /// Send progress by peer name.
     pub sent: BTreeMap<String, Progress>,
-    /// Translated flows that other hosts told of, each time one was told.
+    /// NAT flow records received, including repeats.
     pub translations: u64,
-    /// Strays that other hosts told of, each time one was told.
+    /// Stray flow records received, including repeats.
     pub strays: u64,
-    /// Records that this host did not use on arrival: from a host without the role for them, of ports
-    /// that its file does not name, or in the place of its own.
+    /// Records rejected on arrival: unauthorized, for unknown frontends, or conflicting with local flows.
     pub refused: u64,
-    /// Why this host and the others do not find each other.
+    /// The peer discovery error, if any.
     pub trouble: Option<String>,
 }
 
 impl Peers {
-    /// Begins to talk. Nothing is taken before [`show`](Self::show).
+    /// Starts replication. No records are accepted before the first [`show`](Self::show).
     pub fn start(post: watch::Receiver<Option<Post>>, travels: Travels) -> Self {
         Self::spawn(post, Some(travels))
     }
@@ -134,7 +133,7 @@ impl Peers {
             outboxes: Mutex::default(),
             life: RandomState::new().build_hasher().finish(),
             moved: Notify::new(),
-            tally: Tally::default(),
+            counters: Counters::default(),
             caught_up: CaughtUp::new(),
             unready: Mutex::default(),
             said: watch::Sender::default(),
@@ -146,11 +145,11 @@ impl Peers {
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(inbox::review(Arc::clone(&shared)));
         }
-        tasks.spawn(meet(Arc::clone(&shared)));
+        tasks.spawn(manage_senders(Arc::clone(&shared)));
         Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
-    /// Begins to talk with those that are found.
+    /// Starts replication with peers discovered through Node annotations.
     pub fn discover(discovery: Discovery, travels: impl Into<Option<Travels>>) -> Self {
         let (post, found) = watch::channel(None);
         let peers = Self::spawn(found, travels.into());
@@ -158,37 +157,37 @@ impl Peers {
         Self { presence, ..peers }
     }
 
-    /// Has the others forget this host, and ends.
+    /// Removes this agent's Node annotation and stops replication.
     pub async fn leave(self) {
         if let Some(presence) = self.presence {
             presence.stop().await;
         }
     }
 
-    /// Has the others told that clients came to backends of this host, where they are to stay with theirs.
+    /// Sends new session affinity entries to all peers.
     pub fn tell_sessions(&self) {
         self.shared.tell_sessions();
     }
 
-    /// Who takes what other agents say.
+    /// The handler for incoming replication messages.
     pub fn receiver(&self) -> Arc<dyn Receiver> {
         Arc::new(inbox::Inbox(Arc::clone(&self.shared)))
     }
 
-    /// Has the others told which backends this host leaves out as the owner of the VIPs; nothing where it
-    /// is not. For hosts that do not agree on that among themselves.
+    /// Sends peers the backends that this host excludes as the VIP owner; `None` if it is not the owner. Used without
+    /// a quorum.
     pub fn leave_out(&self, unready: Option<BTreeSet<String>>) {
         self.shared.leave_out(unready);
     }
 
-    /// What another host has said so last.
+    /// Watches the last list of excluded backends received from an owner.
     pub fn said(&self) -> watch::Receiver<Said> {
         self.shared.said.subscribe()
     }
 
-    /// What the maps say from now on.
+    /// Updates the data plane state that replication works from.
     pub fn show(&self, world: World) {
-        // Locked until the world is in place too: accepted records are written by that.
+        // Hold the lock until the new state is published, because authorized records are written against it.
         let (mut authority, world) = (self.shared.authority(), Arc::new(world));
         authority.observe(&world);
         let before = self.shared.world.send_replace(Arc::clone(&world));
@@ -196,7 +195,7 @@ impl Peers {
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
         let Effects { strays, takeover } = departed.note(&before, &world);
         if takeover {
-            // The last owner may not have come to say everything to everybody.
+            // The previous owner may not have replicated all flows to all peers.
             self.shared.each(Outbox::sweep);
         }
         if strays {
@@ -204,37 +203,36 @@ impl Peers {
         }
     }
 
-    /// Whether one of these hosts, by id, has yet to tell this one what it translates. Not for long: some never
-    /// will.
+    /// Whether the initial NAT flow sync from any of `owners` is pending. False after a timeout, since some peers
+    /// never sync.
     pub fn awaits<'a>(&self, owners: impl Iterator<Item = &'a str>) -> bool {
         self.shared.caught_up.awaits(owners)
     }
 
-    /// How the talk goes.
     pub fn report(&self) -> Report {
         let outboxes = self.shared.outboxes();
-        let tally = &self.shared.tally;
+        let counters = &self.shared.counters;
         Report {
             sent: outboxes.values().map(|(name, it)| (name.clone(), it.progress())).collect(),
-            translations: tally.translations.load(Ordering::Relaxed),
-            strays: tally.strays.load(Ordering::Relaxed),
-            refused: tally.refused.load(Ordering::Relaxed),
-            trouble: self.presence.as_ref().and_then(Presence::trouble),
+            translations: counters.translations.load(Ordering::Relaxed),
+            strays: counters.strays.load(Ordering::Relaxed),
+            refused: counters.refused.load(Ordering::Relaxed),
+            trouble: self.presence.as_ref().and_then(DiscoveryTask::last_error),
         }
     }
 
-    /// Waits until the others know of everything that happens before this call, so long at most.
+    /// Waits up to `within` until all earlier NAT flow changes are replicated.
     pub async fn flush(&self, within: Duration) {
         let deadline = Instant::now() + within;
-        // What the programs have just said is on its way.
-        sleep(2 * ring_buffer::GATHER).await;
+        // Let the latest ring buffer events reach the outboxes.
+        sleep(2 * ring_buffer::BATCH_WINDOW).await;
         while Instant::now() < deadline {
             if self.shared.outboxes().values().all(|(_, outbox)| outbox.is_settled()) {
                 return;
             }
             sleep(Duration::from_millis(2)).await;
         }
-        tracing::warn!("other hosts may not know of all translated connections");
+        tracing::warn!("timed out replicating NAT flows; some connections may break on failover");
     }
 }
 
@@ -271,28 +269,28 @@ impl Shared {
     }
 }
 
-/// Keeps a courier for each other host.
-async fn meet(shared: Arc<Shared>) {
-    let mut couriers = JoinSet::new();
+/// Keeps one sender task running per peer.
+async fn manage_senders(shared: Arc<Shared>) {
+    let mut senders = JoinSet::new();
     let mut under_way = BTreeMap::new();
     loop {
         let hosts = shared.post().map(|post| post.hosts()).unwrap_or_default();
-        under_way.retain(|node, courier: &mut tokio::task::AbortHandle| {
+        under_way.retain(|node, handle: &mut tokio::task::AbortHandle| {
             let stays = hosts.contains_key(node);
             if !stays {
-                courier.abort();
+                handle.abort();
             }
             stays
         });
-        while couriers.try_join_next().is_some() {}
+        while senders.try_join_next().is_some() {}
         shared.outboxes().retain(|node, _| hosts.contains_key(node));
         for (node, name) in hosts {
             under_way.entry(node).or_insert_with(|| {
                 let outbox = Arc::new(Outbox::default());
                 shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
-                couriers.spawn(sender::run(Arc::clone(&shared), node, outbox))
+                senders.spawn(sender::run(Arc::clone(&shared), node, outbox))
             });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! What one other host has yet to be told. No I/O.
+//! Per-peer queue of records to replicate. No I/O.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use crate::dataplane::{Key, Recorded, Session};
 
-/// Most changes that wait for a host; of more it is told by going through all.
-const MOST: usize = 1 << 16;
+/// Maximum queued changes per peer. An overflow triggers a full sync instead.
+const MAX_QUEUED_CHANGES: usize = 1 << 16;
 
-/// What one other host has yet to be told.
+/// The records waiting to be sent to one peer.
 #[derive(Default)]
 pub(super) struct Outbox {
     inner: Mutex<Inner>,
@@ -22,13 +22,13 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct Inner {
     changes: HashSet<Key>,
-    /// When the oldest of the changes that are not known there was noticed.
+    /// When the oldest queued change was noticed.
     since: Option<Instant>,
-    /// Of a message under way.
-    flying: Option<Instant>,
+    /// When the oldest change of the in-flight message was noticed.
+    in_flight: Option<Instant>,
     strays: Vec<Recorded>,
     sessions: Vec<Session>,
-    /// Its agent is of a version that does not understand these.
+    /// The peer's version does not support session affinity records.
     knows_no_sessions: bool,
     unready: Option<BTreeSet<String>>,
     sweep: Option<Sweep>,
@@ -37,37 +37,35 @@ struct Inner {
     life: Option<u64>,
     lag: Duration,
     translations: u64,
-    told: u64,
+    strays_sent: u64,
 }
 
-/// Which of the translated flows are told.
+/// Selects the NAT flows that a table scan replicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Sweep {
-    /// Those that were used since that second of the clock.
+    /// Flows used since this second of the data plane clock.
     Since(u32),
-    /// All.
     All,
 }
 
-/// How far it is.
+/// Replication progress towards one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The host answers.
+    /// The peer is reachable.
     pub reached: bool,
-    /// Translated flows it was told of, each time it was told.
+    /// NAT flow records sent, including repeats.
     pub translations: u64,
-    /// Strays it was told of, each time it was told.
+    /// Stray flow records sent, including repeats.
     pub strays: u64,
-    /// Changes that it has yet to be told.
+    /// Number of queued changes.
     pub behind: u64,
-    /// All flows are being gone through for it.
+    /// A scan of the NAT table is pending or running.
     pub sweeping: bool,
-    /// How long the last change took to be known there; or how old the oldest is that is not, where
-    /// that is more.
+    /// Replication delay of the last change, or the age of the oldest pending change if that is greater.
     pub lag: Duration,
 }
 
-/// What is to be said next.
+/// The next batch to send.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Changes(Vec<Key>),
@@ -82,14 +80,14 @@ impl Outbox {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Translated flows have changed, which was noticed at that moment.
+    /// Queues changed NAT flows.
     pub(super) fn changed(&self, keys: &[Key], noticed: Instant) {
         let mut inner = self.lock();
-        // Who is not reached is told of all afterwards.
+        // An unreachable peer gets a full sync when it returns.
         if !inner.reached {
             return;
         }
-        if inner.changes.len() + keys.len() > MOST {
+        if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
             inner.changes.clear();
             inner.sweep = Some(Sweep::All);
         } else {
@@ -100,19 +98,19 @@ impl Outbox {
         self.work.notify_one();
     }
 
-    /// The strays that are there; those from before that were not told are no more.
+    /// Replaces the queued stray flows.
     pub(super) fn strays(&self, records: Vec<Recorded>) {
         self.lock().strays = records;
         self.work.notify_one();
     }
 
-    /// The host has older records of these.
+    /// Queues flows for which the peer has outdated records.
     pub(super) fn correct(&self, records: Vec<Recorded>) {
         self.lock().strays.extend(records);
         self.work.notify_one();
     }
 
-    /// Clients have come to backends of this host, where they are to stay.
+    /// Queues session affinity entries.
     pub(super) fn sessions(&self, sessions: &[Session]) {
         let mut inner = self.lock();
         if inner.reached && !inner.knows_no_sessions {
@@ -122,20 +120,20 @@ impl Outbox {
         }
     }
 
-    /// The host's agent does not understand these.
+    /// Stops sending session affinity entries, which the peer does not support.
     pub(super) fn leave_sessions_out(&self) {
         let mut inner = self.lock();
         inner.sessions.clear();
         inner.knows_no_sessions = true;
     }
 
-    /// The backends that this host leaves out as the owner.
+    /// Queues the list of backends that this host excludes as the owner.
     pub(super) fn leave_out(&self, unready: BTreeSet<String>) {
         self.lock().unready = Some(unready);
         self.work.notify_one();
     }
 
-    /// All translated flows are to be told.
+    /// Schedules a full sync of NAT flows.
     pub(super) fn sweep(&self) {
         self.sweep_by(Sweep::All);
     }
@@ -147,7 +145,7 @@ impl Outbox {
         self.work.notify_one();
     }
 
-    /// Takes what is to be said next, at most so many records: changes first, they make the lag.
+    /// Dequeues the next batch of up to `most` records. NAT changes come first, because they determine the lag.
     pub(super) fn next(&self, most: usize) -> Option<Next> {
         let mut inner = self.lock();
         if !inner.changes.is_empty() {
@@ -155,7 +153,7 @@ impl Outbox {
             for key in &keys {
                 inner.changes.remove(key);
             }
-            inner.flying = inner.since;
+            inner.in_flight = inner.since;
             if inner.changes.is_empty() {
                 inner.since = None;
             }
@@ -177,12 +175,12 @@ impl Outbox {
         Some(Next::Sweep(sweep))
     }
 
-    /// The host has taken a message; whether its agent is another one than before.
+    /// Records an accepted message. Returns true if the peer's incarnation ID is new.
     pub(super) fn taken(&self, life: u64, translations: usize, strays: usize) -> bool {
         let mut inner = self.lock();
         inner.translations += translations as u64;
-        inner.told += strays as u64;
-        if let Some(since) = inner.flying.take() {
+        inner.strays_sent += strays as u64;
+        if let Some(since) = inner.in_flight.take() {
             inner.lag = since.elapsed();
         }
         inner.reached = true;
@@ -192,12 +190,12 @@ impl Outbox {
         anew
     }
 
-    /// Everything has been gone through.
+    /// Marks the table scan as complete.
     pub(super) fn swept(&self) {
         self.lock().sweeping = false;
     }
 
-    /// The host does not answer: what it does not know now it is told when it does.
+    /// Marks the peer as unreachable: clears the queue and schedules a full sync.
     pub(super) fn lost(&self) {
         let mut inner = self.lock();
         inner.changes.clear();
@@ -205,7 +203,7 @@ impl Outbox {
         inner.sessions.clear();
         inner.knows_no_sessions = false;
         inner.unready = None;
-        (inner.since, inner.flying) = (None, None);
+        (inner.since, inner.in_flight) = (None, None);
         inner.sweep = Some(Sweep::All);
         (inner.sweeping, inner.reached, inner.life) = (false, false, None);
     }
@@ -215,20 +213,20 @@ impl Outbox {
         self.lock().reached
     }
 
-    /// Whether a host that is reached knows of everything.
+    /// Whether the peer has all NAT flows, or is unreachable.
     pub(super) fn is_settled(&self) -> bool {
         let inner = self.lock();
-        let waits = !inner.changes.is_empty() || inner.flying.is_some();
+        let waits = !inner.changes.is_empty() || inner.in_flight.is_some();
         !inner.reached || !waits && inner.sweep.is_none() && !inner.sweeping
     }
 
     pub(super) fn progress(&self) -> Progress {
         let inner = self.lock();
-        let oldest = inner.flying.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
+        let oldest = inner.in_flight.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
         Progress {
             reached: inner.reached,
             translations: inner.translations,
-            strays: inner.told,
+            strays: inner.strays_sent,
             behind: inner.changes.len() as u64,
             sweeping: inner.sweeping || inner.sweep.is_some(),
             lag: inner.lag.max(oldest),

@@ -1,5 +1,5 @@
-//! One host's refused records. A record may arrive before the news of the owner or the backend that
-//! justifies it, so it waits for a while. No I/O.
+//! Temporarily holds a peer's unauthorized records, which may arrive before the owner or backend change that
+//! authorizes them. No I/O.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -7,26 +7,26 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::authority::Role;
-use super::message::{Came, Stray, Translated};
+use super::message::{AffinityRecord, Stray, NatRecord};
 
-/// Longer than a failover by Lease, after which the sender cannot repeat anything.
+/// How long records are held. Exceeds a Lease failover, because a failed sender cannot resend them.
 const EXPIRY: Duration = Duration::from_secs(30);
 
-/// Bounds of the memory that one host can occupy.
-const MOST_RECORDS: usize = 1 << 14;
-const MOST_ROLES: usize = 1 << 12;
+/// Limits the memory that one peer can occupy.
+const MAX_RECORDS: usize = 1 << 14;
+const MAX_ROLES: usize = 1 << 12;
 
 /// The part of a message that is accepted or refused as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
-    Translated(Translated),
+    Translated(NatRecord),
     Stray(Stray),
-    Session(Came),
+    Session(AffinityRecord),
     Unready(BTreeSet<String>),
 }
 
 impl Record {
-    /// The role that its sender needs; nothing where no frontend has its protocol.
+    /// The role that the sender needs; `None` for an unsupported protocol.
     pub(super) fn role(&self) -> Option<Role> {
         Some(match self {
             Self::Translated(it) => Role::Translator(it.flow.port()?, it.server),
@@ -37,9 +37,9 @@ impl Record {
     }
 
     fn aged(mut self, by: Duration) -> Self {
-        if let Self::Translated(Translated { idle: age, .. })
+        if let Self::Translated(NatRecord { idle: age, .. })
         | Self::Stray(Stray { age, .. })
-        | Self::Session(Came { age, .. }) = &mut self
+        | Self::Session(AffinityRecord { age, .. }) = &mut self
         {
             *age = age.saturating_add(by.as_secs() as u32);
         }
@@ -47,14 +47,14 @@ impl Record {
     }
 }
 
-/// One host's refused records.
+/// One peer's unauthorized records.
 #[derive(Default)]
 pub(super) struct Quarantine {
     queues: HashMap<Role, Queue>,
     records: usize,
-    /// Records were dropped without a note of their role.
+    /// Records were dropped because the limit on roles was reached.
     overflowed: bool,
-    /// The host has yet to be asked for all its records.
+    /// The next response must request a full resync.
     needs_resync: bool,
     resyncs: u64,
 }
@@ -68,16 +68,16 @@ struct Queue {
 impl Quarantine {
     /// Keeps a record until its sender has the role.
     pub(super) fn hold(&mut self, role: Role, record: Record) {
-        if self.queues.len() >= MOST_ROLES && !self.queues.contains_key(&role) {
+        if self.queues.len() >= MAX_ROLES && !self.queues.contains_key(&role) {
             self.overflowed = true;
             return;
         }
         let queue = self.queues.entry(role).or_default();
-        // Such a list is large, and replaces the one before.
+        // A list of unready backends is large and supersedes the previous one.
         if matches!(record, Record::Unready(_)) {
             self.records -= std::mem::take(&mut queue.records).len();
         }
-        if self.records < MOST_RECORDS {
+        if self.records < MAX_RECORDS {
             queue.records.push_back((Instant::now(), record));
             self.records += 1;
         } else {
@@ -98,7 +98,7 @@ impl Quarantine {
         }
     }
 
-    /// The records that have waited for a role, in the order of their arrival.
+    /// Removes and returns the records held for `role`, in arrival order.
     pub(super) fn release(&mut self, role: Role) -> Vec<Record> {
         let Some(Queue { records, has_dropped }) = self.queues.remove(&role) else {
             return Vec::new();
@@ -108,7 +108,7 @@ impl Quarantine {
         records.into_iter().map(|(arrived, record)| record.aged(arrived.elapsed())).collect()
     }
 
-    /// The records of all roles that the host has after a change.
+    /// Releases the records of all roles that the peer now has.
     pub(super) fn review(&mut self, is_granted: impl Fn(Role) -> bool) -> Vec<Record> {
         self.expire();
         if std::mem::take(&mut self.overflowed) {
@@ -119,18 +119,18 @@ impl Quarantine {
         granted.into_iter().flat_map(|role| self.release(role)).collect()
     }
 
-    /// Has the host asked for all its records.
+    /// Schedules a full resync from the peer.
     pub(super) fn request_resync(&mut self) {
         self.needs_resync = true;
     }
 
-    /// Whether the next answer asks the host for all its records; true once for each request.
+    /// Consumes a pending resync request, and returns whether there was one.
     pub(super) fn begin_resync(&mut self) -> bool {
         self.resyncs += u64::from(self.needs_resync);
         std::mem::take(&mut self.needs_resync)
     }
 
-    /// How often the host was asked for all its records.
+    /// Number of resyncs requested so far.
     pub(super) fn resyncs(&self) -> u64 {
         self.resyncs
     }

@@ -1,5 +1,5 @@
-//! Which backends are left out where a Lease says who owns the VIPs: those that the owner finds down. It
-//! tells the others, so that all have its tables. Where nobody is told, each goes by what it sees.
+//! Shared backend readiness for Lease elections: the VIP owner sends its unready backends to all peers, so that their
+//! tables match. Without that list, a host uses its own health checks.
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
@@ -10,17 +10,17 @@ use super::Shared;
 use super::message::Message;
 use crate::view::{Standing, Standings};
 
-/// What a host has said that it leaves out, as an owner.
+/// The unready backends reported by a VIP owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Said {
-    /// The host.
+    /// Name of the reporting host.
     by: String,
-    /// As in [`Check::question`](crate::view::Check::question).
+    /// Health check keys, as in [`Check::question`](crate::view::Check::question).
     unready: BTreeSet<String>,
 }
 
 impl Said {
-    /// What this host leaves out then: nothing is known where another one owns the VIPs, or this one.
+    /// The backends to exclude; `None` unless the reporting peer owns all VIPs.
     pub fn counts(&self, standings: &Standings) -> Option<BTreeSet<String>> {
         let by_owner = |standing: &Standing| match standing {
             Standing::Follower { owner } => owner.as_deref() == Some(&self.by),
@@ -32,9 +32,9 @@ impl Said {
 }
 
 impl Shared {
-    /// Has the others told what this host leaves out; nothing where it does not own the VIPs.
+    /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
     pub(super) fn leave_out(&self, unready: Option<BTreeSet<String>>) {
-        // What is too much for one message each host has to see for itself.
+        // A list that exceeds one message is not sent, and peers must rely on their own checks.
         let fits =
             |set: &BTreeSet<String>| Message::Unready(set.clone()).encode().len() <= MAX_ASIDE;
         let unready = unready.filter(fits);
@@ -47,13 +47,13 @@ impl Shared {
         }
     }
 
-    /// The same for a host that has not heard it yet.
+    /// The current list of excluded backends, for a newly connected peer.
     pub(super) fn left_out(&self) -> Option<BTreeSet<String>> {
         self.unready.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Another host says what it leaves out.
-    pub(super) fn hear(&self, by: &str, unready: BTreeSet<String>) {
+    /// Stores the list of excluded backends received from a peer.
+    pub(super) fn receive_unready(&self, by: &str, unready: BTreeSet<String>) {
         let said = Said { by: by.to_owned(), unready };
         self.said.send_if_modified(|old| {
             let changed = *old != said;

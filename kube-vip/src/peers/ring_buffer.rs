@@ -1,4 +1,4 @@
-//! What the programs say of translated flows, and of clients that are to stay with their backend.
+//! Reads NAT flow and session affinity changes from the eBPF ring buffers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use super::Shared;
 use super::outbox::Outbox;
 use crate::dataplane::{Key, poll};
 
-/// Changes are gathered for so long: of most connections there are several in it.
-pub(super) const GATHER: Duration = Duration::from_millis(10);
+/// Batching window, which coalesces several changes of one connection.
+pub(super) const BATCH_WINDOW: Duration = Duration::from_millis(10);
 
-/// How often it is looked whether the programs had no room to say something.
-const COUNT: Duration = Duration::from_secs(1);
+/// Interval between checks for ring buffer overflows.
+const OVERFLOW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Passes on what changes, for ever.
+/// Forwards ring buffer events to the peers' outboxes.
 pub(super) async fn run(shared: Arc<Shared>, changes: [RingBuf<MapData>; 2]) {
     let [v4, v6] = changes.map(|ring| follow(Arc::clone(&shared), ring));
     tokio::join!(v4, v6);
@@ -27,19 +27,22 @@ async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     let mut ring: AsyncFd<_> = match poll(ring) {
         Ok(ring) => ring,
         Err(error) => {
-            tracing::error!("translated connections are told of late, if at all: {error}");
+            tracing::error!(
+                %error,
+                "failed to poll the NAT ring buffer; flow replication may be delayed or stop"
+            );
             return;
         }
     };
     while let Ok(mut ready) = ring.readable_mut().await {
         let noticed = Instant::now();
-        sleep(GATHER).await;
+        sleep(BATCH_WINDOW).await;
         let mut keys = Vec::new();
         while let Some(record) = ready.get_inner_mut().next() {
             keys.extend(Key::read(&record));
         }
         ready.clear_ready();
-        // Those are of clients that are to stay with their backend.
+        // Session affinity events are replicated separately.
         keys.retain(|key| !shared.sessions.follow_up(key));
         shared.tell_sessions();
         if !keys.is_empty() {
@@ -48,12 +51,12 @@ async fn follow(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     }
 }
 
-/// Has everything told where something was not said.
+/// Triggers a full sync whenever a ring buffer has dropped events.
 pub(super) async fn count(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
     let mut known = records.untold();
     loop {
-        sleep(COUNT).await;
+        sleep(OVERFLOW_CHECK_INTERVAL).await;
         let now = records.untold();
         if std::mem::replace(&mut known, now) != now {
             shared.each(Outbox::sweep);

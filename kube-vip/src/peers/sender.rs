@@ -1,4 +1,4 @@
-//! Tells one other host what it has yet to be told: one message at a time, so many records a second.
+//! Sends one peer's outbox, one message at a time and rate-limited.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,85 +9,84 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Shared;
-use super::message::{Answer, Came, MOST, Message, Outcome, Stray, Translated, UNKNOWN};
+use super::message::{Response, AffinityRecord, MAX_BATCH, Message, Outcome, Stray, NatRecord, UNKNOWN_AGE};
 use super::outbox::{Next, Outbox, Sweep};
 use crate::dataplane::{Key, Link, Recorded, Records, Translation, Uplink, World};
 use crate::view::Mac;
 
-/// A record takes its share of a second: twenty thousand translated flows, five times as many strays.
+/// Rate limits as time per record: 20,000 NAT flows or 100,000 stray flows per second.
 const EACH_TRANSLATION: Duration = Duration::from_micros(50);
 const EACH_STRAY: Duration = Duration::from_micros(10);
 
-/// A host that has nothing to be told is greeted this often: its agent may be another one by now.
-const GREET: Duration = Duration::from_millis(500);
+/// Keepalive interval, which detects the restart of an idle peer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a host may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Before a host that did not answer, or could not use what it was told, is tried again.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Retry delay after a peer was unreachable or not ready.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The same where one does not understand the other.
-const STRANGE: Duration = Duration::from_secs(5);
+/// Retry delay after a protocol version mismatch.
+const INCOMPATIBLE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How often flows that have been used since are told again: what changes in them is but the time.
-const REFRESH: Duration = Duration::from_secs(15);
+/// Interval at which active flows are resent to refresh their timestamps.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Talks to the host with that number, for ever.
+/// Replicates to the peer `node` until the task is aborted.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) {
-    let mut courier = Courier { shared, node, outbox, sweep: None, began: 0, free: Instant::now() };
-    let mut refresh = Instant::now() + REFRESH;
-    // Before anything is told it must be known who is there.
+    let mut sender = PeerSender { shared, node, outbox, sweep: None, began: 0, free: Instant::now() };
+    let mut refresh = Instant::now() + REFRESH_INTERVAL;
+    // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
     loop {
         if let Some(message) = message.take()
-            && let Err(pause) = courier.tell(message).await
+            && let Err(pause) = sender.send_message(message).await
         {
-            courier.sweep = None;
-            courier.outbox.lost();
+            sender.sweep = None;
+            sender.outbox.lost();
             sleep(pause).await;
         }
-        if !courier.outbox.is_reached() {
+        if !sender.outbox.is_reached() {
             message = Some(Message::Greeting);
             continue;
         }
         if Instant::now() >= refresh {
-            refresh = Instant::now() + REFRESH;
-            if courier.shared.world().owns_any() {
-                courier.outbox.sweep_by(Sweep::Since(courier.began));
+            refresh = Instant::now() + REFRESH_INTERVAL;
+            if sender.shared.world().owns_any() {
+                sender.outbox.sweep_by(Sweep::Since(sender.began));
             }
         }
-        message = match courier.outbox.next(MOST) {
-            Some(Next::Changes(keys)) => Some(courier.read(keys).await),
+        message = match sender.outbox.next(MAX_BATCH) {
+            Some(Next::Changes(keys)) => Some(sender.read(keys).await),
             Some(Next::Strays(records)) => Some(strays(&records)),
             Some(Next::Sessions(sessions)) => {
                 let now = Records::now();
-                Some(Message::Sessions(sessions.iter().map(|it| Came::of(it, now)).collect()))
+                Some(Message::Sessions(sessions.iter().map(|it| AffinityRecord::of(it, now)).collect()))
             }
             Some(Next::Unready(questions)) => Some(Message::Unready(questions)),
             Some(Next::Sweep(sweep)) => {
-                courier.begin(sweep);
+                sender.begin(sweep);
                 None
             }
-            None => courier.wait().await,
+            None => sender.wait().await,
         };
     }
 }
 
-struct Courier {
+struct PeerSender {
     shared: Arc<Shared>,
     node: NodeId,
     outbox: Arc<Outbox>,
-    /// Translated flows that are being gone through.
-    sweep: Option<mpsc::Receiver<Vec<Translated>>>,
-    /// The second of the clock in which that began.
+    /// Batches from the running NAT table scan.
+    sweep: Option<mpsc::Receiver<Vec<NatRecord>>>,
+    /// Start of the last scan, in seconds of the data plane clock.
     began: u32,
-    /// When the next message may leave.
+    /// Earliest send time that the rate limit allows.
     free: Instant,
 }
 
-impl Courier {
-    /// What there is to say of flows that have changed: as they are now.
+impl PeerSender {
+    /// Builds a message from the current state of the changed flows.
     async fn read(&self, keys: Vec<Key>) -> Message {
         let shared = Arc::clone(&self.shared);
         let read = move || {
@@ -97,7 +96,7 @@ impl Courier {
             let known = read.filter_map(|known| match known {
                 Ok(known) => known,
                 Err(error) => {
-                    tracing::warn!("a translated connection is not told: {error:#}");
+                    tracing::warn!("failed to read a NAT flow for replication: {error:#}");
                     None
                 }
             });
@@ -107,30 +106,30 @@ impl Courier {
         Message::Translations(tokio::task::spawn_blocking(read).await.unwrap_or_default())
     }
 
-    /// Begins to go through all translated flows. It waits where this host's turn has not come.
+    /// Starts a NAT table scan, which a bounded channel paces to the send rate.
     fn begin(&mut self, sweep: Sweep) {
         let (found, to_tell) = mpsc::channel(2);
-        // What is used while it is gone through may be used after it was read.
+        // Backdate the start, so that the next refresh covers flows used during this scan.
         self.began = Records::now().wrapping_sub(2);
         let shared = Arc::clone(&self.shared);
         tokio::task::spawn_blocking(move || {
             let world = shared.world();
             let Some(records) = &shared.records else { return };
             let result = records.translations(|some| {
-                let told = some.iter().filter(|known| is_told(known, sweep, &world));
+                let told = some.iter().filter(|known| should_replicate(known, sweep, &world));
                 let told: Vec<_> = told.map(|known| translated(&world, known)).collect();
-                told.chunks(MOST).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
+                told.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
             });
             if let Err(error) = result {
-                tracing::warn!("translated connections are not all told: {error:#}");
+                tracing::warn!("failed to scan the NAT table; flow replication is incomplete: {error:#}");
             }
         });
         self.sweep = Some(to_tell);
     }
 
-    /// Waits for something to say; nothing where the outbox may have it.
+    /// Waits for the next scan batch or keepalive. Returns `None` if the outbox may have new work.
     async fn wait(&mut self) -> Option<Message> {
-        // A greeting says that there is nothing more to tell.
+        // A greeting marks the end of a sync, so none is sent during a scan.
         let idle = self.sweep.is_none();
         let sweep = &mut self.sweep;
         let found = async {
@@ -150,12 +149,12 @@ impl Courier {
                 self.outbox.swept();
                 Some(Message::Greeting)
             }
-            () = sleep(GREET), if idle => Some(Message::Greeting),
+            () = sleep(KEEPALIVE_INTERVAL), if idle => Some(Message::Greeting),
         }
     }
 
-    /// Tells it. An error says how long to wait before the host is told everything again.
-    async fn tell(&mut self, message: Message) -> Result<(), Duration> {
+    /// Sends a message. An error holds the delay before a full resync.
+    async fn send_message(&mut self, message: Message) -> Result<(), Duration> {
         sleep_until(self.free).await;
         let (translations, strays) = match &message {
             Message::Translations(records) => (records.len(), 0),
@@ -164,15 +163,16 @@ impl Courier {
         };
         self.free =
             Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;
-        let post = self.shared.post().ok_or(PAUSE)?;
+        let post = self.shared.post().ok_or(RETRY_DELAY)?;
         let tells_sessions = matches!(message, Message::Sessions(_));
-        let answer = post.send(self.node, message.encode(), PATIENCE).await;
+        let answer = post.send(self.node, message.encode(), RPC_TIMEOUT).await;
         let answer = answer.map_err(|error| {
-            tracing::debug!(node = self.node, %error, "not told");
-            PAUSE
+            let peer = post.hosts().remove(&self.node);
+            tracing::debug!(peer, %error, "failed to send a replication message");
+            RETRY_DELAY
         })?;
-        match Answer::decode(&answer) {
-            Some(Answer { outcome: Outcome::Taken, life }) => {
+        match Response::decode(&answer) {
+            Some(Response { outcome: Outcome::Accepted, life }) => {
                 if self.outbox.taken(life, translations, strays) {
                     self.outbox.sweep();
                     self.outbox.sessions(&self.shared.sessions.delivered());
@@ -183,32 +183,32 @@ impl Courier {
                 }
                 Ok(())
             }
-            Some(Answer { outcome: Outcome::Strange, .. }) if tells_sessions => {
+            Some(Response { outcome: Outcome::Unsupported, .. }) if tells_sessions => {
                 self.outbox.leave_sessions_out();
                 Ok(())
             }
-            Some(Answer { outcome: Outcome::Later, .. }) => Err(PAUSE),
-            // Of another version: perhaps not for long.
-            _ => Err(STRANGE),
+            Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),
+            // The peer runs an incompatible version, possibly during a rolling upgrade.
+            _ => Err(INCOMPATIBLE_RETRY_DELAY),
         }
     }
 }
 
-/// Connections that are here, as another host can use them.
+/// Builds a message from local stray flows, converting timestamps to ages.
 fn strays(records: &[Recorded]) -> Message {
     let now = Records::now();
-    let age = |since| if since == 0 { UNKNOWN } else { now.saturating_sub(since) };
+    let age = |since| if since == 0 { UNKNOWN_AGE } else { now.saturating_sub(since) };
     let stray = |it: &Recorded| Stray { flow: it.flow, age: age(it.since) };
     Message::Strays(records.iter().map(stray).collect())
 }
 
-/// Whether another host could go on with a flow: not with one that comes from this host's own address.
+/// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
 fn can_move(known: &Translation, world: &World) -> bool {
     known.flow.port().and_then(|port| world.frontends.get(&port)).is_none_or(|it| !it.from_node)
 }
 
-/// Whether a host is told of a flow that was found.
-fn is_told(known: &Translation, sweep: Sweep, world: &World) -> bool {
+/// Whether a scanned flow should be replicated.
+fn should_replicate(known: &Translation, sweep: Sweep, world: &World) -> bool {
     let owned = world.owns(&known.flow.vip.ip());
     let used = match sweep {
         Sweep::All => true,
@@ -224,14 +224,14 @@ fn is_told(known: &Translation, sweep: Sweep, world: &World) -> bool {
 /// IP protocol number (RFC 9293).
 const TCP: u8 = 6;
 
-/// A translated flow as another host can use it.
-fn translated(world: &World, known: &Translation) -> Translated {
+/// Converts a local NAT entry to a host-independent record.
+fn translated(world: &World, known: &Translation) -> NatRecord {
     let there = |link: Option<Link>, uplink: Option<Uplink>| match (link, uplink) {
         (Some(link), Some((interface, _))) if link.interface == interface => link.there,
-        // Of another network the other host knows its own way.
+        // The next hop is on another network, so the peer uses its own route.
         _ => Mac::default(),
     };
-    Translated {
+    NatRecord {
         flow: known.flow,
         port: known.port,
         server: known.server,

@@ -1,4 +1,4 @@
-//! Which of the connections that are here the tables lead elsewhere, and whom that is told.
+//! Finds stray flows, local connections whose table slot now maps to another host, and reports them to that host.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,20 +13,19 @@ use super::Shared;
 use crate::config::TransportAddr;
 use crate::dataplane::{Flow, Recorded, SysError, World};
 
-/// Between two looks: tables may change many times a second.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Minimum delay between scans, since tables may change many times a second.
+const MIN_SCAN_DELAY: Duration = Duration::from_millis(200);
 
-/// Looking takes at most this part of the time.
-const SHARE: u32 = 10;
+/// After a scan, pause for this multiple of its duration to limit CPU use.
+const SCAN_DELAY_FACTOR: u32 = 10;
 
-/// Some time after a change other hosts have the same tables, and what they began meanwhile by older
-/// ones is looked for.
-const AFTER: Duration = Duration::from_secs(3);
+/// Delay of a second scan after a change, which finds flows that peers forwarded before their tables converged.
+const RESCAN_DELAY: Duration = Duration::from_secs(3);
 
-/// IP protocol number (RFC 768). A datagram of a flow that is not known begins one.
+/// IP protocol number (RFC 768). UDP strays are not reported, because an unknown datagram just starts a new flow.
 const UDP: u8 = 17;
 
-/// Tells other hosts of strays, for ever.
+/// Scans for stray flows after each change and queues them for peers.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut again = None;
     loop {
@@ -34,7 +33,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             at.saturating_duration_since(Instant::now())
         });
         again = match timeout(waits, shared.moved.notified()).await {
-            Ok(()) => Some(Instant::now() + AFTER),
+            Ok(()) => Some(Instant::now() + RESCAN_DELAY),
             Err(_) => None,
         };
         let began = Instant::now();
@@ -43,11 +42,11 @@ pub(super) async fn run(shared: Arc<Shared>) {
             spawn_blocking(move || find(&shared))
         };
         match looking.await {
-            Ok(Ok(found)) => shared.tell(found),
-            Ok(Err(error)) => tracing::warn!("strays are not told: {error:#}"),
+            Ok(Ok(found)) => shared.queue_strays(found),
+            Ok(Err(error)) => tracing::warn!("failed to scan for stray flows: {error:#}"),
             Err(_) => {}
         }
-        sleep(PAUSE.max(began.elapsed() * SHARE)).await;
+        sleep(MIN_SCAN_DELAY.max(began.elapsed() * SCAN_DELAY_FACTOR)).await;
     }
 }
 
@@ -65,17 +64,17 @@ fn find(shared: &Shared) -> Result<HashMap<Symbol, Vec<Recorded>>, SysError> {
 }
 
 impl Shared {
-    fn tell(&self, mut found: HashMap<Symbol, Vec<Recorded>>) {
+    fn queue_strays(&self, mut found: HashMap<Symbol, Vec<Recorded>>) {
         for (name, outbox) in self.outboxes().values() {
             outbox.strays(found.remove(&name.into()).unwrap_or_default());
         }
     }
 }
 
-/// Finds out where connections are looked for.
+/// Maps flows to the hosts that the current tables select.
 struct Finder<'a> {
     world: &'a World,
-    /// Of those tables that any connection came through.
+    /// Cache of each frontend's slot table, filled on demand.
     tables: HashMap<TransportAddr, Vec<u8>>,
 }
 
@@ -84,8 +83,8 @@ impl<'a> Finder<'a> {
         Self { world, tables: HashMap::new() }
     }
 
-    /// The other hosts that get the segments of a connection: one, or all where routers choose among them and the slot
-    /// leads to no agent.
+    /// The peers that receive a flow's packets: normally one, but all if the VIP is routed and the slot's host has no
+    /// agent.
     fn hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
         let Some((node, is_routed)) = self.slot(flow) else { return Vec::new() };
         if is_routed && node != THIS_NODE as u8 && !self.world.names.contains_key(&node) {
@@ -94,14 +93,14 @@ impl<'a> Finder<'a> {
         self.world.holder(flow.vip, node).into_iter().collect()
     }
 
-    /// The index into `NODES` that a connection's slot leads to, and whether its frontend is routed.
+    /// The `NODES` index of a flow's slot, and whether its frontend is routed.
     fn slot(&mut self, flow: &Flow) -> Option<(u8, bool)> {
         if flow.protocol == UDP {
             return None;
         }
         let port = flow.port()?;
         let frontend = self.world.frontends.get(&port)?;
-        // Each node's table leads to its own service proxy, so segments stay at the owner, as with an empty slot.
+        // Each node's table points to its own service proxy, so packets stay on the owner, as with an empty slot.
         if frontend.frontend.delegated.is_some() && !frontend.frontend.routed {
             return Some((0, false));
         }

@@ -1,4 +1,4 @@
-//! Which Leases this host stands for, and where they are kept.
+//! Settings for elections through Kubernetes Leases or etcd.
 
 use kube_vip_kubernetes::lease::{LeaseName, Many, Settings, Several, Timing};
 use kube_vip_kubernetes::nodes::Nodes;
@@ -10,48 +10,41 @@ use super::RegistrySettings;
 /// A Lease's name; `None` for the main Lease.
 pub(super) type Key = Option<LeaseName>;
 
-/// How this host stands, for what, and as whom.
+/// The Leases that this host campaigns for, and their backend.
 #[derive(Clone)]
 pub struct Candidacy {
-    /// Who is asked.
     pub by: By,
-    /// This host stands for the Lease for all even while no VIP hangs on it.
+    /// Campaign for the main Lease even while it has no VIPs.
     pub always: bool,
-    /// What the tables of all hosts that stand begin with.
+    /// Input for the hash seed that all candidates share.
     pub seed: String,
-    /// The Leases of Services' addresses, where this host stands for those and the control plane has
-    /// another one.
+    /// The Leases for Service addresses, if this host serves them separately from the control plane.
     pub services: Option<ForServices>,
-    /// Where Service addresses are recorded, if this host serves any.
+    /// The address registry, if this host serves Service addresses.
     pub registry: Option<RegistrySettings>,
 }
 
-/// How this host stands for Services' addresses.
+/// Election settings for Service addresses.
 #[derive(Clone)]
 pub struct ForServices {
-    /// The Leases that addresses without one of their own are spread over.
+    /// The Lease shards for addresses without a Lease of their own.
     pub leases: Several,
     /// This node's name.
     pub node: String,
-    /// All nodes, as the API has them.
+    /// All Nodes, from the API watch.
     pub nodes: watch::Receiver<Option<Nodes>>,
 }
 
-/// Who is asked, and the Lease for all.
+/// The election backend, with the settings of the main Lease.
 #[derive(Clone)]
 pub enum By {
-    /// The Kubernetes API.
     Lease {
-        /// The way to it.
         client: Client,
-        /// The rest.
         settings: Box<Settings>,
     },
-    /// etcd.
     Etcd {
-        /// The ways to its servers.
+        /// One client per etcd endpoint.
         clients: Vec<Client>,
-        /// The rest.
         settings: etcd::Settings,
     },
 }
@@ -64,7 +57,7 @@ impl By {
         }
     }
 
-    /// What a Lease is called here: the one for all has no name.
+    /// The map key of a Lease: `None` for the main Lease.
     pub(super) fn key(&self, lease: LeaseName) -> Option<LeaseName> {
         let for_all = match self {
             Self::Lease { settings, .. } => Some(&settings.lease),
@@ -73,8 +66,7 @@ impl By {
         (Some(&lease) != for_all).then_some(lease)
     }
 
-    /// The same for a single Lease; there may be many besides the one for all. `several` are those that
-    /// Services share.
+    /// Derives the settings for one Lease. `many` is the shared watch, and `several` the Lease shards of Services.
     pub(super) fn for_lease(
         mut self,
         lease: Option<&LeaseName>,
@@ -92,7 +84,7 @@ impl By {
                 settings.number = several.filter(is_first).map(|several| several.number);
                 if lease.is_some() || settings.number.is_some() {
                     settings.many = Some(many.clone());
-                    // Three renewals within the deadline are enough: the API server feels each of many.
+                    // Renew only three times per deadline, to limit the API load of many Leases.
                     let Timing { renew, retry, .. } = &mut settings.timing;
                     *retry = (*retry).max(*renew / 3);
                 }

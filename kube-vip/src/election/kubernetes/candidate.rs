@@ -1,4 +1,4 @@
-//! This host as a candidate for one Lease.
+//! Runs this host's election for one Lease.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::election::carrier::Carrier;
 use crate::election::watchdog::watch_over;
 use crate::view::Standing;
 
-/// Between two looks whether others own by another number of Leases.
-const AGAIN: Duration = Duration::from_millis(100);
+/// Interval between checks for holders with a different `svc_leases`.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Candidate {
     name: String,
@@ -29,15 +29,15 @@ pub(super) struct Candidate {
     tenure: watch::Receiver<Tenure>,
     eligible: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
-    /// Of the VIPs that hang on it.
+    /// Carrier state of the interfaces of this Lease's VIPs.
     pub(super) carrier: Carrier,
 }
 
-/// What keeps hosts apart that count the Leases of Services differently.
+/// Prevents overlapping ownership between nodes with different `svc_leases`.
 pub(super) struct Guard {
-    /// Asked before this host answers for anything.
+    /// Checks for conflicting holders before this host answers for any VIP.
     pub(super) inspector: Inspector,
-    /// Only while the first of several Leases says this number may this one be held.
+    /// This shard may be held only while the first shard advertises this shard count.
     pub(super) under: Option<(u32, watch::Receiver<Option<Said>>)>,
 }
 
@@ -72,9 +72,9 @@ impl Candidate {
         let mut tasks = vec![tokio::spawn(watch)];
         if let Some(Guard { inspector, under }) = guard {
             tasks.push(tokio::spawn(inspect(Arc::clone(&writer), inspector)));
-            if let Some((number, said)) = under {
+            if let Some((number, first_shard)) = under {
                 elector.set_barred(true);
-                tasks.push(tokio::spawn(obey(Arc::clone(&elector), number, said)));
+                tasks.push(tokio::spawn(enforce_shard_count(Arc::clone(&elector), number, first_shard)));
             }
         }
         let (standing, tenure) = (elector.standing(), writer.tenure.subscribe());
@@ -87,7 +87,7 @@ impl Candidate {
                 Standing::Follower { owner: None }
             }
             lease::Standing::Owner { epoch } => Standing::Owner { epoch: *epoch },
-            // What names this host while it does not own is what is left of a former time.
+            // A Lease that names this host although it is not the owner is stale.
             lease::Standing::Follower { holder } => {
                 let owner = holder.as_ref().filter(|holder| **holder != self.name);
                 Standing::Follower { owner: owner.map(Into::into) }
@@ -95,7 +95,7 @@ impl Candidate {
         }
     }
 
-    /// Who has the Lease, this host included.
+    /// The Lease's holder, which may be this host.
     pub(super) fn holder(&self) -> Option<String> {
         match self.standing() {
             _ if self.owns() => Some(self.name.clone()),
@@ -118,24 +118,24 @@ impl Candidate {
         }
     }
 
-    pub(super) fn take_up(&self, vips: CowSet<IpAddr>) {
+    pub(super) fn update_vips(&self, vips: CowSet<IpAddr>) {
         if let Err(error) = self.writer.set_vips(vips) {
-            tracing::error!("{error}");
+            tracing::error!(%error, "failed to update the VIPs of a Lease");
         }
     }
 
     /// Ends ownership of all VIPs, and ignores further terms.
     pub(super) fn retire(&self) {
-        self.take_up(CowSet::new());
+        self.update_vips(CowSet::new());
         self.writer.disconnect();
     }
 
-    /// Ends ownership of all other VIPs.
+    /// Ends ownership of all VIPs except `vips`.
     pub(super) fn keep_only(&self, vips: &CowSet<IpAddr>) {
         let had = self.writer.vips();
         let mut kept = had.clone();
         had.difference(vips).for_each(|vip| kept.remove(vip));
-        self.take_up(kept);
+        self.update_vips(kept);
     }
 
     pub(super) fn set_eligible(&self, eligible: bool) {
@@ -150,7 +150,7 @@ impl Candidate {
         self.elector.set_part(part);
     }
 
-    /// Ends without giving the Lease back: nobody can take it before it has run out.
+    /// Stops without releasing the Lease, so that other nodes must wait for it to expire.
     pub(super) fn abandon(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
@@ -162,46 +162,46 @@ impl Candidate {
         }
         match Arc::try_unwrap(self.elector) {
             Ok(elector) => elector.stop().await,
-            Err(_) => warn!("what this host owns ends by its deadline"),
+            Err(_) => warn!("failed to release the Lease; VIP ownership expires at its deadline"),
         }
     }
 }
 
-/// Has this host answer for what it has taken once nobody owns by another number of Leases.
+/// After each acquisition, enables the VIPs once no node with a different `svc_leases` holds a Lease.
 async fn inspect(writer: Arc<Writer>, mut inspector: Inspector) {
     let mut tenures = writer.tenure.subscribe();
     let mut told = None;
     while let Some(number) = unopened(&mut tenures).await {
         let rival = inspector.look().await;
-        let rival = rival.unwrap_or_else(|error| Some(format!("the API server: {error}")));
+        let rival = rival.unwrap_or_else(|error| Some(format!("API request failed: {error}")));
         if rival.is_none() {
             writer.open(number);
         }
         if rival != told {
             match &rival {
-                Some(rival) => info!("not answered for yet: {rival}"),
-                None => info!("nobody owns Services' addresses by another number of Leases"),
+                Some(reason) => info!(%reason, "acquired a Lease, but not serving its addresses yet"),
+                None => info!("no node with a different svc_leases owns Service addresses any more"),
             }
             told = rival;
         }
         if told.is_some() {
-            sleep(AGAIN).await;
+            sleep(RECHECK_INTERVAL).await;
         }
     }
 }
 
-/// The number of the next tenure that may not be answered for yet.
+/// Waits for a leadership term whose VIPs are not yet enabled, and returns its number.
 async fn unopened(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
     let tenure = tenures.wait_for(|tenure| tenure.begun && !tenure.open).await.ok()?;
     Some(tenure.number)
 }
 
-/// Has this host hold one of several Leases only while the first says that there are as many.
-async fn obey(elector: Arc<Elector>, number: u32, mut said: watch::Receiver<Option<Said>>) {
+/// Bars this host from a shard unless the first shard advertises the same shard count.
+async fn enforce_shard_count(elector: Arc<Elector>, number: u32, mut first_shard: watch::Receiver<Option<Said>>) {
     loop {
-        let same = said.borrow_and_update().as_ref().is_some_and(|said| said.number == number);
+        let same = first_shard.borrow_and_update().as_ref().is_some_and(|first_shard| first_shard.number == number);
         elector.set_barred(!same);
-        if said.changed().await.is_err() {
+        if first_shard.changed().await.is_err() {
             return;
         }
     }

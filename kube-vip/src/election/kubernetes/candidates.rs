@@ -1,4 +1,4 @@
-//! This host as a candidate for every Lease that VIPs hang on.
+//! The Lease and etcd election backend, which runs one candidate per Lease.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use super::candidacy::Key;
 use super::candidate::{Candidate, Guard};
 use super::groups::{Groups, LastStandings};
 use super::locality::{OwnLeases, own_leases};
-use super::rebalance::Sharing;
+use super::rebalance::Rebalancer;
 use super::registry::Registry;
 use super::verified::Verified;
 use super::writer::Writer;
@@ -33,16 +33,16 @@ use crate::settings::Unlinked;
 use crate::source::links::Links;
 use crate::view::{Probes, Standing, Standings};
 
-/// Where many Leases change hands one after the other, what follows from some of them is done together: after
-/// each turn the next one waits for so many times as long as that took, but not for long.
-const REST: u32 = 3;
-const LONGEST_REST: Duration = Duration::from_millis(50);
+/// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,
+/// up to a limit.
+const DEBOUNCE_FACTOR: u32 = 3;
+const MAX_DEBOUNCE: Duration = Duration::from_millis(50);
 
-/// This host as a candidate for every Lease that VIPs hang on.
+/// This host's candidates for all Leases that have VIPs.
 pub struct Candidates {
     candidacy: Candidacy,
     fence: Fence,
-    /// By the Lease's name; the one for all has none here.
+    /// By Lease name; the main Lease has the key `None`.
     candidates: BTreeMap<Key, Candidate>,
     groups: Groups,
     standings: Mutex<LastStandings>,
@@ -58,22 +58,21 @@ pub struct Candidates {
     unlinked: Unlinked,
     able: bool,
     reserve: bool,
-    /// This node's API server, and what its health last meant for the main Lease.
+    /// Health history of this node's API server.
     server: LocalServer,
     server_part: Part,
-    /// When the agent last came round.
+    /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
-    sharing: Option<Sharing>,
-    /// What the first of several Leases says, where there are several.
-    said: Option<watch::Receiver<Option<Said>>>,
+    rebalancer: Option<Rebalancer>,
+    /// Holder and shard count advertised by the first shard, if Leases are sharded.
+    first_shard: Option<watch::Receiver<Option<Said>>>,
 }
 
 impl Candidates {
-    /// Stands from now on. A host that has not been ready yet stands too: what it held before its
-    /// agent was started again is not given away.
+    /// Starts campaigning, even before the host is ready, so that a restarted agent keeps its Leases.
     ///
     /// # Errors
-    /// What an agent before this one has left in the kernel cannot be ended.
+    /// Ownership that a previous agent left in the kernel cannot be revoked.
     pub fn new(
         config: &Config,
         candidacy: Candidacy,
@@ -84,8 +83,8 @@ impl Candidates {
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
         let many = Many::default();
-        let sharing = candidacy.services.clone().map(Sharing::new);
-        let said = match (&candidacy.by, &candidacy.services) {
+        let rebalancer = candidacy.services.clone().map(Rebalancer::new);
+        let first_shard = match (&candidacy.by, &candidacy.services) {
             (By::Lease { settings, .. }, Some(ForServices { leases, .. })) if leases.number > 1 => {
                 Some(leases.follow(&many, &settings.server))
             }
@@ -117,17 +116,14 @@ impl Candidates {
             server: LocalServer::default(),
             server_part: Part::default(),
             heartbeat,
-            sharing,
-            said,
+            rebalancer,
+            first_shard,
         };
         all.configure(config, config);
         Ok(all)
     }
 
     /// Like [`Self::new`], but does not probe links for legacy owners.
-    ///
-    /// # Errors
-    /// As for [`Self::new`].
     #[deprecated = "elections no longer use peer probes; use `Candidates::new`"]
     pub fn start(
         config: &Config,
@@ -146,7 +142,7 @@ impl Candidates {
         let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
         wanted.extend(self.candidacy.always.then_some(None));
         wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
-        if self.said.is_some() {
+        if self.first_shard.is_some() {
             wanted.extend(self.shared.iter().map(key));
         }
         if let Some(registry) = &self.registry {
@@ -156,7 +152,7 @@ impl Candidates {
     }
 
     /// Starts and stops candidates.
-    fn stand(&mut self, config: &Config) {
+    fn sync_candidates(&mut self, config: &Config) {
         let wanted = self.wanted(config);
         for (lease, gone) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease)) {
             gone.retire();
@@ -172,7 +168,7 @@ impl Candidates {
             if self.candidates.contains_key(&lease) {
                 continue;
             }
-            let several = self.sharing.as_ref().map(Sharing::leases);
+            let several = self.rebalancer.as_ref().map(Rebalancer::leases);
             let mut by = self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
             if let (By::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
                 settings.service =
@@ -187,7 +183,7 @@ impl Candidates {
             let candidate = Candidate::start(by, writer, guard, fitness, self.heartbeat.clone());
             candidate.set_reserve(self.reserve);
             if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
-                // Until `place` knows where the Pods are.
+                // Defer to other nodes until `place` knows where the Pods are.
                 candidate.set_part(Part::Waits);
             }
             self.candidates.insert(lease, candidate);
@@ -202,32 +198,33 @@ impl Candidates {
         }
     }
 
-    /// What keeps a Lease that Services share from having two meanings.
+    /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
     fn guard(&self, by: &By) -> Option<Guard> {
-        let (By::Lease { settings, .. }, Some(sharing)) = (by, &self.sharing) else { return None };
-        let leases = sharing.leases();
+        let (By::Lease { settings, .. }, Some(rebalancer)) = (by, &self.rebalancer) else { return None };
+        let leases = rebalancer.leases();
         if !leases.names().any(|lease| lease == settings.lease) {
             return None;
         }
         let patience = settings.timing.request();
         let inspector = Inspector::new(leases.clone(), settings.server.clone(), patience);
         let is_first = settings.lease == leases.first;
-        let under = self.said.clone().filter(|_| !is_first).map(|said| (leases.number, said));
+        let under = self.first_shard.clone().filter(|_| !is_first).map(|first_shard| (leases.number, first_shard));
         Some(Guard { inspector, under })
     }
 
-    /// Takes this host's share of the Leases of Services, and leaves the others theirs.
+    /// Decides which Service Leases this host acquires, waits for or releases.
     fn place(&mut self) {
-        let mut parts: BTreeMap<_, _> = match &mut self.sharing {
-            Some(sharing) => {
+        let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
+            Some(rebalancer) => {
                 let holder = |it: &LeaseName| {
                     self.candidates.get(&self.candidacy.by.key(it.clone()))?.holder()
                 };
-                sharing.parts(&self.own, &self.placement, holder).into_iter().collect()
+                rebalancer.parts(&self.own, &self.placement, holder).into_iter().collect()
             }
             None => self.own.keys().map(|lease| (lease.clone(), Part::Takes)).collect(),
         };
-        // Like Go, without asking whether another node can take over: holding on would serve no client.
+        // Like Go kube-vip, release a Lease without local Pods even if no node can take over: holding it would serve
+        // no client.
         for (lease, locality) in &self.own {
             if locality
                 .pod_nodes(&self.placement)
@@ -239,21 +236,21 @@ impl Candidates {
         self.set_parts(parts);
     }
 
-    /// Why this host owns no Services' addresses, where others count Leases differently.
+    /// A warning if the current holder's `svc_leases` differs from this node's.
     fn notice(&self) -> Option<String> {
-        let number = self.sharing.as_ref()?.leases().number;
-        let said = self.said.as_ref()?.borrow();
-        let Said { holder, number: other } = said.as_ref().filter(|said| said.number != number)?;
-        let who = if holder.is_empty() { "another node" } else { holder };
+        let number = self.rebalancer.as_ref()?.leases().number;
+        let first_shard = self.first_shard.as_ref()?.borrow();
+        let Said { holder, number: other } = first_shard.as_ref().filter(|first_shard| first_shard.number != number)?;
+        let who = if holder.is_empty() { "(unknown node)" } else { holder };
         Some(format!(
-            "this node owns no Services' addresses: it has svc_leases={number}, and {who}, which owns \
-             them, {other}; set the same on all nodes"
+            "this node owns no Service addresses: it has svc_leases={number}, but their owner \
+             {who} has svc_leases={other}; set the same on all nodes"
         ))
     }
 }
 
 impl Election for Candidates {
-    /// Losing or leaving one Lease touches no other.
+    /// Moves VIPs between Leases, and starts or stops candidates, without affecting other Leases.
     fn configure(&mut self, _before: &Config, config: &Config) {
         self.groups.configure(&config.vips, self.registry.is_some());
         let (groups, none) = (self.groups.by_lease.clone(), CowSet::new());
@@ -267,10 +264,10 @@ impl Election for Candidates {
             self.verified.configure(vips(&None).iter());
         }
         (self.own, self.is_placement_due) = (own_leases(config, &self.shared), true);
-        self.stand(config);
+        self.sync_candidates(config);
         self.candidates
             .iter()
-            .for_each(|(lease, candidate)| candidate.take_up(vips(lease).clone()));
+            .for_each(|(lease, candidate)| candidate.update_vips(vips(lease).clone()));
     }
 
     fn settle(&mut self, config: &Config) {
@@ -284,7 +281,7 @@ impl Election for Candidates {
             !self.shared.contains(lease) && self.candidacy.by.key(lease.clone()).is_some()
         });
         self.set_parts(parts);
-        self.stand(config);
+        self.sync_candidates(config);
     }
 
     fn standings(&self, config: &Config) -> Standings {
@@ -312,9 +309,10 @@ impl Election for Candidates {
         }
     }
 
-    /// This host stands for a Lease while one of its VIPs can be reached here.
+    /// This host campaigns for a Lease only while it can serve at least one of the Lease's VIPs.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        // In etcd others take over as soon as the lease ends; with a Kubernetes Lease the owner has time to give up.
+        // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
+        // the owner time to step down.
         let needs_fence = matches!(self.candidacy.by, By::Etcd { .. });
         let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.able = able;
@@ -346,10 +344,10 @@ impl Election for Candidates {
     }
 
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
-        // Candidates do not know whether the others are degraded too: all might wait for each other.
+        // Ignore `degraded`: if all candidates were degraded, all would wait for each other.
         self.reserve = priority.catching_up;
         self.candidates.values().for_each(|candidate| candidate.set_reserve(self.reserve));
-        // Where all nodes answer, the check decides about each node's route instead.
+        // If all nodes announce the VIP, the health check controls each node's route instead.
         let is_elected =
             || config.routing.is_none() || !config.vips.records().any(|it| it.needs_local_server);
         let check = plan::local_server(config).filter(|_| is_elected());
@@ -359,7 +357,7 @@ impl Election for Candidates {
         let part = self.server.part(priority.health.get(&check), main.owns(), Instant::now());
         main.set_part(part);
         if std::mem::replace(&mut self.server_part, part) != part && part == Part::Leaves {
-            warn!("this node's API server does not answer: another node is to have the virtual IP");
+            warn!("the local API server failed its health check; releasing the VIP to another node");
         }
     }
 
@@ -384,7 +382,7 @@ impl Election for Candidates {
 
     fn changed(&mut self, Turn { began, ended }: Turn) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            sleep_until(ended + LONGEST_REST.min((ended - began) * REST)).await;
+            sleep_until(ended + MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR)).await;
             let any = (!self.candidates.is_empty())
                 .then(|| select_all(self.candidates.values_mut().map(|it| Box::pin(it.changed()))));
             tokio::select! {
@@ -402,7 +400,7 @@ impl Election for Candidates {
     }
 }
 
-/// The Services that have a Lease to themselves: each by that, with its name and `uid`.
+/// Maps each per-Service Lease name to the Service's name and UID.
 fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
     let services = config.services.values();
     let of = |it: &Arc<config::Service>| {
@@ -411,7 +409,7 @@ fn with_leases(config: &Config) -> HashMap<LeaseName, (Arc<str>, Arc<str>)> {
     services.map(of).collect()
 }
 
-/// Whether this host has an interface for any VIP that hangs on a Lease, or none hangs there yet.
+/// Whether this host has an interface for one of the Lease's VIPs, or the Lease has no VIPs yet.
 fn is_here(config: &Config, lease: Option<&LeaseName>) -> bool {
     let mut hang = elected(config).filter(|vip| vip.lease() == lease).peekable();
     hang.peek().is_none() || hang.any(|vip| config.interface_for(vip).is_some())

@@ -1,4 +1,4 @@
-//! Groups VIPs by Lease and derives their standings, visiting only what has changed.
+//! Groups VIPs by Lease and updates their election states incrementally.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
     vips.get(address).filter(|vip| vip.owner != Owner::Everyone)
 }
 
-/// The last standings, and what they followed from.
+/// The last computed election states and their inputs.
 #[derive(Default)]
 pub(super) struct LastStandings {
     standings: Standings,
@@ -50,7 +50,7 @@ pub(super) struct LastStandings {
 }
 
 impl LastStandings {
-    /// `grants` are the registry's, if there is one.
+    /// Returns the election state of each VIP. `grants` come from the address registry, if there is one.
     pub(super) fn update(
         &mut self,
         by_lease: BTreeMap<Key, Standing>,

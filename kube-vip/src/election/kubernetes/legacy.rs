@@ -1,4 +1,4 @@
-//! Looks for owners that record no claims: by the Leases that they would hold, and by ARP or ND.
+//! Detects owners that do not use the address registry, such as Go kube-vip, by their Leases and by ARP or ND.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ impl Legacy for LegacyOwners {
         let answers = duplicates::ask(self.segments(addresses), BTreeSet::new())
             .await
             .unwrap_or_else(|error| {
-                warn!("failed to probe the link for other owners: {error}");
+                warn!(%error, "failed to probe the link for other owners");
                 BTreeMap::new()
             });
         let links = self.links.borrow();

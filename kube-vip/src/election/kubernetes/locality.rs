@@ -8,7 +8,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use crate::config::{Config, Forwarding, Protocol, Vip};
 use crate::election::Placement;
 
-/// The Leases of single Services.
+/// The per-Service Leases.
 pub(super) type OwnLeases = BTreeMap<LeaseName, Locality>;
 
 /// A Lease's addresses with policy Local.
@@ -50,7 +50,7 @@ pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLe
 }
 
 impl Locality {
-    /// `None` if any node will do.
+    /// The nodes with a ready Pod for these addresses; `None` if any node may hold the Lease.
     pub(super) fn pod_nodes(&self, placement: &Placement) -> Option<PodNodes> {
         let (mut nodes, mut is_required) = (BTreeSet::new(), self.is_routed || !placement.forwards);
         for address in &self.addresses {

@@ -1,4 +1,4 @@
-//! Kubernetes Leases, or keys in etcd, say who owns the VIPs. There is a main one; a Service may have its own.
+//! Election through Kubernetes Leases or etcd. There is one main Lease, and a Service may have its own.
 
 mod candidacy;
 mod candidate;

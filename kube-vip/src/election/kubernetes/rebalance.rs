@@ -1,4 +1,4 @@
-//! How this host divides the Leases of Services with others, from one second to the next.
+//! Rebalances Service Leases across nodes, with delays that prevent flapping.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,22 +13,22 @@ use super::locality::OwnLeases;
 use crate::election::{Placement, shard_assignment};
 use crate::peer_annotation;
 
-/// Nothing is given to others before it was theirs for so long: all have to see that.
-const SETTLED: Duration = Duration::from_secs(3);
+/// A Lease must be surplus for this long before it is released, so that all nodes agree on its successor.
+const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
-/// What was given back and nobody has taken is kept for so long.
-const KEPT: Duration = Duration::from_secs(300);
+/// Rebalancing pauses for this long if no other node took a released Lease.
+const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
-pub(super) struct Sharing {
+pub(super) struct Rebalancer {
     services: ForServices,
-    /// Since when this host has Leases that should be others'.
+    /// The time since which each held Lease has been surplus.
     excess: BTreeMap<LeaseName, Instant>,
-    /// What it has given back, until somebody has taken it.
+    /// Released Leases that have no new holder yet.
     given: BTreeSet<LeaseName>,
     keeps_until: Option<Instant>,
 }
 
-impl Sharing {
+impl Rebalancer {
     pub(super) fn new(services: ForServices) -> Self {
         Self { services, excess: BTreeMap::new(), given: BTreeSet::new(), keeps_until: None }
     }
@@ -37,7 +37,7 @@ impl Sharing {
         &self.services.leases
     }
 
-    /// What this host does about each Lease. `holder` says who has a Lease.
+    /// Decides this host's action for each Lease. `holder` returns a Lease's current holder.
     pub(super) fn parts(
         &mut self,
         own: &OwnLeases,
@@ -75,7 +75,7 @@ impl Sharing {
             .collect()
     }
 
-    /// The same part, but a Lease is given to others only where that is sure to do any good.
+    /// Debounces `part`: keeps a surplus Lease until the release delay and any backoff have passed.
     fn settled(
         &mut self,
         lease: &LeaseName,
@@ -86,7 +86,7 @@ impl Sharing {
     ) -> Part {
         let is_ours = holder == Some(&self.services.node);
         if holder.is_some() && self.given.remove(lease) && is_ours {
-            self.keeps_until = Some(now + KEPT);
+            self.keeps_until = Some(now + REBALANCE_BACKOFF);
         }
         if part != Part::Leaves {
             self.excess.remove(lease);
@@ -94,14 +94,14 @@ impl Sharing {
         }
         let since = *self.excess.entry(lease.clone()).or_insert(now);
         let keeps = self.keeps_until.is_some_and(|until| now < until);
-        if keeps || !at_once && now < since + SETTLED {
+        if keeps || !at_once && now < since + RELEASE_DELAY {
             return Part::Takes;
         }
         self.given.insert(lease.clone());
         Part::Leaves
     }
 
-    /// The nodes that can own and are not to be spared: this one, and those whose agents are there.
+    /// The nodes eligible for Leases: this one and its connected, ready peers, except those marked `spared`.
     fn able(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
         let ForServices { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();

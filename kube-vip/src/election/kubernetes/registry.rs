@@ -27,7 +27,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Shorter waits are part of an ordinary handover, and are not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-/// What the address registry needs from the settings and the cluster.
+/// Settings of the address registry.
 #[derive(Clone)]
 pub struct RegistrySettings {
     name: LeaseName,
@@ -63,7 +63,7 @@ pub(super) struct Registry {
     vips: Vips,
     config: watch::Sender<Config>,
     wake: Arc<Notify>,
-    /// Also changes when the grants do.
+    /// The current warning. The channel also signals changes of the grants.
     notice: watch::Receiver<Option<String>>,
     _task: JoinSet<()>,
 }
@@ -156,7 +156,7 @@ async fn run(
         let is_new = *notices.borrow() != notice;
         match &notice {
             Some(notice) if is_new => warn!("{notice}"),
-            None if is_new => info!("all addresses of this node's Leases are recorded"),
+            None if is_new => info!("all addresses of this node's Leases are recorded in the address registry"),
             _ => {}
         }
         let before = std::mem::replace(&mut grants, ownership.lock().grants().clone());
@@ -171,7 +171,7 @@ async fn run(
             Outcome::Blocked => {
                 backoff * u32::from(RandomState::new().hash_one(()) as u8 | 0x40) / 256
             }
-            // Terms also end without an event.
+            // Keep polling, because ownership can expire without an event.
             Outcome::Idle => MAX_BACKOFF,
         };
         let _ = timeout(pause, wake.notified()).await;

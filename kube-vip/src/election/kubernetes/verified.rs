@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kube_vip_kubernetes::lease::Snapshot;
 
-/// Clones share their state.
+/// Whether each control-plane address has passed conflict detection. Clones share the state.
 #[derive(Clone, Default)]
 pub(super) struct Verified(Arc<Mutex<BTreeMap<IpAddr, bool>>>);
 
@@ -33,7 +33,7 @@ impl Verified {
         self.lock().get(address).copied()
     }
 
-    /// `None` without control-plane addresses.
+    /// The verified addresses; `None` if there are no control-plane addresses.
     pub(super) fn addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let known = self.lock();
         let verified =

@@ -1,4 +1,5 @@
-//! Passes one Lease's terms on: to the fence for the control plane's VIPs, and to the registry for those of Services.
+//! Forwards one Lease's ownership deadlines: to the fence for control-plane VIPs, and to the registry for Service
+//! VIPs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +20,7 @@ use crate::host::boot_time;
 pub(super) struct Writer {
     fence: Fence,
     held: Mutex<Held>,
-    /// Each tenure starts closed, until no node with another `svc_leases` is an owner.
+    /// After each acquisition, the VIPs stay disabled until no node with a different `svc_leases` is an owner.
     guarded: bool,
     verified: Option<Verified>,
     pub(super) tenure: watch::Sender<Tenure>,
@@ -28,7 +29,7 @@ pub(super) struct Writer {
 struct Held {
     vips: CowSet<IpAddr>,
     registry: Option<LeaseHandle>,
-    /// With the UID of the Lease object that it comes from.
+    /// The current ownership term, with the UID of its Lease object.
     term: Option<(Term, String)>,
     last_uid: String,
 }
@@ -38,7 +39,7 @@ struct Held {
 pub(super) struct Tenure {
     pub(super) number: u64,
     pub(super) begun: bool,
-    /// The kernel may answer.
+    /// The kernel may answer for the Lease's VIPs.
     pub(super) open: bool,
 }
 
@@ -82,7 +83,7 @@ impl Writer {
             is_it(tenure)
         });
         if opened && let Err(error) = self.pass_on(&held) {
-            error!("{error}");
+            error!(%error, "failed to enable the VIPs of a Lease");
         }
     }
 
@@ -149,7 +150,7 @@ impl Observer for Writer {
     }
 }
 
-/// Does all of them; the first error.
+/// Consumes all results and returns the first error.
 fn all<E>(results: impl Iterator<Item = Result<(), E>>) -> io::Result<()>
 where
     E: std::error::Error + Send + Sync + 'static,
