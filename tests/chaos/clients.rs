@@ -1,4 +1,4 @@
-//! Connections that transfer all the time and check every byte.
+//! Clients that download continuously and verify every byte.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,33 +13,31 @@ use nix::time::{ClockId, clock_gettime};
 use crate::faults::Fault;
 
 const CONNECTIONS: usize = 6;
-/// Bytes of one transfer; between two of them a client rests.
-const TRANSFER: u64 = 200_000;
-const REST: Duration = Duration::from_millis(20);
+const TRANSFER_BYTES: u64 = 200_000;
+const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
 
-/// A transfer that failed.
 #[derive(Clone, Debug)]
-struct Failed {
+struct FailedTransfer {
     vip: IpAddr,
-    /// The host its backend is on.
+    /// The backend's host.
     host: String,
-    /// It began while that host had no agent.
+    /// The connection uses NAT, because it started while the backend's host had no agent.
     translated: bool,
-    /// The last moment at which all was well.
+    /// The time of the last successful transfer.
     well: Instant,
     at: Instant,
     why: String,
 }
 
-/// What became of the transfers.
+/// Transfer statistics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transfers {
     pub(crate) connections: u64,
     pub(crate) refused: u64,
     pub(crate) bytes: u64,
-    /// The longest time without a finished transfer, of connections that went on.
+    /// The longest gap between transfers on a surviving connection.
     pub(crate) longest_stall: Duration,
-    failed: Vec<Failed>,
+    failed: Vec<FailedTransfer>,
 }
 
 impl Transfers {
@@ -47,12 +45,12 @@ impl Transfers {
         self.failed.len()
     }
 
-    /// An error, unless every connection that failed was to a host that a fault cut off meanwhile, or that
-    /// could not go on with it as the VIP's owner, and all bytes were right.
+    /// Checks that no data was corrupted and that every failure is explained: either a fault cut off the backend's
+    /// host, or that host became the VIP's owner during a NAT connection.
     pub(crate) fn expect_unharmed(&self, faults: &[Fault], intervals: &[Interval]) -> Result<()> {
         ensure!(self.bytes > 0, "nothing was transferred");
         for failed in &self.failed {
-            ensure!(!failed.why.contains("differs"), "a wrong byte: {failed:?}");
+            ensure!(!failed.why.contains("differs"), "corrupted data: {failed:?}");
             let harmed = faults.iter().any(|fault| {
                 fault.harmed.contains(&failed.host)
                     && fault.from <= failed.at
@@ -66,7 +64,7 @@ impl Transfers {
                         && owned.until > since_boot(failed.well)
                 });
             let harmed = harmed || met_itself;
-            ensure!(harmed, "a connection was lost though nothing was wrong there: {failed:?}");
+            ensure!(harmed, "a connection failed without a fault on its host: {failed:?}");
         }
         Ok(())
     }
@@ -80,13 +78,12 @@ impl Transfers {
     }
 }
 
-/// In nanoseconds, as the programs count.
+/// Converts to `CLOCK_BOOTTIME` nanoseconds, as used by the eBPF programs.
 fn since_boot(at: Instant) -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from);
     now.saturating_sub(at.elapsed()).as_nanos() as u64
 }
 
-/// Clients at work.
 pub(crate) struct Clients {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Transfers>>>,
@@ -126,7 +123,7 @@ fn work(host: &Host, number: usize, stop: &AtomicBool) -> Result<Transfers> {
         let opened = Connection::open_from(host, (vip, 80).into(), None, Duration::from_secs(2))
             .and_then(|mut connection| Ok((connection.who()?, connection)));
         let Ok((who, mut connection)) = opened else {
-            // While nobody owns the VIP, or its host is being cut off.
+            // Expected while the VIP has no owner or its host is cut off.
             transfers.refused += 1;
             std::thread::sleep(Duration::from_millis(100));
             continue;
@@ -134,9 +131,9 @@ fn work(host: &Host, number: usize, stop: &AtomicBool) -> Result<Transfers> {
         transfers.connections += 1;
         let mut well = Instant::now();
         while !stop.load(Ordering::Relaxed) {
-            match connection.download(TRANSFER) {
+            match connection.download(TRANSFER_BYTES) {
                 Ok(()) => {
-                    transfers.bytes += TRANSFER;
+                    transfers.bytes += TRANSFER_BYTES;
                     transfers.longest_stall = transfers.longest_stall.max(well.elapsed());
                     well = Instant::now();
                 }
@@ -144,11 +141,11 @@ fn work(host: &Host, number: usize, stop: &AtomicBool) -> Result<Transfers> {
                     let (at, why) = (Instant::now(), format!("{error:#}"));
                     let translated = VIPS.contains(&who.client.ip());
                     let host = who.host;
-                    transfers.failed.push(Failed { vip, host, translated, well, at, why });
+                    transfers.failed.push(FailedTransfer { vip, host, translated, well, at, why });
                     break;
                 }
             }
-            std::thread::sleep(REST);
+            std::thread::sleep(TRANSFER_PAUSE);
         }
     }
     Ok(transfers)

@@ -1,4 +1,4 @@
-//! What goes wrong.
+//! The faults that the chaos test injects.
 
 use std::time::{Duration, Instant};
 
@@ -9,33 +9,32 @@ use lab::{Cluster, Dice, STATE_DIR, VIPS};
 enum Kind {
     /// The agent is killed and started again.
     Kill,
-    /// It is killed and started again at once, while what it owned is moved.
+    /// The agent is killed and restarted immediately while its VIPs are moved.
     Restart,
-    /// It is killed and has lost what it must not forget.
+    /// The agent is killed and loses its Raft state.
     LoseDisk,
-    /// It ends as asked to and is started again.
+    /// The agent shuts down gracefully and is restarted.
     End,
-    /// It stands still, and goes on.
+    /// The agent is paused with SIGSTOP and resumed.
     Freeze,
-    /// It stands still in the middle of its announcements as a new owner.
+    /// A new owner is paused while it sends its announcements.
     FreezeNewOwner,
     /// The host's cable is pulled.
     Unplug,
-    /// The host does not reach the others and they do not reach it; clients reach all.
+    /// The host is partitioned from the other nodes, but not from the clients.
     Isolate,
-    /// What it sends does not reach the other hosts.
+    /// Frames to the other nodes are dropped.
     Mute,
-    /// What the others send does not reach it.
+    /// Frames from the other nodes are dropped.
     Deafen,
-    /// A third of all its frames are lost.
+    /// A third of the host's frames are dropped.
     Lose,
-    /// Its link is slow, so that frames queue for some 100 ms.
+    /// The host's link is throttled, so frames queue for hundreds of milliseconds.
     Slow,
-    /// Its disk is full.
     FillDisk,
     /// The owner and the leader are cut off from the rest, together.
     CutOffLeaderAndOwner,
-    /// The leader is killed, and the owner's agent stands still.
+    /// The leader is killed while the owner is paused.
     LeaderAndOwner,
     /// All wall clocks are two hours ahead, then two hours behind.
     StepClock,
@@ -92,7 +91,7 @@ impl Kind {
             | Self::FillDisk
             | Self::LeaderAndOwner
             | Self::StepClock => false,
-            // An agent that ends takes its data plane with it, unless it is told not to.
+            // By default an agent removes its data plane on shutdown.
             Self::End
             | Self::Unplug
             | Self::Isolate
@@ -105,22 +104,22 @@ impl Kind {
     }
 }
 
-/// A fault that came and went.
+/// A completed fault.
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
     pub(crate) name: &'static str,
     /// Connections to backends on these hosts may have ended.
     pub(crate) harmed: Vec<String>,
     pub(crate) from: Instant,
-    /// It was over, and every VIP had an owner.
+    /// When the fault was over and every VIP had an owner again.
     pub(crate) settled: Instant,
 }
 
-/// One fault after the other.
+/// Injects faults one at a time.
 pub(crate) struct Faults {
     dice: Dice,
     steps_clock: bool,
-    /// Kinds that have not come yet in this round, so that short runs have them all too.
+    /// The kinds left in this round, so that even short runs cover all of them.
     coming: Vec<Kind>,
     done: Vec<Fault>,
 }
@@ -138,7 +137,7 @@ impl Faults {
         Duration::from_millis((least + self.dice.below(most - least)) as u64)
     }
 
-    /// Everything is well for a while after a fault.
+    /// Marks the last fault as settled and pauses for a random time.
     pub(crate) fn calm(&mut self) {
         if let Some(last) = self.done.last_mut() {
             last.settled = Instant::now();
@@ -146,7 +145,7 @@ impl Faults {
         std::thread::sleep(self.milliseconds(100, 1500));
     }
 
-    /// The next fault, from its beginning to its end.
+    /// Injects the next fault and reverts it.
     pub(crate) fn next(&mut self, cluster: &mut Cluster) -> Result<()> {
         if self.coming.is_empty() {
             self.coming = Kind::ALL.to_vec();
@@ -176,7 +175,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Brings a fault about and ends it; the hosts it touched.
+    /// Injects and reverts a fault. Returns the affected hosts.
     fn happen(
         &mut self,
         kind: Kind,
@@ -198,7 +197,7 @@ impl Faults {
                 agent.restart()?;
                 let to = *self.dice.pick(&others);
                 for vip in VIPS {
-                    // Where nobody leads for the moment, it stays.
+                    // The move fails harmlessly if there is no leader.
                     let _ = cluster.agents.on(to).cli(&["move", &vip.to_string(), to]);
                 }
                 cluster.agents.on(host).wait_ready()?;
@@ -208,7 +207,7 @@ impl Faults {
                 cluster.host(host).shell(&format!("rm -rf {STATE_DIR}/*"))?;
                 std::thread::sleep(lasts);
                 start(cluster, host)?;
-                // Two hosts without memory are too many: the next fault waits for the vote.
+                // The quorum cannot survive two hosts without state, so wait until this one is a voter again.
                 cluster.agents.on(host).wait_until("a vote", |status| {
                     let role = status["quorum"]["role"].as_str();
                     status["quorum"]["changing"] == false
@@ -228,7 +227,7 @@ impl Faults {
             Kind::FreezeNewOwner => {
                 let to = *self.dice.pick(&others);
                 let vip = self.dice.pick(&VIPS).to_string();
-                // Where nobody leads for the moment, it just stands still.
+                // The move fails harmlessly if there is no leader.
                 let _ = cluster.agents.on(to).cli(&["move", &vip, to]);
                 std::thread::sleep(self.milliseconds(0, 60));
                 cluster.agents.on(to).process().freeze()?;
@@ -282,7 +281,7 @@ impl Faults {
                 cluster.lab.partition(&within, &others)?;
                 std::thread::sleep(lasts);
                 cluster.lab.heal()?;
-                // Whoever is alone loses what is elsewhere too.
+                // The partition also breaks connections to backends on the other side.
                 touched = ["n1", "n2", "n3"].map(str::to_owned).into();
             }
             Kind::LeaderAndOwner => {
@@ -321,7 +320,7 @@ fn leader(cluster: &mut Cluster) -> Option<String> {
     status["quorum"]["leader"].as_str().map(str::to_owned)
 }
 
-/// Seconds since the first fault, for people.
+/// Seconds since the first fault, for display.
 fn lab_seconds(at: Instant) -> f64 {
     static FIRST: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     at.duration_since(*FIRST.get_or_init(|| at)).as_secs_f64()

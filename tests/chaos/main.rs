@@ -1,7 +1,7 @@
-//! Random faults on real agents, while one host asks who owns the VIPs and another one transfers.
+//! Injects random faults into real agents while one client probes VIP ownership and another transfers data.
 //!
-//! `cargo xtask chaos --minutes N --seed S`. The seed determines which faults come in which order; what
-//! they meet differs from run to run.
+//! Run with `cargo xtask chaos --minutes N --seed S`. The seed fixes the fault sequence, but not the cluster state
+//! that each fault hits.
 
 mod clients;
 mod faults;
@@ -20,17 +20,17 @@ use self::clients::Clients;
 use self::faults::Faults;
 use self::report::Report;
 
-/// One unless said, or half in a brief run.
+/// Default: 1, or 0.5 in a brief run.
 const MINUTES: &str = "KUBE_VIP_CHAOS_MINUTES";
 const SEED: &str = "KUBE_VIP_CHAOS_SEED";
-/// Set where the clock of the whole machine may be stepped.
+/// Set this to allow stepping the machine's wall clock.
 const STEP_CLOCK: &str = "KUBE_VIP_CHAOS_STEP_CLOCK";
 
-/// The longest time until TCP tries again.
+/// The maximum TCP retransmission timeout.
 const RTO_MAX: &str = "/proc/sys/net/ipv4/tcp_rto_max_ms";
 
-/// After the end of a fault every VIP has an owner within this time, on a machine however busy.
-const SETTLED: Duration = Duration::from_secs(15);
+/// Every VIP must have an owner within this time after a fault, even on a busy machine.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn number(variable: &str, usual: f64) -> Result<f64> {
     match std::env::var(variable) {
@@ -41,14 +41,14 @@ fn number(variable: &str, usual: f64) -> Result<f64> {
     }
 }
 
-/// Three hosts that elect, each with a small disk for what it must not forget.
+/// Starts three quorum nodes, each with a small tmpfs for its Raft state.
 fn cluster() -> Result<Cluster> {
     let lab = Lab::bridge(3, 2)?;
     for node in lab.nodes() {
         node.shell(&format!("mkdir {STATE_DIR} && mount -t tmpfs -o size=4m state {STATE_DIR}"))?;
     }
-    // Otherwise each fault doubles the time until TCP tries again, and one of many comes at that moment.
-    // Linux before 6.15 cannot.
+    // Cap the TCP backoff (Linux 6.15 and later). Otherwise successive faults can hit every retransmission and keep
+    // doubling it.
     for host in lab.hosts().iter().filter(|_| Path::new(RTO_MAX).exists()) {
         host.sysctl(&[("net.ipv4.tcp_rto_max_ms", "1000"), ("net.ipv4.tcp_retries2", "60")])?;
     }
@@ -59,11 +59,11 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until every VIP has an owner; two of them are an error even if it passes.
+/// Waits until every VIP has an owner. Two owners are an error, even briefly.
 fn settle(cluster: &Cluster) -> Result<()> {
     let mut two = None;
     let owned = VIPS.iter().try_for_each(|vip| {
-        eventually(SETTLED, "every VIP to have an owner", || {
+        eventually(RECOVERY_TIMEOUT, "every VIP to have an owner", || {
             let answered = who_has(cluster.host("c1"), *vip)?;
             if answered.len() > 1 {
                 two = Some(answered.clone());
@@ -75,7 +75,7 @@ fn settle(cluster: &Cluster) -> Result<()> {
             Ok(())
         })
     });
-    ensure!(two.is_none(), "two hosts answered one question: {two:?}");
+    ensure!(two.is_none(), "two hosts answered one request: {two:?}");
     owned
 }
 
@@ -99,7 +99,7 @@ fn never_two_owners_and_no_lost_connection_under_random_faults() -> Result<()> {
             settle(cluster)?;
             faults.calm();
         }
-        // The last announcements, and the clients' last retransmissions.
+        // Wait for the last announcements and retransmissions.
         std::thread::sleep(Duration::from_secs(3));
         let transfers = clients.finish()?;
         let questions: Vec<_> =

@@ -1,4 +1,4 @@
-//! What was seen, in figures.
+//! Summary statistics of a chaos run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ pub(crate) struct Report {
     questions: usize,
     unanswered: usize,
     transfers: Transfers,
-    /// How long nobody answered, by kind of fault.
+    /// Outage durations by fault kind.
     outages: BTreeMap<&'static str, Vec<Duration>>,
 }
 

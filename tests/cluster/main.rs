@@ -4,7 +4,7 @@
 mod cluster;
 mod rig;
 
-/// Not a test: what Pods run.
+/// Not a test: the entry point of backend Pods.
 #[test]
 #[ignore = "a process of another test"]
 fn pod() -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! Each form is installed, serves, is upgraded over itself and removed.
+//! Tests installation, traffic, upgrade and removal for each package format.
 
 use anyhow::{Context as _, Result, ensure};
 use lab::release::{self, VERSION};
@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use crate::container::{Container, PATIENCE};
 
-/// An administrator's commands.
-struct Form {
+/// The commands of one installation method.
+struct InstallMethod {
     install: &'static str,
     upgrade: &'static str,
     /// Keeps the configuration and the state.
@@ -24,7 +24,7 @@ const PURGE: &str = "rm -r /etc/kube-vip /var/lib/kube-vip";
 #[test]
 #[ignore = "needs a release build"]
 fn static_program() -> Result<()> {
-    run(&Form {
+    run(&InstallMethod {
         install: "sha256sum -c SHA256SUMS
             install kube-vip-*-linux-amd64 /usr/local/bin/kube-vip
             cp kube-vip.service /etc/systemd/system",
@@ -40,7 +40,7 @@ fn static_program() -> Result<()> {
 #[test]
 #[ignore = "needs a release build"]
 fn deb() -> Result<()> {
-    run(&Form {
+    run(&InstallMethod {
         install: "dpkg --install kube-vip_*_amd64.deb",
         upgrade: "dpkg --install kube-vip_*_amd64.deb",
         remove: "dpkg --remove kube-vip",
@@ -53,7 +53,7 @@ fn deb() -> Result<()> {
 #[test]
 #[ignore = "needs a release build"]
 fn rpm() -> Result<()> {
-    run(&Form {
+    run(&InstallMethod {
         // On Debian the database of rpm does not know /bin/sh.
         install: "rpm --nodeps --install kube-vip-*.x86_64.rpm; rpm --nodeps --verify kube-vip",
         upgrade: "rpm --nodeps --reinstall kube-vip-*.x86_64.rpm",
@@ -65,7 +65,7 @@ fn rpm() -> Result<()> {
 #[test]
 #[ignore = "needs a release build"]
 fn image() -> Result<()> {
-    run(&Form {
+    run(&InstallMethod {
         install: include_str!("image.sh"),
         upgrade: "ctr images import --snapshotter native kube-vip-*-image.tar
             systemctl restart kube-vip",
@@ -78,13 +78,13 @@ fn image() -> Result<()> {
     })
 }
 
-fn run(form: &Form) -> Result<()> {
+fn run(form: &InstallMethod) -> Result<()> {
     let lab = Lab::bridge(2, 1)?;
     let system = Container::boot(lab.host("n1"))?;
     life_cycle(form, &lab, &system).with_context(|| system.log())
 }
 
-fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
+fn life_cycle(form: &InstallMethod, lab: &Lab, system: &Container) -> Result<()> {
     let (node, other) = (lab.host("n1"), lab.host("n2"));
     let _servers = [Server::on_port(node, BACKEND_PORT)?, Server::on_port(other, BACKEND_PORT)?];
     let client = Client::start(lab.host("c1"))?;
@@ -99,7 +99,7 @@ fn life_cycle(form: &Form, lab: &Lab, system: &Container) -> Result<()> {
         let extra = format!("election: quorum\nsecret: {SECRET}\n");
         Config { extra, ..Config::of(lab, host, &web) }.to_string()
     };
-    // With a peer there is an election, and with that a state to keep.
+    // A peer enables election, which creates persistent state.
     let program = release::directory()?.join(format!("kube-vip-{VERSION}-linux-amd64"));
     let mut peer = Agent::start_as(other, &config_of(other), &Launch::default().program(&program))?;
     let config = config_of(node);
@@ -138,7 +138,7 @@ fn serves(system: &Container, client: &Client) -> Result<()> {
     })
 }
 
-fn upgrade(form: &Form, system: &Container, client: &Client) -> Result<()> {
+fn upgrade(form: &InstallMethod, system: &Container, client: &Client) -> Result<()> {
     let open = |vip| Connection::open(client.host(), (vip, 80).into());
     let mut held = VIPS.repeat(8).into_iter().map(open).collect::<Result<Vec<_>>>()?;
     held.iter_mut().try_for_each(|connection| connection.echo("before"))?;

@@ -15,7 +15,7 @@ use lab::{
 };
 use serde_json::Value;
 
-use super::host::{MODULES, MOST_TAKEN, PATIENCE, WHOLE, claims};
+use super::host::{MODULES, MAX_MEMORY_MIB, PATIENCE, VM_TIMEOUT, claims};
 
 /// In MiB.
 const MEMORY: u32 = 1024;
@@ -113,8 +113,8 @@ struct Board {
 impl Board {
     fn start(&self) -> Result<()> {
         self.guest.shell("rm -f /exit; (set +e; kube-vip start -c /config.yaml --keep-on-exit; echo $? >/exit) >>/log 2>&1 &")?;
-        eventually(WHOLE, "a ready agent", || {
-            // Each question takes the only processor from the agent.
+        eventually(VM_TIMEOUT, "a ready agent", || {
+            // Each query takes the only CPU away from the agent.
             self.guest.shell("sleep 10")?;
             let status = self.json("status")?;
             ensure!(status["ready"] == true && status["vips"][0]["held"] == true, "{status:#}");
@@ -178,7 +178,7 @@ impl Board {
         let resident = self.kib("VmRSS", "/proc/$(pidof kube-vip)/status")? >> 10;
         let taken = available.saturating_sub(self.kib("MemAvailable", "/proc/meminfo")?) >> 10;
         println!("memory: {resident} MiB resident, {taken} MiB taken in all");
-        ensure!(taken <= MOST_TAKEN, "the agent takes {taken} MiB of the board's memory");
+        ensure!(taken <= MAX_MEMORY_MIB, "the agent takes {taken} MiB of the board's memory");
         Ok(())
     }
 

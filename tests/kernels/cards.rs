@@ -10,11 +10,11 @@ use lab::{
 };
 
 use super::host::{
-    AGENT, INSIDE, MODULES, PATIENCE as TIMEOUT, TOOLS, WHOLE, arguments, claims, wait,
+    AGENT, INSIDE, MODULES, PATIENCE as TIMEOUT, TOOLS, VM_TIMEOUT, arguments, claims, wait,
 };
 
 const DONE: &str = "the cards work";
-const SECOND: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
+const SECOND_MAC: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
 const VMXNET: Mac = Mac([0x02, 0x77, 0, 0, 2, 11]);
 
 fn topology() -> Result<Topology> {
@@ -29,7 +29,7 @@ fn a_bond_a_vlan_and_a_resetting_card_are_served_by_default() -> Result<()> {
     machine.tools(&TOOLS)?;
     machine.program(&lab::program()?, Path::new(AGENT))?;
     machine.memory(2048);
-    machine.cards(topology()?.macs().into_iter().chain([SECOND]).map(|mac| (mac, "mrg_rxbuf=on")));
+    machine.cards(topology()?.macs().into_iter().chain([SECOND_MAC]).map(|mac| (mac, "mrg_rxbuf=on")));
     machine.hardware(&[
         "-netdev",
         "hubport,id=vmx,hubid=0",
@@ -37,12 +37,12 @@ fn a_bond_a_vlan_and_a_resetting_card_are_served_by_default() -> Result<()> {
         &format!("vmxnet3,netdev=vmx,mac={VMXNET}"),
     ]);
     machine.variable(INSIDE, "cards::inside");
-    let output = machine.run(&arguments("host::first_process"), WHOLE)?;
+    let output = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
     ensure!(output.lines().any(|line| line == DONE), "the test in the machine failed, see above");
     Ok(())
 }
 
-/// Not a test: what is done in a virtual machine.
+/// Not a test: the part that runs in the VM.
 #[test]
 #[ignore = "a process of another test"]
 fn inside() -> Result<()> {
@@ -53,7 +53,7 @@ fn inside() -> Result<()> {
     let lab = Lab::new(&topology()?)?;
     let (node, client, plain) = (lab.host("n1"), lab.host("c1"), lab.host("x1"));
     plug_cards(&[node, client, plain])?;
-    give_card(node, SECOND, "eth1")?;
+    give_card(node, SECOND_MAC, "eth1")?;
     give_card(node, VMXNET, "eth2")?;
     node.shell(
         "ip link add bond0 type bond mode active-backup miimon 100; ip addr flush dev eth0; ip link set eth0 down; \

@@ -1,5 +1,5 @@
-//! An agent in a container whose host confines it: by AppArmor, as Debian and Ubuntu do, or by SELinux, as Fedora
-//! and its relatives do. Policies here are as containers have them, as far as that concerns an agent.
+//! Runs the agent under AppArmor (Debian, Ubuntu) and SELinux (Fedora), with the relevant parts of the usual
+//! container policies.
 
 use std::env;
 use std::fs;
@@ -14,11 +14,11 @@ use lab::{
 };
 use nix::mount::{MsFlags, mount};
 
-use super::host::{AGENT, MODULES, PATIENCE, TOOLS, WHOLE, wait};
+use super::host::{AGENT, MODULES, PATIENCE, TOOLS, VM_TIMEOUT, wait};
 
-const DONE: &str = "as it should be";
+const DONE: &str = "all confinement checks passed";
 
-/// Where a machine has its policy.
+/// The policy's path in the VM.
 const POLICY: &str = "/policy";
 
 /// Containers may not write below `/sys` and `/proc/sys`, nor mount anything.
@@ -37,8 +37,7 @@ profile containers flags=(attach_disconnected,mediate_deleted) {
 }
 ";
 
-/// Containers may do nothing with BPF, unless they are as privileged as `spc_t`. Classes that are not there are
-/// not judged.
+/// Denies BPF to all containers except `spc_t`. Undeclared classes are allowed.
 const SELINUX: &str = "\
 class process
 class bpf
@@ -64,8 +63,8 @@ genfscon proc / u:r:host_t
 /// Starts a program under another label (`man 3 setexeccon`, `aa_change_onexec`).
 const LABELLED: &str = "printf %s \"$1\" >/proc/self/attr/exec; shift; exec \"$@\"";
 
-/// A machine on which that module of the kernel judges, by that policy.
-fn judged_by(module: &str, policy: &[u8]) -> Result<()> {
+/// Runs the test in a VM with this LSM and policy.
+fn run_with_lsm(module: &str, policy: &[u8]) -> Result<()> {
     let mut machine = Machine::new(&Kernel::named("6.12")?, &MODULES, &env::current_exe()?)?;
     machine.tools(&TOOLS)?;
     machine.tools(&["apparmor_parser"])?;
@@ -75,14 +74,14 @@ fn judged_by(module: &str, policy: &[u8]) -> Result<()> {
     machine.memory(2048);
     let test = format!("kernels::confined::first_process_{module}");
     let arguments = ["--ignored", "--exact", &test, "--nocapture"];
-    let said = machine.run(&arguments, WHOLE)?;
-    ensure!(said.lines().any(|line| line == DONE), "it is not as it should be, see above");
+    let said = machine.run(&arguments, VM_TIMEOUT)?;
+    ensure!(said.lines().any(|line| line == DONE), "the test in the VM failed, see above");
     Ok(())
 }
 
 #[test]
 fn under_apparmor_an_agent_does_without_pins() -> Result<()> {
-    judged_by("apparmor", APPARMOR.as_bytes())
+    run_with_lsm("apparmor", APPARMOR.as_bytes())
 }
 
 #[test]
@@ -93,10 +92,10 @@ fn under_selinux_an_agent_balances_by_rules_or_as_the_manifest_has_it() -> Resul
     fs::write(&source, SELINUX)?;
     let mut compile = Command::new("checkpolicy");
     let made = compile.args(["-U", "allow", "-c", "33", "-o"]).arg(&policy).arg(&source).status();
-    ensure!(made.context("running checkpolicy")?.success(), "the policy is none");
+    ensure!(made.context("running checkpolicy")?.success(), "invalid policy");
     let policy = fs::read(&policy)?;
     fs::remove_dir_all(&directory)?;
-    judged_by("selinux", &policy)
+    run_with_lsm("selinux", &policy)
 }
 
 /// Not a test: the first process of a virtual machine.
@@ -128,13 +127,13 @@ fn mount_at(kind: &str, place: &str) -> Result<()> {
         .with_context(|| format!("mounting {place}"))
 }
 
-fn begin(test: &str, judge: impl FnOnce() -> Result<()>) {
+fn begin(test: &str, load_policy: impl FnOnce() -> Result<()>) {
     if !machine::is_here() {
         return;
     }
     let run = || {
         machine::first_process()?;
-        judge()?;
+        load_policy()?;
         let mut command = Command::new(PROGRAM);
         let test = format!("kernels::confined::{test}");
         command.args(["--ignored", "--exact", &test, "--nocapture"]);
@@ -145,19 +144,19 @@ fn begin(test: &str, judge: impl FnOnce() -> Result<()>) {
     machine::end()
 }
 
-/// Not a test: what is done in a virtual machine.
+/// Not a test: the part that runs in the VM.
 #[test]
 #[ignore = "a process of other tests"]
 fn inside_apparmor() -> Result<()> {
     inside(|lab| {
         let log = agent_as(lab, "exec containers", "programs")?;
-        ensure!(log.contains("nothing can be pinned"), "it does not say what it lacks:\n{log}");
-        // What the last one had is no stranger's.
+        ensure!(log.contains("nothing can be pinned"), "missing warning:\n{log}");
+        // The next agent must not treat its predecessor's leftovers as foreign.
         agent_as(lab, "exec containers", "programs").map(drop)
     })
 }
 
-/// Not a test: what is done in a virtual machine.
+/// Not a test: the part that runs in the VM.
 #[test]
 #[ignore = "a process of other tests"]
 fn inside_selinux() -> Result<()> {
@@ -176,11 +175,11 @@ fn inside(test: impl FnOnce(&Lab) -> Result<()>) -> Result<()> {
     let lab = Lab::bridge(1, 1)?;
     test(&lab)?;
     println!("{DONE}");
-    // What the lab would clear away goes with the machine.
+    // Powering off makes cleanup unnecessary.
     machine::end()
 }
 
-/// Runs an agent under that label, which has to balance in that way; its log.
+/// Runs an agent under `label`, checks that it serves with the expected data plane, and returns its log.
 fn agent_as(lab: &Lab, label: &str, way: &str) -> Result<String> {
     let (node, client) = (lab.host("n1"), lab.host("c1"));
     let _server = Server::on_port(node, BACKEND_PORT)?;
@@ -199,7 +198,7 @@ fn agent_as(lab: &Lab, label: &str, way: &str) -> Result<String> {
                 Connection::open(client, (vip, 80).into())?.who()
             })?;
         }
-        ensure!(agent.process().terminate(PATIENCE)?.success(), "{label}: it ended badly");
+        ensure!(agent.process().terminate(PATIENCE)?.success(), "{label}: the agent exited with an error");
         Ok(())
     })();
     done.with_context(|| agent.log())?;

@@ -1,7 +1,6 @@
-//! What users do, on each kernel: a host with an agent, a backend without one, and a client.
+//! An end-to-end test on each kernel, with an agent's host, an agentless backend and a client.
 //!
-//! The hosts are the lab's, inside a virtual machine. Instead of one end of a veth each has a network card
-//! there: qemu's virtio, joined by a hub of qemu's own.
+//! The lab runs inside a VM. Its hosts use virtio cards on a qemu hub instead of veths.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,13 +17,13 @@ use lab::{
 };
 use serde_json::Value;
 
-/// A machine without hardware support takes ten times as long for everything, and may wait for others.
+/// An emulated VM is ten times slower, and runs at low priority.
 pub(super) const PATIENCE: Duration = Duration::from_mins(3);
-pub(super) const WHOLE: Duration = Duration::from_mins(12);
+pub(super) const VM_TIMEOUT: Duration = Duration::from_mins(12);
 
-/// What the agent, the lab and their tools ask of the kernel.
+/// The kernel modules that the agent, the lab and their tools need.
 pub(super) const MODULES: [&str; 26] = [
-    // nf_tables needs it without saying so.
+    // An undeclared dependency of nf_tables.
     "crc32c_generic",
     "veth",
     "bridge",
@@ -55,19 +54,18 @@ pub(super) const MODULES: [&str; 26] = [
 pub(super) const TOOLS: [&str; 12] =
     ["sh", "ip", "bridge", "nft", "ping", "sleep", "cat", "find", "rm", "rmdir", "ethtool", "tc"];
 
-/// In MiB, of the machine's memory: a quarter of what a small board has.
-pub(super) const MOST_TAKEN: u64 = 256;
+/// The agent's memory budget: a quarter of a small board's RAM.
+pub(super) const MAX_MEMORY_MIB: u64 = 256;
 
 pub(super) const AGENT: &str = "/kube-vip";
 /// The variable that names another test to run inside the machine.
 pub(super) const INSIDE: &str = "KUBE_VIP_INSIDE";
 const DONE: &str = "everything works";
 
-/// What a card is like whose driver refuses programs: without these the frame has no room for what one
-/// needs.
-const REFUSES: &str = "disable-modern=on,mrg_rxbuf=on,any_layout=off";
-/// The address of such a one.
-const SECOND: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
+/// virtio options that make the driver reject native XDP, because frames lack the required layout.
+const NO_XDP_OPTIONS: &str = "disable-modern=on,mrg_rxbuf=on,any_layout=off";
+/// The MAC address of the card without native XDP.
+const SECOND_MAC: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
 
 fn everything_works_on(kernel: &str) -> Result<()> {
     let linux = Kernel::named(kernel)?;
@@ -77,14 +75,14 @@ fn everything_works_on(kernel: &str) -> Result<()> {
     machine.memory(2048);
     let hosts = Topology::bridge(1, 1)?.and("x1")?;
     let cards =
-        hosts.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")).chain([(SECOND, REFUSES)]);
+        hosts.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")).chain([(SECOND_MAC, NO_XDP_OPTIONS)]);
     machine.cards(cards);
     let began = Instant::now();
-    let said = machine.run(&arguments("host::first_process"), WHOLE)?;
+    let said = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
     println!("Linux {kernel}: {:?}", began.elapsed());
     ensure!(
         said.lines().any(|line| line == DONE),
-        "something does not work on Linux {kernel}, see above"
+        "the test failed on Linux {kernel}, see above"
     );
     Ok(())
 }
@@ -135,7 +133,7 @@ fn first_process() {
     machine::end()
 }
 
-/// Not a test: what is done in a virtual machine.
+/// Not a test: the part that runs in the VM.
 #[test]
 #[ignore = "a process of other tests"]
 fn inside() -> Result<()> {
@@ -146,7 +144,7 @@ fn inside() -> Result<()> {
     let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
     let (node, client, other) = (lab.host("n1"), lab.host("c1"), lab.host("x1"));
     plug_cards(&[node, client, other])?;
-    give_card(node, SECOND, "eth1")?;
+    give_card(node, SECOND_MAC, "eth1")?;
     let _servers = [Server::on_port(node, BACKEND_PORT)?, Server::on_port(other, BACKEND_PORT)?];
     let all = backends([node, other], BACKEND_PORT);
     let balancers = [
@@ -173,11 +171,11 @@ fn inside() -> Result<()> {
     })();
     result.with_context(|| agent.log())?;
     println!("{DONE}");
-    // What the lab would clear away goes with the machine.
+    // Powering off makes cleanup unnecessary.
     machine::end()
 }
 
-/// As the lab's own, for a machine that is slow.
+/// Like `Agent::wait_until`, with a longer timeout.
 pub(super) fn wait(agent: &mut Agent, what: &str, probe: impl Fn(&Value) -> bool) -> Result<Value> {
     eventually(PATIENCE, what, || {
         agent.process().expect_running()?;
@@ -189,14 +187,14 @@ pub(super) fn wait(agent: &mut Agent, what: &str, probe: impl Fn(&Value) -> bool
     })
 }
 
-/// Whose address answers for a VIP.
+/// Checks that `mac` answers for `vip`.
 pub(super) fn claims(client: &Host, vip: IpAddr, mac: Mac) -> Result<()> {
     let found = owner(client, vip)?;
     ensure!(found == mac, "{found} answers for {vip}, not {mac}");
     Ok(())
 }
 
-/// Connections and datagrams come to both backends, each where `explain` has said, if this kernel lets it.
+/// Checks that traffic reaches both backends, and matches `explain` on kernels that support it.
 fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
     let explains = !fs::read_to_string("/proc/sys/kernel/osrelease")?.starts_with("5.10.");
     for vip in VIPS {
@@ -212,13 +210,13 @@ fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
                 match said["way"]["kind"].as_str() {
                     Some("delivered") => Some("n1"),
                     Some("translated") => Some("x1"),
-                    _ => bail!("nobody serves it: {said:#}"),
+                    _ => bail!("no backend was chosen: {said:#}"),
                 }
             } else {
                 let why = said.err().map(|error| format!("{error:#}")).unwrap_or_default();
                 ensure!(
                     why.contains("Linux 5.15 or newer"),
-                    "it does not say what it lacks: {why}"
+                    "the error does not name the required kernel: {why}"
                 );
                 None
             };
@@ -230,7 +228,7 @@ fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
             );
             connection.upload(100_000)?;
             connection.download(100_000)?;
-            // From this port once more later.
+            // Avoid TIME-WAIT, since the port is reused later.
             connection.reset()?;
             seen.insert(who.host);
             if seen.len() == 2 {
@@ -243,7 +241,7 @@ fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
     Ok(())
 }
 
-/// What an agent takes leaves room on a board that has little: its own memory and its maps'.
+/// Checks that the agent and its maps fit the memory budget.
 fn leaves_memory(agent: &mut Agent, before: u64) -> Result<()> {
     let (resident, left) = (agent.process().resident()? >> 20, available()?);
     let taken = before.saturating_sub(left);
@@ -253,11 +251,11 @@ fn leaves_memory(agent: &mut Agent, before: u64) -> Result<()> {
         "memory: {resident} MiB resident, {taken} MiB taken in all, {left} MiB available, pages of {}",
         page.unwrap_or_default().trim()
     );
-    ensure!(taken <= MOST_TAKEN, "the agent takes {taken} MiB of the machine's memory");
+    ensure!(taken <= MAX_MEMORY_MIB, "the agent takes {taken} MiB of the machine's memory");
     Ok(())
 }
 
-/// The MiB that programs could still have.
+/// `MemAvailable` in MiB.
 fn available() -> Result<u64> {
     let all = fs::read_to_string("/proc/meminfo")?;
     let line = all.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
@@ -290,14 +288,14 @@ fn lives_on(agent: &mut Agent, client: &Host) -> Result<()> {
         held.iter_mut().try_for_each(|connection| connection.echo(when).context(when.to_owned()))
     };
     go_on("before the end")?;
-    ensure!(agent.process().terminate(PATIENCE)?.success(), "the agent ended badly");
+    ensure!(agent.process().terminate(PATIENCE)?.success(), "the agent exited with an error");
     go_on("without an agent")?;
     agent.restart()?;
     wait(agent, "ready again", |status| status["ready"] == true)?;
     go_on("with the next agent")
 }
 
-/// Where a driver takes no program TC ingress runs the balancer, and `status` says so.
+/// If the driver rejects XDP, the agent falls back to TC ingress and reports why in `status`.
 fn falls_back(agent: &mut Agent, config: &Config, client: &Host) -> Result<()> {
     let node = agent.host().clone();
     node.shell("ip addr flush dev eth0; ip link set eth0 down")?;
@@ -309,6 +307,6 @@ fn falls_back(agent: &mut Agent, config: &Config, client: &Host) -> Result<()> {
     })?;
     let reason = status["uplinks"][0]["reason"].as_str().unwrap_or_default();
     println!("the driver's refusal: {reason}");
-    ensure!(reason.contains("xdp-native"), "the reason is not said: {reason:?}");
-    balances(agent, client, SECOND).context("at TC ingress")
+    ensure!(reason.contains("xdp-native"), "unexpected fallback reason: {reason:?}");
+    balances(agent, client, SECOND_MAC).context("at TC ingress")
 }

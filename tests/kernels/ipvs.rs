@@ -12,7 +12,7 @@ use lab::{
     Connection, Lab, Services, Topology, VIPS, ask_by_datagram, eventually, kubernetes_program,
 };
 
-use super::host::{MODULES, PATIENCE, WHOLE};
+use super::host::{MODULES, PATIENCE, VM_TIMEOUT};
 
 const TARGET: SocketAddr = SocketAddr::new(VIPS[0], 80);
 
@@ -66,7 +66,7 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
 /// Waits until the Pod sees the client as `source`, over TCP and UDP.
 fn connect_as(cluster: &Services, source: IpAddr) -> Result<Connection> {
     let client = cluster.lab.host("c1");
-    eventually(WHOLE, &format!("a connection from {source}"), || {
+    eventually(VM_TIMEOUT, &format!("a connection from {source}"), || {
         let mut connection = Connection::open(client, TARGET)?;
         for who in [connection.who()?, ask_by_datagram(client, TARGET, 0)?] {
             ensure!(who.client.ip() == source, "{who:?}");

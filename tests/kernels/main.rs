@@ -1,4 +1,4 @@
-//! The kernels that users have, each in a virtual machine.
+//! Tests on distribution kernels, each in a VM.
 
 #[path = "."]
 mod kernels {

@@ -1,4 +1,4 @@
-//! Pages of 64 KiB. The test on such a kernel (`arm.rs`) runs on request only, this one always.
+//! A static check for 64 KiB pages, because the VM test in `arm.rs` runs only on request.
 
 use anyhow::{Result, ensure};
 use aya_obj::Object;

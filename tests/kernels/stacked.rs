@@ -1,4 +1,4 @@
-//! A VLAN device on a bond, which the kernel of the machine that runs the tests may not have, and a clock that is set.
+//! Tests a VLAN on a bond, and wall clock steps. Runs in a VM because the host kernel may lack these drivers.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -12,7 +12,7 @@ use lab::{
     outage, web,
 };
 
-use super::host::{AGENT, INSIDE, MODULES, PATIENCE, TOOLS, WHOLE, arguments, claims, wait};
+use super::host::{AGENT, INSIDE, MODULES, PATIENCE, TOOLS, VM_TIMEOUT, arguments, claims, wait};
 
 const DONE: &str = "the stacked devices work";
 
@@ -25,12 +25,12 @@ fn a_vlan_on_a_bond_is_an_uplink() -> Result<()> {
     machine.program(&lab::program()?, Path::new(AGENT))?;
     machine.memory(2048);
     machine.variable(INSIDE, "stacked::inside");
-    let said = machine.run(&arguments("host::first_process"), WHOLE)?;
-    ensure!(said.lines().any(|line| line == DONE), "something does not work, see above");
+    let said = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
+    ensure!(said.lines().any(|line| line == DONE), "the test in the VM failed, see above");
     Ok(())
 }
 
-/// Not a test: what is done in a virtual machine.
+/// Not a test: the part that runs in the VM.
 #[test]
 #[ignore = "a process of another test"]
 fn inside() -> Result<()> {
@@ -71,7 +71,7 @@ fn inside() -> Result<()> {
     machine::end()
 }
 
-/// VLAN 91 with the host's addresses. On the client it is called eth0, where the lab's observers ask.
+/// Adds VLAN 91 with the host's addresses. On the client it is named eth0, which the lab's probes use.
 fn add_vlan(host: &Host, parent: &str) -> Result<()> {
     let (v4, v6) = (host.v4(), host.v6());
     let (prepare, parent, name) = match parent {
@@ -96,7 +96,7 @@ fn expect_served(client: &Host, mac: Mac) -> Result<()> {
     })
 }
 
-/// The hosts of a virtual machine share its clock, and nothing else does.
+/// Stepping the clock is safe here, because it affects only the VM.
 fn keeps_answering_while_the_clock_is_set(client: &Host) -> Result<()> {
     let (questions, from) = (Questions::start(client, VIPS[0])?, Instant::now());
     for step in ["+1 hour", "-2 hours"] {
@@ -107,6 +107,6 @@ fn keeps_answering_while_the_clock_is_set(client: &Host) -> Result<()> {
     let to = Instant::now();
     sleep(Duration::from_secs(1));
     let silence = outage(&questions.finish()?, from, to)?;
-    ensure!(silence < Duration::from_secs(1), "nobody answered for {silence:?}");
+    ensure!(silence < Duration::from_secs(1), "the VIP was unanswered for {silence:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Every program on every kernel's verifier, and how much room is left.
+//! Checks that every kernel's verifier accepts every program, with headroom.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -12,8 +12,8 @@ use lab::verifier::{Figures, first_process, look, look_elsewhere, programs};
 const MOST_WALKED: u32 = 700_000;
 /// Bytes of stack; the kernels' limit is 512.
 const MOST_STACK: u32 = 512;
-/// Bytes of it before a tail call; the kernels' limit is 256.
-const MOST_BEFORE_TAIL_CALL: u32 = 224;
+/// Bytes of stack before a tail call; the kernels' limit is 256.
+const MAX_TAIL_CALL_STACK: u32 = 224;
 
 pub(super) fn object() -> Result<Vec<u8>> {
     let directory = std::env::var_os("KUBE_VIP_BPF_DIR").map(PathBuf::from);
@@ -23,7 +23,7 @@ pub(super) fn object() -> Result<Vec<u8>> {
     std::fs::read(&path).with_context(|| format!("{} (cargo xtask build-ebpf)", path.display()))
 }
 
-/// All programs were seen and accepted, and none is about to outgrow a kernel.
+/// Checks that all programs were accepted and are within budget.
 fn expect_room(object: &[u8], all: &[Figures]) -> Result<()> {
     let mut report = String::new();
     writeln!(
@@ -43,7 +43,7 @@ fn expect_room(object: &[u8], all: &[Figures]) -> Result<()> {
         };
         over("instructions walked", *walked, MOST_WALKED);
         over("bytes of stack", *stack, MOST_STACK);
-        over("bytes of stack before a tail call", *tail, MOST_BEFORE_TAIL_CALL);
+        over("bytes of stack before a tail call", *tail, MAX_TAIL_CALL_STACK);
         wrong.extend(refused.iter().map(|why| format!("{program}, {variant}: refused: {why}")));
     }
     println!("{report}");

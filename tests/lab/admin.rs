@@ -1,4 +1,4 @@
-//! An administrator of a lab's cluster: manifests as `kubectl apply` sends them, and a look at objects.
+//! An admin client for the lab's API server: applies manifests, and reads and patches objects.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -15,23 +15,22 @@ use crate::apiserver::{ApiServer, client};
 use crate::host::Host;
 use crate::net::NetRuntime;
 
-/// Whoever may do everything.
+/// An API client with cluster-admin permissions.
 pub struct Admin {
     kubeconfig: PathBuf,
-    /// That of the last request, if that went well: a handshake costs more than most requests.
+    /// Cached from the last successful request, because a TLS handshake costs more than most requests.
     client: Mutex<Option<Client>>,
     runtime: NetRuntime,
 }
 
 impl Admin {
-    /// On a host that reaches the API server.
+    /// `host` must be able to reach the API server.
     pub fn new(server: &ApiServer, host: &Host) -> Result<Self> {
         let runtime = NetRuntime::start(Some(host))?;
         Ok(Self { kubeconfig: server.kubeconfig(), client: Mutex::default(), runtime })
     }
 
-    /// Has the API server look at each document as if it were to be created: an error for what it would
-    /// refuse, and for each field that it does not know.
+    /// Validates each document with a server-side dry run. Unknown fields are errors.
     pub fn check(&self, manifest: &str) -> Result<()> {
         for document in documents(manifest) {
             let object = Object::read(document)?;
@@ -41,7 +40,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Makes each document so.
+    /// Applies each document with server-side apply.
     pub fn apply(&self, manifest: &str) -> Result<()> {
         let request = |document: &str| {
             let Object { path, name } = Object::read(document)?;
@@ -58,7 +57,7 @@ impl Admin {
         })
     }
 
-    /// How many requests have changed anything so far, whoever's they were.
+    /// The number of write requests so far, from all clients.
     pub fn writes(&self) -> Result<f64> {
         let request = request("GET", "/metrics", "text/plain", "")?;
         let metrics = self.ask(async move |client| Ok(client.request_text(request).await?))?;
@@ -69,34 +68,32 @@ impl Admin {
         Ok(counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
     }
 
-    /// Changes the status of what is at this path.
     pub fn set_status(&self, path: &str, status: &Value) -> Result<()> {
         self.merge(&format!("{path}/status"), &json!({ "status": status }))
     }
 
-    /// Changes what is at this path as far as it is named.
+    /// Applies a JSON merge patch.
     pub fn merge(&self, path: &str, change: &Value) -> Result<()> {
         let kind = "application/merge-patch+json";
         self.send("PATCH", path, kind, &change.to_string()).map(drop)
     }
 
-    /// Takes away what is at this path, at once.
+    /// Deletes an object without a grace period.
     pub fn delete(&self, path: &str) -> Result<()> {
         self.delete_within(path, 0)
     }
 
-    /// The same of a Pod, which has so many seconds to end; its kubelet takes it away when it has.
+    /// Deletes a Pod with a grace period. The object stays until a kubelet removes it.
     pub fn delete_within(&self, path: &str, seconds: u32) -> Result<()> {
         let path = format!("{path}?gracePeriodSeconds={seconds}");
         self.send("DELETE", &path, "application/json", "").map(drop)
     }
 
-    /// What is there.
     pub fn get(&self, path: &str) -> Result<Value> {
         self.send("GET", path, "application/json", "")
     }
 
-    /// A token of a service account, as a kubelet gives one to a Pod.
+    /// Requests a service account token.
     pub fn token(&self, namespace: &str, account: &str) -> Result<String> {
         let request = json!({
             "apiVersion": "authentication.k8s.io/v1",
@@ -149,16 +146,16 @@ fn documents(manifest: &str) -> impl Iterator<Item = &str> {
     manifest.split("\n---\n").filter(|document| !document.trim().is_empty())
 }
 
-/// Where an object is in the API.
+/// An object's location in the API.
 struct Object {
-    /// The path of those of its kind.
+    /// The collection path.
     path: String,
     name: String,
 }
 
 impl Object {
     fn read(document: &str) -> Result<Self> {
-        let object: Value = serde_saphyr::from_str(document).context("no YAML")?;
+        let object: Value = serde_saphyr::from_str(document).context("invalid YAML")?;
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let (version, kind) =
             text(&object["apiVersion"]).zip(text(&object["kind"])).context("no kind")?;

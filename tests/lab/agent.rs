@@ -1,4 +1,4 @@
-//! A real agent in a host.
+//! Runs and controls an agent process on a lab host.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -17,10 +17,10 @@ use crate::host::Host;
 use crate::process::Process;
 use crate::wait::Tries;
 
-/// How long an agent may take to do what it was told.
+/// The default timeout when waiting for an agent.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The program under test: `KUBE_VIP_BIN`, or what a plain build leaves.
+/// The binary under test: `KUBE_VIP_BIN`, or the debug build.
 pub fn program() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("KUBE_VIP_BIN").filter(|path| !path.is_empty()) {
         let path = PathBuf::from(path);
@@ -39,7 +39,7 @@ pub fn program() -> Result<PathBuf> {
     })
 }
 
-/// The same program with another map layout: `KUBE_VIP_OTHER_BIN`, which `cargo xtask test` builds.
+/// An agent build with a different map layout: `KUBE_VIP_OTHER_BIN`, which `cargo xtask test` builds.
 pub fn other_program() -> Result<PathBuf> {
     let path = std::env::var_os("KUBE_VIP_OTHER_BIN").map(PathBuf::from);
     let path =
@@ -47,7 +47,7 @@ pub fn other_program() -> Result<PathBuf> {
     path.canonicalize().with_context(|| format!("resolving {}", path.display()))
 }
 
-/// How an agent is started, where that is not as usual.
+/// Options for starting an agent.
 #[derive(Clone, Debug, Default)]
 pub struct Launch {
     instance: Option<String>,
@@ -59,54 +59,53 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// The configuration gives it this name: it keeps its files and its log beside the others'.
+    /// The instance name set in the configuration. Each instance gets its own configuration and log file.
     pub fn instance(mut self, name: &str) -> Self {
         self.instance = Some(name.to_owned());
         self
     }
 
-    /// Another program than the one under test.
+    /// Overrides the agent binary.
     pub fn program(mut self, path: &Path) -> Self {
         self.program = Some(path.to_owned());
         self
     }
 
-    /// Started by a program that becomes the agent (`setpriv`, with its options).
+    /// Starts the agent through a wrapper that execs it, such as `setpriv`.
     pub fn through(mut self, words: &[&str]) -> Self {
         self.through = words.iter().map(|word| (*word).to_owned()).collect();
         self
     }
 
-    /// With the capabilities that the Go program's manifests grant, which load no kernel programs.
+    /// Grants only Go kube-vip's capabilities, which do not allow loading eBPF programs.
     pub fn without_programs(self) -> Self {
         const TWO: &str = "-all,+net_admin,+net_raw";
         self.through(&["setpriv", "--inh-caps", TWO, "--bounding-set", TWO])
     }
 
-    /// With a variable in its environment.
     pub fn environment(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// With these flags instead of the configuration file.
+    /// Uses these flags instead of the configuration file.
     pub fn flags(mut self, words: &[&str]) -> Self {
         self.flags = Some(words.iter().map(|word| (*word).to_owned()).collect());
         self
     }
 
-    /// As Kubernetes' manifests start it: everything it is told is in its environment.
+    /// Runs `kube-vip manager`, configured by environment variables as in the manifests.
     pub fn manager(self) -> Self {
         self.arguments(["manager"])
     }
 
-    /// With exactly these arguments.
+    /// Replaces the default arguments.
     pub fn arguments<'a>(mut self, words: impl IntoIterator<Item = &'a str>) -> Self {
         self.arguments = Some(words.into_iter().map(str::to_owned).collect());
         self
     }
 
-    /// The command, up to the program's own arguments.
+    /// Builds the command without the agent's arguments.
     pub(crate) fn command(&self, host: &Host, program: &Path) -> Command {
         let mut command = match self.through.split_first() {
             Some((first, rest)) => {
@@ -146,7 +145,6 @@ impl Agent {
         Self::start_as(host, config, &Launch::default())
     }
 
-    /// Starts an agent in another way than usual.
     pub fn start_as(host: &Host, config: &str, launch: &Launch) -> Result<Self> {
         let program = launch.program.clone().map_or_else(program, Ok)?;
         let path = host.directory().join(format!("{}.yaml", launch.file("config")));
@@ -155,31 +153,29 @@ impl Agent {
         Ok(Self { host: host.clone(), program, config: path, launch: launch.clone(), process })
     }
 
-    /// The host it runs in.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// Its process.
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
 
-    /// What it logged so far.
+    /// Standard error so far.
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    /// What it printed so far.
+    /// Standard output so far.
     pub fn output(&self) -> String {
         self.process.output()
     }
 
-    /// What `kube-vip status -o json` says.
+    /// The output of `kube-vip status -o json`.
     pub fn status(&self) -> Result<Value> {
         let instance = self.launch.instance.as_deref().unwrap_or("default");
         let run_dir = PathBuf::from(format!("/proc/{}/root/run/kube-vip", self.host.holder()));
-        // Starting the program costs more than its question, and waits ask often.
+        // Spawning the CLI costs more than the query, and waits poll often.
         let text = if is_brief() && self.program == program()? && run_dir.is_dir() {
             let mut text = Vec::new();
             publish::copy_json(&run_dir, instance, None, &mut text)?;
@@ -187,16 +183,16 @@ impl Agent {
         } else {
             self.cli(&["status", "--instance", instance, "-o", "json"])?
         };
-        serde_json::from_str(&text).with_context(|| format!("status is no JSON: {text}"))
+        serde_json::from_str(&text).with_context(|| format!("invalid status JSON: {text}"))
     }
 
-    /// Runs another command of the program in the agent's host.
+    /// Runs a `kube-vip` subcommand on the agent's host.
     pub fn cli(&self, arguments: &[&str]) -> Result<String> {
         let program = self.program.to_str().context("the agent's path is not UTF-8")?;
         self.host.run(&[&[program], arguments].concat())
     }
 
-    /// Waits until its status satisfies `probe`; log and last status when it does not.
+    /// Waits until the status satisfies `probe`. The timeout error includes the log and the last status.
     pub fn wait_until(
         &mut self,
         what: &str,
@@ -224,12 +220,11 @@ impl Agent {
         }
     }
 
-    /// Waits until it is ready.
     pub fn wait_ready(&mut self) -> Result<Value> {
         self.wait_until("ready", |status| status["ready"] == true)
     }
 
-    /// Waits until it is ready and what it balances is exactly `balancers`, each backend ready.
+    /// Waits until the agent is ready and serves exactly `balancers`, with all backends ready.
     pub fn wait_for(&mut self, balancers: &[Balancer]) -> Result<Value> {
         let wanted = balancers
             .iter()
@@ -242,7 +237,7 @@ impl Agent {
         })
     }
 
-    /// Replaces its configuration file in one step.
+    /// Replaces the configuration file atomically.
     pub fn rewrite(&self, config: &Config) -> Result<()> {
         self.rewrite_with(&config.to_string())
     }
@@ -252,23 +247,23 @@ impl Agent {
         write_private(&self.config, config)
     }
 
-    /// Asks it to end and waits.
+    /// Sends SIGTERM and waits for the exit.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         self.process.terminate(PATIENCE)
     }
 
-    /// Has another build follow at the next restart.
+    /// Sets the binary for the next restart.
     pub fn replace_program(&mut self, program: &Path) {
         program.clone_into(&mut self.program);
     }
 
-    /// Starts it again with another variable in its environment.
+    /// Restarts the agent with an extra environment variable.
     pub fn restart_with(&mut self, name: &str, value: &str) -> Result<()> {
         self.launch = self.launch.clone().environment(name, value);
         self.restart()
     }
 
-    /// Starts it again, with the file as it is. Log goes on in the same file.
+    /// Kills and restarts the agent, appending to the same log.
     pub fn restart(&mut self) -> Result<()> {
         self.process.kill()?;
         self.process = start(&self.host, &self.program, &self.config, &self.launch)?;
@@ -311,7 +306,7 @@ fn backends_of(status: &Value) -> (BTreeSet<(String, String, u64)>, bool) {
     (found, ready)
 }
 
-/// Puts a file that only root can read in the place of another.
+/// Atomically replaces a file, with mode 0600.
 pub(crate) fn write_private(path: &Path, content: &str) -> Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, content).with_context(|| format!("writing {}", new.display()))?;

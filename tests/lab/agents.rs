@@ -1,4 +1,4 @@
-//! The agents of a whole lab.
+//! Starts and reconfigures the agents of all lab nodes together.
 
 use std::collections::BTreeSet;
 
@@ -11,26 +11,24 @@ use crate::config::{Balancer, Config};
 use crate::host::Host;
 use crate::wait::eventually;
 
-/// The agents of all nodes of a lab.
 #[derive(Debug)]
 pub struct Agents {
     all: Vec<Agent>,
     setup: Setup,
 }
 
-/// What is not as usual about all agents of a lab.
+/// Options that apply to all agents of a lab.
 #[derive(Clone, Debug)]
 pub struct Setup {
     /// Changes every configuration before it is written.
     pub adapt: fn(&mut Config),
-    /// How they are started.
     pub launch: Launch,
-    /// So many nodes have one, the first ones; all unless said.
+    /// Runs agents on only the first N nodes (default: all).
     pub hosts: Option<usize>,
 }
 
 impl Setup {
-    /// Tables have their default sizes, in a brief run too.
+    /// Keeps the default map sizes even in a brief run.
     pub fn with_default_limits() -> Self {
         Self { adapt: |config| config.extra = "limits: {}\n".to_owned(), ..Self::default() }
     }
@@ -55,7 +53,6 @@ impl Agents {
         Self::start_as(lab, balancers, Setup::default())
     }
 
-    /// The same, in another way than usual.
     pub fn start_as(lab: &Lab, balancers: &[Balancer], setup: Setup) -> Result<Self> {
         let hosts = setup.hosts.unwrap_or(usize::MAX);
         let started = lab.nodes().take(hosts).map(|node| {
@@ -63,23 +60,22 @@ impl Agents {
         });
         let mut agents = Self { all: started.collect::<Result<_>>()?, setup };
         for agent in &mut agents.all {
-            // Whoever started before the others has found them silent, and its tables change once
-            // more when they answer.
+            // An agent that started early saw its peers as down, and rebuilds its tables once they answer.
             agent.wait_until("all other hosts have answered", |status| {
                 let mut peers = status["peers"].as_array().into_iter().flatten();
-                // Only kernel programs answer.
+                // Only the eBPF data plane answers probes.
                 status["data_plane"]["kind"] == "nftables"
                     || peers.all(|peer| peer["answered_ms"].is_u64() && peer["reason"].is_null())
             })?;
             agent.wait_for(balancers)?;
         }
         agents.wait_held()?;
-        // What an answer means for the tables follows within one round of the main loop.
+        // The tables reflect a probe reply within one iteration of the main loop.
         std::thread::sleep(std::time::Duration::from_millis(300));
         Ok(agents)
     }
 
-    /// Waits until somebody holds each virtual address: n1 where the files say so.
+    /// Waits until every VIP has an owner.
     fn wait_held(&mut self) -> Result<()> {
         let held = |vip: &Value| vip["owned"] == true && vip["held"] == true;
         let vips = |status: &Value| status["vips"].as_array().cloned().unwrap_or_default();
@@ -94,19 +90,18 @@ impl Agents {
         })
     }
 
-    /// The agent of a host; a panic when there is none, for that is a slip in the test.
+    /// Panics if `host` has no agent.
     #[track_caller]
     pub fn on(&mut self, host: &str) -> &mut Agent {
         let found = self.all.iter_mut().find(|agent| agent.host().name() == host);
         found.unwrap_or_else(|| panic!("no agent on {host}"))
     }
 
-    /// All of them.
     pub fn all(&mut self) -> &mut [Agent] {
         &mut self.all
     }
 
-    /// Gives every agent the same new set of balancers and waits until all have taken it up.
+    /// Replaces the balancers of every agent and waits until all have reloaded.
     pub fn rewrite(&mut self, lab: &Lab, balancers: &[Balancer]) -> Result<()> {
         for agent in &self.all {
             agent.rewrite(&self.setup.config(lab, agent.host(), balancers))?;
@@ -117,17 +112,16 @@ impl Agents {
         Ok(())
     }
 
-    /// All logs, for a test that failed elsewhere.
     pub fn logs(&self) -> String {
         self.logs_since(&vec![0; self.all.len()])
     }
 
-    /// How much each has said so far, in bytes.
+    /// The current length of each agent's log, in bytes.
     pub fn said(&self) -> Vec<usize> {
         self.all.iter().map(|agent| agent.log().len()).collect()
     }
 
-    /// What each has said since then.
+    /// Each agent's log from the given offset on.
     pub fn logs_since(&self, said: &[usize]) -> String {
         let one = |(agent, said): (&Agent, &usize)| {
             let log = agent.log();

@@ -1,4 +1,4 @@
-//! An administrator who uses the API by way of its virtual IP, and sees which server he comes to.
+//! Clients that use the Kubernetes API through its VIP and record which server answered.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -21,27 +21,25 @@ use crate::https::Https;
 use crate::net::NetRuntime;
 use crate::wait::eventually;
 
-/// From one visit to the next.
+/// The interval between requests.
 const PERIOD: Duration = Duration::from_millis(50);
 
-/// One that takes longer has failed.
-const SOON: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One connection with one question.
+/// One request on its own connection.
 #[derive(Clone, Debug)]
 pub struct Visit {
-    /// When it began.
     pub at: Instant,
-    /// On which host the server was that answered, or why none did.
+    /// The host of the server that answered, or the error.
     pub server: Result<String, String>,
 }
 
-/// One visit after the other, until it is finished.
+/// Sends requests in the background until finished.
 #[derive(Debug)]
 pub struct Visits(Background<Vec<Visit>>);
 
 impl Visits {
-    /// Begins to ask for the version at `address`.
+    /// Starts polling `/version` at `address`.
     pub fn start(from: &Host, address: IpAddr, credentials: &Credentials) -> Result<Self> {
         let (runtime, https) = (NetRuntime::start(Some(from))?, credentials.https(true)?);
         let work = move |stopped: &AtomicBool| {
@@ -57,13 +55,12 @@ impl Visits {
         Background::start(format!("visits to {address}"), work).map(Self)
     }
 
-    /// Ends it and returns all visits, in order.
     pub fn finish(self) -> Result<Vec<Visit>> {
         self.0.finish()
     }
 }
 
-/// The hosts that so many visits in a row have come to; an error if one of them has failed.
+/// The hosts that served `visits` consecutive requests. Fails if any request does.
 pub(crate) fn servers(
     from: &Host,
     address: IpAddr,
@@ -78,11 +75,11 @@ async fn visit(https: Https, address: IpAddr) -> Result<String> {
     let address = SocketAddr::new(address, PORT);
     let asked = async {
         let (server, answer) = https.ask(address, question(address, "/version")?).await?;
-        ensure!(answer.status() == 200, "{server} says {}", answer.status());
+        ensure!(answer.status() == 200, "{server} returned {}", answer.status());
         answer.into_body().collect().await?;
         Ok(server)
     };
-    timeout(SOON, asked).await.with_context(|| format!("no answer at {address}"))?
+    timeout(REQUEST_TIMEOUT, asked).await.with_context(|| format!("no answer at {address}"))?
 }
 
 fn question(address: SocketAddr, path: &str) -> Result<Request<Empty<Bytes>>> {
@@ -93,28 +90,27 @@ fn question(address: SocketAddr, path: &str) -> Result<Request<Empty<Bytes>>> {
 #[derive(Debug)]
 pub struct LongWatch {
     server: String,
-    heard: Arc<Mutex<Heard>>,
+    heard: Arc<Mutex<WatchState>>,
     _runtime: NetRuntime,
 }
 
 #[derive(Debug, Default)]
-struct Heard {
+struct WatchState {
     text: String,
     ended: bool,
 }
 
 impl LongWatch {
-    /// Begins one at `address`.
     pub fn start(from: &Host, address: IpAddr, credentials: &Credentials) -> Result<Self> {
         let (runtime, https) = (NetRuntime::start(Some(from))?, credentials.https(true)?);
-        let heard = Arc::new(Mutex::new(Heard::default()));
+        let heard = Arc::new(Mutex::new(WatchState::default()));
         let ear = Arc::clone(&heard);
         let server = runtime.run(async move {
             let address = SocketAddr::new(address, PORT);
             let path = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases?watch=1";
             let asked = https.ask(address, question(address, path)?);
-            let (server, answer) = timeout(SOON, asked).await??;
-            ensure!(answer.status() == 200, "{server} says {}", answer.status());
+            let (server, answer) = timeout(REQUEST_TIMEOUT, asked).await??;
+            ensure!(answer.status() == 200, "{server} returned {}", answer.status());
             let mut body = answer.into_body();
             tokio::spawn(async move {
                 while let Some(Ok(frame)) = body.frame().await {
@@ -129,20 +125,20 @@ impl LongWatch {
         Ok(Self { server, heard, _runtime: runtime })
     }
 
-    /// On which host the server is.
+    /// The host of the API server that serves the watch.
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// Waits until it says something new about a Lease that this host holds.
+    /// Waits for a new event about a Lease held by `holder`.
     pub fn hears_of(&self, holder: &str, patience: Duration) -> Result<()> {
         let lock = || self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         let before = lock().text.len();
         let wanted = format!(r#""holderIdentity":"{holder}""#);
-        eventually(patience, "news from a long watch", || {
+        eventually(patience, "a watch event", || {
             let heard = lock();
-            ensure!(!heard.ended, "a watch that led to {} has ended", self.server);
-            ensure!(heard.text[before..].contains(&wanted), "nothing of {holder}");
+            ensure!(!heard.ended, "the watch on {} was closed", self.server);
+            ensure!(heard.text[before..].contains(&wanted), "no event for {holder}");
             Ok(())
         })
     }

@@ -1,4 +1,4 @@
-//! What stands between an agent and its API server, and can have the API misbehave.
+//! A fault-injecting proxy between an agent and its API server.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -23,20 +23,20 @@ use crate::host::Host;
 use crate::https::Https;
 use crate::net::NetRuntime;
 
-/// Where gates listen, on their host's loopback.
+/// The proxy's loopback port.
 const PORT: u16 = 7443;
 
-/// What the API has to say.
+/// How the proxy responds to requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Answers {
-    /// What the server says.
+    /// Forward the server's response.
     #[default]
     True,
-    /// The same, so much later.
+    /// Forward the server's response after a delay.
     Late(Duration),
-    /// This status, whatever was asked. The server hears of nothing, and watches end.
+    /// Return this status without forwarding the request, and close watches.
     Status(u16),
-    /// Nothing: all connections end, new ones at once.
+    /// Close all connections, including new ones.
     None,
 }
 
@@ -46,7 +46,7 @@ impl Answers {
     }
 }
 
-/// A gate on one host; it ends, with all connections, when this is dropped.
+/// A running proxy. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct Gate {
     answers: watch::Sender<Answers>,
@@ -54,7 +54,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Lets everything through to an API server on the same host, until it is told otherwise.
+    /// Starts forwarding to an API server on the same host.
     pub fn start(host: &Host, credentials: &Credentials, port: u16) -> Result<Self> {
         let runtime = NetRuntime::start(Some(host))?;
         let (answers, told) = watch::channel(Answers::True);
@@ -62,44 +62,42 @@ impl Gate {
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         runtime.run(async move {
             let listener = TcpListener::bind(Self::address()).await.context("listening")?;
-            tokio::spawn(accept(listener, tls, Way { https, server, answers: told }));
+            tokio::spawn(accept(listener, tls, Upstream { https, server, answers: told }));
             Ok(())
         })?;
         Ok(Self { answers, _runtime: runtime })
     }
 
-    /// Where it is, on its host.
     pub fn address() -> SocketAddr {
         (Ipv4Addr::LOCALHOST, PORT).into()
     }
 
-    /// Has the API say this from now on.
     pub fn set(&self, answers: Answers) {
         self.answers.send_replace(answers);
     }
 }
 
 #[derive(Clone)]
-struct Way {
+struct Upstream {
     https: Https,
     server: SocketAddr,
     answers: watch::Receiver<Answers>,
 }
 
-async fn accept(listener: TcpListener, tls: TlsAcceptor, way: Way) {
+async fn accept(listener: TcpListener, tls: TlsAcceptor, upstream: Upstream) {
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
-        tokio::spawn(serve(stream, tls.clone(), way.clone()));
+        tokio::spawn(serve(stream, tls.clone(), upstream.clone()));
     }
 }
 
-async fn serve(stream: TcpStream, tls: TlsAcceptor, mut way: Way) -> Result<()> {
-    if *way.answers.borrow_and_update() == Answers::None {
+async fn serve(stream: TcpStream, tls: TlsAcceptor, mut upstream: Upstream) -> Result<()> {
+    if *upstream.answers.borrow_and_update() == Answers::None {
         return Ok(());
     }
     let stream = tls.accept(stream).await?;
-    let mut answers = way.answers.clone();
-    let relay = service_fn(move |request| relay(request, way.clone()));
+    let mut answers = upstream.answers.clone();
+    let relay = service_fn(move |request| relay(request, upstream.clone()));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), relay);
     tokio::select! {
         ended = connection => Ok(ended?),
@@ -107,7 +105,7 @@ async fn serve(stream: TcpStream, tls: TlsAcceptor, mut way: Way) -> Result<()> 
     }
 }
 
-/// A connection that is made while things go wrong lives until something else does.
+/// A connection opened during a fault stays open until the next fault.
 async fn until_ended(answers: &mut watch::Receiver<Answers>) {
     while answers.changed().await.is_ok() {
         if answers.borrow_and_update().end_watches() {
@@ -118,22 +116,22 @@ async fn until_ended(answers: &mut watch::Receiver<Answers>) {
 
 async fn relay(
     request: Request<Incoming>,
-    way: Way,
+    upstream: Upstream,
 ) -> Result<Response<Either<Incoming, Full<Bytes>>>> {
-    let answers = *way.answers.borrow();
+    let answers = *upstream.answers.borrow();
     match answers {
         Answers::None => bail!("no answer"),
         Answers::Status(status) => return refuse(status),
         Answers::True | Answers::Late(_) => {}
     }
-    let (_, answer) = way.https.ask(way.server, request).await?;
+    let (_, answer) = upstream.https.ask(upstream.server, request).await?;
     if let Answers::Late(by) = answers {
         sleep(by).await;
     }
     Ok(answer.map(Either::Left))
 }
 
-/// As an API server puts it.
+/// Builds an error response in the API server's format.
 fn refuse(status: u16) -> Result<Response<Either<Incoming, Full<Bytes>>>> {
     let said = json!({
         "kind": "Status",

@@ -1,4 +1,4 @@
-//! A real Kubernetes API server on a host, with its own flags, and what an administrator asks of it.
+//! Runs a real kube-apiserver on a lab host, with helpers for common admin requests.
 
 use std::fs;
 use std::future::Future;
@@ -28,20 +28,18 @@ use crate::net::NetRuntime;
 use crate::process::Process;
 use crate::wait::eventually;
 
-/// How long it may take to be ready on a busy machine.
+/// The startup timeout, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// How long one question may take.
-const SOON: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where it listens.
 pub(crate) const PORT: u16 = 6443;
 
-/// Files beside the credentials: what is logged, and the log.
+/// The audit policy and log, in the credentials directory.
 const POLICY: &str = "audit.yaml";
 const AUDIT: &str = "audit.log";
 
-const AUDITED: &str = "\
+const AUDIT_POLICY: &str = "\
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
@@ -50,7 +48,7 @@ rules:
 - {level: None}
 ";
 
-/// What a brief run needs of the API. Each group lengthens an API server's start.
+/// The API groups enabled in a brief run. Each group slows down startup.
 const GROUPS: [&str; 12] = [
     "admissionregistration.k8s.io",
     "apiextensions.k8s.io",
@@ -69,7 +67,7 @@ const GROUPS: [&str; 12] = [
 /// Admission plugins that would wait for other groups.
 const PLUGINS: &str = "DefaultStorageClass,PersistentVolumeClaimResize,RuntimeClass";
 
-/// Where the agents' Leases and service account are.
+/// The namespace of the agents' Leases and service account.
 const NAMESPACE: &str = "kube-system";
 
 /// An API server; killed when dropped.
@@ -86,28 +84,28 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Starts one with an etcd of its own and waits until it answers.
+    /// Starts a server with its own etcd and waits until it is ready.
     pub fn start(host: &Host) -> Result<Self> {
         let credentials = Credentials::new(&host.directory().join("kubernetes"), &[host])?;
         Self::start_with(host, host.v4().into(), &Arc::new(credentials))
     }
 
-    /// The same, with a log of what agents ask for that run as a service account.
+    /// Like `start`, with an audit log of requests by `kube-system` service accounts.
     pub fn start_audited(host: &Host) -> Result<Self> {
         let credentials = Credentials::new(&host.directory().join("kubernetes"), &[host])?;
-        fs::write(credentials.file(POLICY), AUDITED).context("writing what is to be logged")?;
+        fs::write(credentials.file(POLICY), AUDIT_POLICY).context("writing the audit policy")?;
         Self::start_with(host, host.v4().into(), &Arc::new(credentials))
     }
 
-    /// What they have asked for so far, one entry for each answer.
+    /// The audit log so far, with one entry per response.
     pub fn audited(&self) -> Result<Vec<Value>> {
         let log = fs::read_to_string(self.credentials.file(AUDIT)).context("the audit log")?;
-        // The last line may be on its way.
+        // The last line may be incomplete.
         let lines = log.rsplit_once('\n').map(|(whole, _)| whole).unwrap_or_default().lines();
         lines.map(|line| serde_json::from_str(line).context("the audit log")).collect()
     }
 
-    /// The same at one of the host's addresses, with credentials that are there already.
+    /// Like `start`, with a given address and existing credentials.
     pub fn start_with(
         host: &Host,
         address: IpAddr,
@@ -120,7 +118,7 @@ impl ApiServer {
         Ok(started)
     }
 
-    /// Starts one of several on one etcd, and waits for nothing.
+    /// Starts a server on a shared etcd without waiting for it.
     pub(crate) fn launch(
         host: &Host,
         address: IpAddr,
@@ -140,45 +138,40 @@ impl ApiServer {
         })
     }
 
-    /// The host it runs on.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// How an administrator reaches it, from any host.
+    /// An admin kubeconfig that works from any host.
     pub fn kubeconfig(&self) -> PathBuf {
         self.kubeconfig.clone()
     }
 
-    /// Its certificates.
     pub fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
-    /// Where it is for other hosts.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::new(self.host.v4().into(), PORT)
     }
 
-    /// kube-apiserver itself, to be frozen or killed; etcd goes on.
+    /// The kube-apiserver process, without etcd.
     pub fn process(&mut self) -> &mut Process {
         &mut self.server
     }
 
-    /// Starts it again after it was killed.
     pub fn restart(&mut self) -> Result<()> {
         self.relaunch()?;
         self.wait_ready()
     }
 
-    /// The same without waiting.
+    /// Restarts the server without waiting for it.
     pub(crate) fn relaunch(&mut self) -> Result<()> {
         self.server.kill()?;
         self.server = run(&self.host, self.address, &self.credentials, &self.etcd)?;
         Ok(())
     }
 
-    /// Makes a namespace.
     pub fn create_namespace(&self, name: &str) -> Result<()> {
         let mut namespace = Namespace::default();
         namespace.metadata.name = Some(name.to_owned());
@@ -187,12 +180,11 @@ impl ApiServer {
         })
     }
 
-    /// Tells it of a node that runs an API server, as a kubelet does.
+    /// Registers a control plane Node, as a kubelet does.
     pub fn register(&self, node: &Host, ready: bool) -> Result<()> {
         self.register_at(node, &[node.v4().into(), node.v6().into()], ready)
     }
 
-    /// The same with other addresses.
     pub fn register_at(&self, node: &Host, addresses: &[IpAddr], ready: bool) -> Result<()> {
         let addresses = addresses.iter().map(|it| json!({ "type": "InternalIP", "address": it }));
         let object = json!({
@@ -211,7 +203,7 @@ impl ApiServer {
         })
     }
 
-    /// Tells it whether a node is ready.
+    /// Sets a Node's `Ready` condition.
     pub fn set_ready(&self, node: &str, ready: bool) -> Result<()> {
         let node = node.to_owned();
         let status = Patch::Merge(json!({ "status": { "conditions": [condition(ready)] } }));
@@ -221,7 +213,7 @@ impl ApiServer {
         })
     }
 
-    /// Has it forget a node, as `kubectl delete node` does.
+    /// Deletes a Node.
     pub fn forget(&self, node: &Host) -> Result<()> {
         let name = node.name().to_owned();
         self.ask("deleting a node", async move |client| {
@@ -230,7 +222,7 @@ impl ApiServer {
         })
     }
 
-    /// Whom a Lease in `kube-system` names; nothing where it is free.
+    /// The holder of a Lease in `kube-system`, or `None` if it is free.
     pub fn holder(&self, lease: &str) -> Result<Option<String>> {
         let lease = lease.to_owned();
         let lease = self.ask("asking for a Lease", async move |client| {
@@ -240,8 +232,7 @@ impl ApiServer {
         Ok(holder.filter(|holder| !holder.is_empty()))
     }
 
-    /// A token of the service account `kube-vip`, which is good as long as the Secret of that name
-    /// exists.
+    /// Creates a token for the `kube-vip` service account, bound to a new Secret named `secret`.
     pub fn token(&self, secret: &str) -> Result<String> {
         let mut bound = Secret::default();
         bound.metadata.name = Some(secret.to_owned());
@@ -261,8 +252,7 @@ impl ApiServer {
         Ok(given.status.context("a token request without a token")?.token)
     }
 
-    /// Ends the token that goes with this Secret. API servers believe in one that they have just seen
-    /// for ten seconds more.
+    /// Revokes the token bound to this Secret. API servers cache valid tokens for ten seconds.
     pub fn revoke(&self, secret: &str) -> Result<()> {
         let secret = secret.to_owned();
         self.ask("ending a token", async move |client| {
@@ -271,7 +261,7 @@ impl ApiServer {
         })
     }
 
-    /// Asks for its version from another host, at another address that leads to it.
+    /// Checks that the server answers a version request sent by `from` to `address`.
     pub fn answers(&self, from: &Host, address: IpAddr) -> Result<()> {
         let path = self.kubeconfig();
         NetRuntime::start(Some(from))?.run(async move {
@@ -279,13 +269,13 @@ impl ApiServer {
             let mut config = access.look().await?;
             config.cluster_url = format!("https://{}", SocketAddr::new(address, PORT)).parse()?;
             let client = lease::client(&access, config, &Timing::default())?;
-            let answer = timeout(SOON, client.apiserver_version()).await;
+            let answer = timeout(REQUEST_TIMEOUT, client.apiserver_version()).await;
             answer.with_context(|| format!("no answer at {address}"))??;
             Ok(())
         })
     }
 
-    /// Until it has made what every cluster has.
+    /// Waits until the `kube-system` namespace exists.
     pub(crate) fn wait_ready(&mut self) -> Result<()> {
         eventually(PATIENCE, "the API server is ready", || {
             self.server.expect_running()?;
@@ -297,7 +287,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// One question of an administrator.
+    /// Sends one request as admin.
     fn ask<T, F>(
         &self,
         what: &'static str,
@@ -310,7 +300,7 @@ impl ApiServer {
         let path = self.kubeconfig();
         self.runtime.run(async move {
             let client = client(&path, &Timing::default()).await?;
-            timeout(SOON, question(client)).await.context(what)?.context(what)
+            timeout(REQUEST_TIMEOUT, question(client)).await.context(what)?.context(what)
         })
     }
 }
@@ -325,12 +315,11 @@ pub(crate) async fn client(kubeconfig: &Path, timing: &Timing) -> Result<Client>
     Ok(lease::client(&access, access.look().await?, timing)?)
 }
 
-/// The way that a kubeconfig says.
 pub(crate) fn access(kubeconfig: &Path) -> Access {
     Access::new(Wishes { kubeconfig: Some(kubeconfig.to_owned()), ..Wishes::default() })
 }
 
-/// One of Kubernetes' own programs: `KUBE_VIP_KUBERNETES` names their directory.
+/// The path of a Kubernetes binary. `KUBE_VIP_KUBERNETES` overrides the directory.
 pub fn kubernetes_program(name: &str) -> Result<PathBuf> {
     let usual = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/kubernetes"));
     let named = std::env::var_os("KUBE_VIP_KUBERNETES").filter(|path| !path.is_empty());
@@ -339,11 +328,10 @@ pub fn kubernetes_program(name: &str) -> Result<PathBuf> {
         .with_context(|| format!("there is no {}; `cargo xtask setup` compiles it", path.display()))
 }
 
-/// A command that runs one of them on a host.
 pub(crate) fn kubernetes_command(host: &Host, name: &str) -> Result<Command> {
     let mut command = host.command(kubernetes_program(name)?);
     if is_brief() {
-        // Memory for processor time: fewer garbage collections, and no threads that look for work.
+        // Trade memory for CPU time: fewer garbage collections and no spinning threads.
         command.envs([("GOGC", "600"), ("GOMEMLIMIT", "700MiB"), ("GOMAXPROCS", "1")]);
     }
     Ok(command)
@@ -353,7 +341,7 @@ fn run(host: &Host, address: IpAddr, credentials: &Credentials, etcd: &str) -> R
     let file = |name: &str| credentials.file(name).display().to_string();
     let name = host.name();
     let services = ["10.96.0.0/16", "fd00:10:96::/112"];
-    // The first must be of the family that the server has itself.
+    // The first range must match the server's address family.
     let [first, second] = if address.is_ipv4() { services } else { [services[1], services[0]] };
     let mut server = kubernetes_command(host, "kube-apiserver")?;
     server.args([

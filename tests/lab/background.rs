@@ -1,4 +1,4 @@
-//! Work on a thread of its own, until somebody wants to know what came of it.
+//! Runs a stoppable task on its own thread and collects its result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result};
 
-/// Work that goes on until it is finished, or dropped.
+/// A task that runs until it is finished or dropped.
 #[derive(Debug)]
 pub(crate) struct Background<T> {
     stop: Arc<AtomicBool>,
@@ -15,7 +15,7 @@ pub(crate) struct Background<T> {
 }
 
 impl<T: Send + 'static> Background<T> {
-    /// Begins. The work looks whether it is to stop, and then returns what came of it.
+    /// Spawns `work`, which must poll the stop flag.
     pub(crate) fn start(
         name: String,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
@@ -36,7 +36,7 @@ impl<T: Send + 'static> Background<T> {
         Ok(background)
     }
 
-    /// Ends it; what came of it.
+    /// Stops the task and returns its result.
     pub(crate) fn finish(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().context("it has ended already")?;

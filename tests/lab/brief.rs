@@ -4,12 +4,10 @@
 
 use std::env;
 
-/// Whether this run is brief.
 pub fn is_brief() -> bool {
     env::var_os("KUBE_VIP_BRIEF").is_some_and(|value| !value.is_empty())
 }
 
-/// The first in a brief run, the second in a full one.
 pub fn brief_or<T>(brief: T, full: T) -> T {
     if is_brief() { brief } else { full }
 }

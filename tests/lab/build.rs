@@ -1,4 +1,4 @@
-//! Making a lab: namespaces first, then the links between them.
+//! Builds a lab: namespaces first, then the links between them.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -37,17 +37,15 @@ impl Lab {
         Self::new(&Topology::bridge(nodes, clients)?)
     }
 
-    /// The same for [native XDP](Topology::native).
+    /// Like `bridge`, for [native XDP](Topology::native).
     pub fn native(nodes: usize, clients: usize) -> Result<Self> {
         Self::new(&Topology::bridge(nodes, clients)?.native())
     }
 
-    /// Whether its links are made for native XDP.
     pub fn is_native(&self) -> bool {
         self.offloads == Offloads::Native
     }
 
-    /// Builds what `topology` describes.
     pub fn new(topology: &Topology) -> Result<Self> {
         raise_file_limit();
         let reaper = Reaper::start()?;
@@ -62,7 +60,7 @@ impl Lab {
             .map(|spec| Host::start(&reaper, &spec.name, spec.addresses))
             .collect::<Result<Vec<_>>>()?;
         let lab = Self { hosts, wire, core, reaper, offloads: topology.offloads };
-        // Links take these over when they are made.
+        // New links inherit these sysctls.
         lab.core.iter().try_for_each(|core| before_links(core, true))?;
         lab.hosts
             .iter()
@@ -78,7 +76,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// The host of that name; a panic when there is none, for that is a slip in the test.
+    /// Panics if the lab has no such host.
     #[track_caller]
     pub fn host(&self, name: &str) -> &Host {
         let found = self.hosts.iter().chain(&self.core).find(|host| host.name() == name);
@@ -95,29 +93,27 @@ impl Lab {
         self.hosts.iter().filter(|host| host.name().starts_with('n'))
     }
 
-    /// Where the bridges are; a host's port on its bridge is called like the host.
+    /// The namespace that holds the bridges. Each bridge port is named after its host.
     pub fn wire(&self) -> &Host {
         &self.wire
     }
 
-    /// Whose MAC address that is.
+    /// The name of the host with this MAC address, or else the address itself.
     pub fn name_of(&self, mac: Mac) -> String {
         let found = self.hosts.iter().find(|host| host.mac() == mac);
         found.map_or_else(|| mac.to_string(), |host| host.name().to_owned())
     }
 
-    /// Where the lab keeps its files.
     pub fn directory(&self) -> &std::path::Path {
         &self.reaper.directory
     }
 
-    /// A host inside another one.
+    /// Starts a host nested in `outer`.
     pub(crate) fn start_in(&self, outer: &Host, name: &str, addresses: Addresses) -> Result<Host> {
         Host::start_in(&self.reaper, outer, name, addresses)
     }
 
-    /// Leaves the lab running when this process ends; killing the process whose number is
-    /// returned ends it.
+    /// Lets the lab outlive this process. Killing the returned PID tears it down.
     pub fn keep(mut self) -> Result<u32> {
         self.reaper.hand_over()
     }
@@ -149,7 +145,7 @@ impl Lab {
         ports.iter().try_for_each(|(port, host, link)| self.set_offloads(port, host, link))
     }
 
-    /// Configures the cable between a port of the wire and a link of a host.
+    /// Sets the offloads on both ends of the veth between a bridge port and a host.
     pub(crate) fn set_offloads(&self, port: &str, host: &Host, link: &str) -> Result<()> {
         match self.offloads {
             Offloads::Native => {
@@ -227,8 +223,8 @@ fn uplink(batch: &mut String, link: &str, addresses: &Addresses) -> Result<()> {
     Ok(())
 }
 
-/// What has to be said before there are links: addresses are usable at once, the reverse path
-/// is judged as distributions do, clients have enough ports.
+/// Sets the sysctls that must precede link creation: no duplicate address detection, loose `rp_filter` as in most
+/// distributions, and a wide ephemeral port range.
 fn before_links(host: &Host, forwards: bool) -> Result<()> {
     let forwarding = if forwards { "1" } else { "0" };
     let mut values = vec![
@@ -247,8 +243,8 @@ fn before_links(host: &Host, forwards: bool) -> Result<()> {
     host.sysctl(&values)
 }
 
-/// veth would leave checksums to a card that is not there, and drops what XDP sends unless the
-/// receiving end polls.
+/// Disables checksum offload, which veth never completes. Enables GRO, because veth drops frames from XDP unless the
+/// receiving end uses NAPI.
 pub(crate) fn plain_frames(link: &str) -> Result<()> {
     sys::set_offload(link, sys::TX_CHECKSUM, false)
         .and_then(|()| sys::set_offload(link, sys::GRO, true))
@@ -260,7 +256,7 @@ fn raise_file_limit() {
     const WANTED: u64 = 200_000;
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let hard = hard.max(WANTED);
-        // Not being allowed shows later, in an error that names descriptors.
+        // A failure surfaces later as `EMFILE`.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(WANTED), hard);
     }
 }

@@ -1,7 +1,6 @@
-//! Frames as they pass a link.
+//! Packet capture on a lab link.
 //!
-//! What XDP sends back is invisible on the interface itself: capture at the other end, which is
-//! the host's port in the lab's wire.
+//! `XDP_TX` frames are invisible on the interface itself, so capture them at the host's bridge port.
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,18 +18,16 @@ use crate::host::Host;
 use crate::sys;
 
 /// Enough for all headers tests look at.
-const KEPT: usize = 192;
+const SNAP_LEN: usize = 192;
 
-/// One frame that passed.
 #[derive(Clone, Debug)]
 pub struct Captured {
-    /// When it was read, a little after it passed.
+    /// The time of the read, slightly after the frame passed.
     pub at: Instant,
-    /// Sent by the interface that is watched (at a port of the wire: on its way to the host).
+    /// Whether the captured interface sent the frame. On a bridge port, that means towards the host.
     pub sent: bool,
-    /// What it was.
     pub seen: Seen,
-    /// Its first bytes.
+    /// The frame, truncated to the snapshot length.
     pub bytes: Vec<u8>,
 }
 
@@ -39,12 +36,11 @@ pub struct Captured {
 pub struct Capture(Background<Vec<Captured>>);
 
 impl Capture {
-    /// Watches what passes between a host and its bridge, from the bridge's side.
+    /// Captures on a host's bridge port.
     pub fn of_host(lab: &Lab, host: &str) -> Result<Self> {
         Self::start(lab.wire(), host)
     }
 
-    /// Watches an interface of a host.
     pub fn start(host: &Host, interface: &str) -> Result<Self> {
         let (ready, started) = mpsc::channel();
         let (host, interface) = (host.clone(), interface.to_owned());
@@ -68,11 +64,11 @@ impl Capture {
             let _ = ready.send(Ok(()));
             let mut all = Vec::new();
             let mut buffer = vec![0; 1 << 16];
-            // What is queued when the end comes has passed before it, and is still read.
+            // Drain queued frames before stopping.
             loop {
                 match sys::receive_frame(&socket, &mut buffer) {
                     Ok((length, sent)) => {
-                        let bytes = buffer[..length.min(KEPT)].to_vec();
+                        let bytes = buffer[..length.min(SNAP_LEN)].to_vec();
                         let seen = Seen { length, ..Seen::of(&bytes) };
                         all.push(Captured { at: Instant::now(), sent, seen, bytes });
                     }
@@ -91,7 +87,6 @@ impl Capture {
         Ok(Self(running))
     }
 
-    /// Ends it and returns what passed, in order.
     pub fn finish(self) -> Result<Vec<Captured>> {
         self.0.finish()
     }

@@ -1,4 +1,4 @@
-//! Where the cgroups of labs live, and how those of dead labs go.
+//! Locates the cgroup hierarchy and removes the cgroups of dead labs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// What the directories of all labs are called; the number of the lab's reaper follows.
+/// The name prefix of lab directories. The reaper's PID follows.
 pub(crate) const PREFIX: &str = "kube-vip-lab-";
 
 /// The root of the cgroup2 hierarchy, wherever this machine has mounted it.
@@ -24,7 +24,7 @@ pub(crate) fn root() -> Result<PathBuf> {
         )
 }
 
-/// Removes what labs left whose reaper was killed as well.
+/// Removes the leftovers of labs whose reaper was killed.
 pub(crate) fn sweep(root: &Path, directories: &Path) {
     for parent in [root, directories] {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
@@ -46,7 +46,7 @@ fn reaper_lives(pid: &str) -> bool {
 
 fn remove(path: &Path, cgroup: bool) {
     if !cgroup {
-        // Another lab may sweep at the same moment: whoever comes second finds nothing.
+        // Another lab may be removing it concurrently.
         let _ = fs::remove_dir_all(path);
         return;
     }
@@ -59,7 +59,7 @@ fn remove(path: &Path, cgroup: bool) {
         std::thread::sleep(Duration::from_millis(10));
     }
     eprintln!(
-        "lab: {} of a dead lab cannot be removed, a process in it does not end",
+        "lab: failed to remove stale cgroup {}: a process is still running",
         path.display()
     );
 }

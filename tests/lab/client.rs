@@ -1,4 +1,4 @@
-//! Many connections or datagrams at once, and what became of them.
+//! A load generator for bursts of TCP connections or UDP datagrams.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -17,14 +17,14 @@ use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::report::{Failure, Progress, Report};
 
-/// A veth has room for 256 frames and a neighbour that is being resolved for about as many:
-/// more at once would lose some to the lab itself.
-const MOST_AT_ONCE: usize = 64;
+/// A veth queues 256 frames, and an unresolved neighbour about as many. With more concurrency the lab itself would
+/// drop packets.
+const MAX_CONCURRENCY: usize = 64;
 
-/// After so many failures nothing more is tried: the rest would only take its time.
-const MOST_FAILURES: usize = 64;
+/// A burst stops after this many failures, to avoid waiting for more timeouts.
+const MAX_FAILURES: usize = 64;
 
-/// What to do how often.
+/// The parameters of a burst of requests.
 #[derive(Clone, Debug)]
 pub struct Burst {
     target: SocketAddr,
@@ -44,7 +44,7 @@ impl Burst {
         Self {
             target: target.into(),
             count,
-            at_once: MOST_AT_ONCE,
+            at_once: MAX_CONCURRENCY,
             patience: Duration::from_secs(10),
             source: None,
             ports: None,
@@ -54,31 +54,30 @@ impl Burst {
         }
     }
 
-    /// How many may be under way at once (64 unless said).
+    /// Sets the concurrency limit (default: 64).
     pub fn at_once(mut self, most: usize) -> Self {
         self.at_once = most;
         self
     }
 
-    /// How long each may take, from its first packet to its answer (10 s unless said).
+    /// Sets the timeout per request, from first packet to reply (default: 10 s).
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience;
         self
     }
 
-    /// From this address of the client.
     pub fn source(mut self, address: IpAddr) -> Self {
         self.source = Some(address);
         self
     }
 
-    /// From these ports in turn, beginning again after the last.
+    /// Cycles through these source ports.
     pub fn ports(mut self, ports: RangeInclusive<u16>) -> Self {
         self.ports = Some(ports);
         self
     }
 
-    /// Leaves the connections open, in the report.
+    /// Keeps the connections open and returns them in the report.
     pub fn hold(mut self) -> Self {
         self.hold = true;
         self
@@ -90,7 +89,7 @@ impl Burst {
         self
     }
 
-    /// Counts answers where somebody else can watch.
+    /// Publishes live reply counts to `progress`.
     pub fn progress(mut self, progress: &Arc<Progress>) -> Self {
         self.progress = Some(Arc::clone(progress));
         self
@@ -120,17 +119,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client on `host`.
     pub fn start(host: &Host) -> Result<Self> {
         Ok(Self { host: host.clone(), runtime: NetRuntime::start(Some(host))? })
     }
 
-    /// Where it is.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// Opens TCP connections and asks each who answers. Failures are in the report.
+    /// Opens TCP connections and records which backend answers each. Failures go in the report.
     pub fn connect(&self, burst: Burst) -> Result<Report> {
         self.all(burst, connect_once)
     }
@@ -153,7 +150,7 @@ impl Client {
             let mut tasks = Vec::with_capacity(burst.count);
             for index in 0..burst.count {
                 let permit = Arc::clone(&permits).acquire_owned().await?;
-                if failed.load(Ordering::Relaxed) >= MOST_FAILURES {
+                if failed.load(Ordering::Relaxed) >= MAX_FAILURES {
                     break;
                 }
                 let (burst, failed) = (Arc::clone(&burst), Arc::clone(&failed));

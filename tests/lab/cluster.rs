@@ -1,4 +1,4 @@
-//! What most suites begin with: nodes with agents and servers, and a client.
+//! The standard test fixture: nodes with agents and backend servers, and a client.
 
 use anyhow::{Context, Result};
 
@@ -26,13 +26,11 @@ pub struct Cluster {
     pub servers: Vec<Server>,
     /// On every node; n1 owns the virtual addresses.
     pub agents: Agents,
-    /// Everything else.
     pub lab: Lab,
 }
 
 impl Cluster {
-    /// Starts a cluster with `nodes` nodes and runs a test on it. Logs and status of all agents
-    /// are added to what the test fails with.
+    /// Runs a test on a new cluster, attaching the agents' logs and status to any error.
     pub fn run(
         nodes: usize,
         balancers: impl FnOnce(&Lab) -> Vec<Balancer>,
@@ -59,7 +57,6 @@ impl Cluster {
         Self::start_as(lab, balancers, Setup::default())
     }
 
-    /// The same, with agents that are not as usual.
     pub fn start_as(lab: Lab, balancers: &[Balancer], setup: Setup) -> Result<Self> {
         let client = Client::start(lab.host("c1"))?;
         let servers = lab.nodes().map(|node| Server::on_port(node, BACKEND_PORT));
@@ -68,7 +65,7 @@ impl Cluster {
         Ok(Self { client, servers, agents, lab })
     }
 
-    /// Runs a test and adds logs and status of all agents to what it fails with.
+    /// Runs a test, attaching the agents' logs and status to any error.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| {
             let status = |agent: &mut crate::Agent| {
@@ -80,13 +77,11 @@ impl Cluster {
         })
     }
 
-    /// A host of the lab.
     #[track_caller]
     pub fn host(&self, name: &str) -> &Host {
         self.lab.host(name)
     }
 
-    /// The server on a node.
     pub fn server(&self, node: &str) -> Result<&Server> {
         let index = self.lab.nodes().position(|host| host.name() == node);
         index.and_then(|index| self.servers.get(index)).with_context(|| format!("no {node}"))

@@ -1,4 +1,4 @@
-//! The agent's configuration file, as tests write it.
+//! Generates agent configuration files for tests.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -10,62 +10,49 @@ use crate::host::Host;
 /// A configuration; `to_string` is the file.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The host it is for.
     pub local: Peer,
-    /// The other hosts.
     pub remotes: Vec<Peer>,
-    /// The virtual addresses.
     pub vips: Vec<IpAddr>,
-    /// The uplinks, with commas between.
+    /// Comma-separated uplinks.
     pub interface: &'static str,
-    /// Whether this host owns the virtual addresses as long as nothing else decides.
+    /// Whether this host owns the VIPs in the absence of an election.
     pub start_as_leader: bool,
     /// `auto` by default, and `native` in a lab that is made for it.
     pub xdp_mode: &'static str,
-    /// Whose sockets on the host are led to backends; `host` unless said.
+    /// The scope of socket-level load balancing (default: `host`).
     pub local_clients: &'static str,
-    /// Whether the network is told where the virtual addresses are.
     pub gratuitous_arp: bool,
-    /// What is balanced.
     pub balancers: Vec<Balancer>,
-    /// Lines put at the end as they are.
+    /// YAML appended verbatim.
     pub extra: String,
 }
 
 /// A host with an agent.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Its host name.
     pub id: String,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// TCP or UDP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
 /// One entry of `loadBalancers`.
 #[derive(Clone, Debug)]
 pub struct Balancer {
-    /// Its name.
     pub name: String,
-    /// What it balances.
     pub transport: Transport,
     /// The port clients use.
     pub port: u16,
-    /// On the virtual addresses, or on each host's own.
+    /// Whether to listen on the VIPs instead of each host's own addresses.
     pub bind_to_vip: bool,
-    /// Who serves it.
     pub backends: Vec<SocketAddr>,
-    /// Those among them that take no new connections.
+    /// The backends that accept no new connections.
     pub draining: Vec<SocketAddr>,
-    /// Further settings, as they stand in the file.
+    /// Extra YAML lines.
     pub settings: Vec<String>,
 }
 
@@ -105,13 +92,13 @@ impl Balancer {
         }
     }
 
-    /// The same with a further setting, like `noBackend: drop`.
+    /// Adds a setting, such as `noBackend: drop`.
     pub fn with(mut self, setting: &str) -> Self {
         self.settings.push(setting.to_owned());
         self
     }
 
-    /// The same at the hosts' own addresses.
+    /// Listens on the hosts' own addresses instead of the VIPs.
     pub fn on_own_addresses(mut self) -> Self {
         self.bind_to_vip = false;
         self
@@ -136,15 +123,15 @@ impl fmt::Display for Config {
         let vips = self.vips.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
         writeln!(out, "vip: \"{vips}\"\ninterface: {}", self.interface)?;
         writeln!(out, "xdpMode: {}", self.xdp_mode)?;
-        // A host of the lab is below the root, like a container that is a host itself.
+        // A lab host is not in the root cgroup, like a node that runs in a container.
         writeln!(out, "localClients: {}\ncgroupRoot: /sys/fs/cgroup", self.local_clients)?;
         writeln!(out, "gratuitousARP: {}", self.gratuitous_arp)?;
         writeln!(out, "startAsLeader: {}", self.start_as_leader)?;
-        // Most suites are about packets, and want to know who owns.
+        // Most suites test the data plane and need a fixed owner.
         if !self.extra.contains("election:") {
             writeln!(out, "election: file")?;
         }
-        // The kernel fills tables of the usual size for a fifth of an agent's start.
+        // Allocating default-size maps takes a fifth of an agent's startup time.
         if is_brief() && !self.extra.contains("limits:") {
             writeln!(out, "limits: {{flows: 16384, halfOpen: 16384, nat: 16384, backends: 2048}}")?;
         }

@@ -1,4 +1,4 @@
-//! One TCP connection of a client, used step by step.
+//! A blocking client for the lab's backend servers.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -12,10 +12,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::content;
 use crate::host::Host;
 
-/// How long a step may take before it counts as failed.
+/// The read and write timeout.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Who answered, and what client address it saw.
+/// A backend's reply to `who`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Who {
     /// The name of the host the server runs on.
@@ -30,7 +30,7 @@ impl Who {
         let parsed = words.and_then(|(host, client)| {
             Some(Self { host: host.to_owned(), client: client.parse().ok()? })
         });
-        parsed.with_context(|| format!("{line:?} is no answer of a lab server"))
+        parsed.with_context(|| format!("invalid reply from a lab server: {line:?}"))
     }
 }
 
@@ -76,12 +76,11 @@ impl Connection {
         Ok(Self { stream: BufReader::with_capacity(64 << 10, stream) })
     }
 
-    /// The client's own address.
     pub fn local(&self) -> Result<SocketAddr> {
         Ok(self.stream.get_ref().local_addr()?)
     }
 
-    /// Asks who is at the other end.
+    /// Queries which backend serves this connection.
     pub fn who(&mut self) -> Result<Who> {
         Who::parse(&self.ask("who")?)
     }
@@ -146,9 +145,9 @@ impl Connection {
         Ok(socket2::SockRef::from(self.stream.get_ref()).set_linger(Some(Duration::ZERO))?)
     }
 
-    /// Forgets it without a word, as a client that has lost its power does.
+    /// Closes the socket without FIN or RST, like a client that lost power.
     pub fn vanish(self) -> Result<()> {
-        // What is closed under repair says nothing (`tcp_disconnect` in net/ipv4/tcp.c).
+        // A socket closed in repair mode sends nothing (`tcp_disconnect` in net/ipv4/tcp.c).
         Ok(setsockopt(self.stream.get_ref(), TcpRepair, &1)?)
     }
 
@@ -160,7 +159,6 @@ impl Connection {
 /// How a connection attempt ended, for tests that expect it to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
-    /// Somebody accepted it.
     Accepted,
     /// RST.
     Refused,

@@ -1,5 +1,5 @@
-//! Who competes for a Lease: the agent's own elector, and client-go's. Each knows from when to when it
-//! believed to hold it, by the clock that all hosts of a lab share.
+//! Lease candidates: the agent's elector and client-go's. Each records when it considered itself the holder, on the
+//! clock that all lab hosts share.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -20,18 +20,15 @@ use crate::intervals::Interval;
 use crate::net::NetRuntime;
 use crate::process::Process;
 
-/// What both kinds are told.
+/// Election settings for both kinds of candidate.
 #[derive(Clone, Debug)]
 pub struct Contest {
-    /// How to reach the API server.
     pub kubeconfig: PathBuf,
-    /// The Lease.
     pub lease: LeaseName,
-    /// How long things take.
     pub timing: Timing,
 }
 
-/// The agent's elector in a host, with a fence that keeps a record instead of a kernel.
+/// The agent's elector, with a fence that records terms instead of writing to the kernel.
 #[derive(Debug)]
 pub struct Contender {
     elector: Option<Elector>,
@@ -47,7 +44,6 @@ struct Record {
 }
 
 impl Contender {
-    /// Stands from now on.
     pub fn start(host: &Host, contest: &Contest) -> Result<Self> {
         let record = Record { host: host.name().to_owned(), intervals: Mutex::default() };
         let mut contender = Self {
@@ -60,11 +56,11 @@ impl Contender {
         Ok(contender)
     }
 
-    /// As a process that was killed and started again.
+    /// Simulates a crash and restart.
     pub fn restart(&mut self) -> Result<()> {
         self.elector = None;
         let record = Arc::clone(&self.record);
-        // An agent ends what the one before it has left.
+        // A new agent withdraws its predecessor's term.
         record.withdraw()?;
         let Contest { kubeconfig, lease, timing } = self.contest.clone();
         let name = record.host.clone();
@@ -87,12 +83,12 @@ impl Contender {
         Ok(())
     }
 
-    /// As a process that is killed: what it holds ends by its deadline.
+    /// Simulates a crash: the current term runs until its deadline.
     pub fn kill(&mut self) {
         self.elector = None;
     }
 
-    /// Whether it can own. If not, it gives the lease back.
+    /// An ineligible candidate releases the Lease.
     pub fn set_eligible(&self, fit: bool) {
         self.elector.iter().for_each(|elector| elector.set_eligible(fit));
     }
@@ -102,12 +98,12 @@ impl Contender {
         &self.record.host
     }
 
-    /// Where it stands.
+    /// The election state, or `None` after `kill`.
     pub fn standing(&self) -> Option<Standing> {
         self.elector.as_ref().map(|elector| elector.standing().borrow().clone())
     }
 
-    /// From when to when it held the lease.
+    /// The intervals during which this candidate held the Lease.
     pub fn intervals(&self) -> Vec<Interval> {
         self.record.lock().clone()
     }
@@ -146,31 +142,29 @@ pub struct ClientGo {
 }
 
 impl ClientGo {
-    /// Stands from now on.
     pub fn start(host: &Host, contest: &Contest) -> Result<Self> {
         let (process, orders) = launch(host, contest)?;
         Ok(Self { host: host.clone(), contest: contest.clone(), process, orders })
     }
 
-    /// Has it give the lease back and stand again.
+    /// Releases the Lease and campaigns again.
     pub fn release(&mut self) -> Result<()> {
-        self.orders.write_all(b"release\n").context("client-go's participant does not listen")
+        self.orders.write_all(b"release\n").context("failed to write to the client-go candidate")
     }
 
-    /// Kills it; what it holds ends by the others' patience.
+    /// Kills the process, leaving its Lease to expire.
     pub fn kill(&mut self) -> Result<()> {
         self.process.kill()
     }
 
-    /// Starts it again.
     pub fn restart(&mut self) -> Result<()> {
         self.process.kill()?;
         (self.process, self.orders) = launch(&self.host, &self.contest)?;
         Ok(())
     }
 
-    /// From when to when it held the lease: each successful write counts from before it was sent, as
-    /// long as the lease lasts.
+    /// The intervals during which this candidate held the Lease. Each successful write is valid for one lease
+    /// duration from when it was sent.
     pub fn intervals(&self) -> Result<Vec<Interval>> {
         let mut intervals = Vec::new();
         let lease = self.contest.timing.lease.as_nanos() as u64;

@@ -1,4 +1,4 @@
-//! Content that can be checked without being kept: every byte follows from its offset.
+//! A deterministic test payload in which each byte is a function of its offset.
 
 use std::sync::LazyLock;
 
@@ -29,7 +29,7 @@ pub(crate) fn first_difference(offset: u64, received: &[u8]) -> Option<u64> {
     while done < received.len() {
         let wanted = from_offset(offset + done as u64, (received.len() - done) as u64);
         let got = &received[done..done + wanted.len()];
-        // Slices compare in one go; bytes are looked at only when there is something to find.
+        // Compare whole slices first, which is faster.
         if wanted != got {
             let at = wanted.iter().zip(got).position(|(a, b)| a != b).unwrap_or_default();
             return Some(offset + (done + at) as u64);

@@ -1,6 +1,5 @@
-//! Nodes with an API server each, on one etcd, and agents that hold a virtual IP for them. As in a
-//! static Pod an agent speaks to its own node's server, and may do there what `kube-vip manifest rbac`
-//! says and nothing else.
+//! A control plane fixture: nodes with one API server each, a shared etcd, and agents that hold the VIP. As in a
+//! static Pod, each agent uses its local API server. It has only the permissions from `kube-vip manifest rbac`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,13 +23,13 @@ use crate::profile::{self, GO_RBAC, has_bpf};
 use crate::topology::Topology;
 use crate::wait::eventually;
 
-/// How long a cluster may take to do what it should: a lease and more, on a busy machine.
+/// Long enough for a Lease to expire on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The Lease that says who owns the virtual IP.
+/// The Lease that elects the VIP's owner.
 pub const LEASE: &str = "plndr-cp-lock";
 
-/// As `kube-vip manifest pod` writes it for a virtual IP by ARP, with short terms.
+/// The settings of `kube-vip manifest pod` for ARP mode, with a short lease duration.
 pub fn managing(node: &Host, kubeconfig: &Path, more: &[(&str, &str)]) -> Launch {
     let kubeconfig = kubeconfig.display().to_string();
     let usual = [
@@ -66,14 +65,13 @@ pub struct ControlPlane {
     servers: Vec<ApiServer>,
     etcd: Etcd,
     credentials: Arc<Credentials>,
-    /// What the nodes were like before there were agents.
+    /// Node snapshots from before the agents started.
     found: Vec<Snapshot>,
-    /// The hosts.
     pub lab: Lab,
 }
 
 impl ControlPlane {
-    /// Starts it and waits for an owner. `more` is in the agents' environment besides what is usual.
+    /// Starts the cluster and waits for an owner. `more` adds environment variables for the agents.
     pub fn start(more: &[(&str, &str)]) -> Result<Self> {
         let lab = Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?;
         let nodes: Vec<&Host> = lab.nodes().collect();
@@ -104,13 +102,13 @@ impl ControlPlane {
         Ok(plane)
     }
 
-    /// Runs a test and adds the agents' logs to what it fails with. One owner after the other is no
-    /// conflict, and no agent may say that there was one.
+    /// Runs a test, attaching the agents' logs to any error. Also fails if an agent logged an address conflict, which
+    /// a handover must not cause.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let mut done = test(&mut self);
         let conflict = |agent: &&Agent| agent.log().contains("address conflict");
         if let (Ok(()), Some(agent)) = (&done, self.agents.iter().find(conflict)) {
-            done = Err(anyhow::anyhow!("{:?} tells of an address conflict", agent.host()));
+            done = Err(anyhow::anyhow!("{:?} logged an address conflict", agent.host()));
         }
         done.map_err(|error| {
             let logs = self.agents.iter();
@@ -119,15 +117,14 @@ impl ControlPlane {
         })
     }
 
-    /// One part of the cluster's life: whatever happens in it, two hosts never answer one question for
-    /// a virtual IP. Returns the longest time in which nobody did.
+    /// Runs one test stage while checking that no VIP has two owners. Returns the longest outage.
     pub fn stage(
         &mut self,
         name: &str,
         part: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<Duration> {
         let questions = VIPS.map(|vip| Questions::start(self.lab.host("c1"), vip));
-        // The first ones are answered before anything happens.
+        // Let the first probes be answered before the stage starts.
         std::thread::sleep(Duration::from_millis(100));
         let from = Instant::now();
         part(self).with_context(|| name.to_owned())?;
@@ -140,7 +137,7 @@ impl ControlPlane {
             expect_one_answer(&questions).with_context(|| name.to_owned())?;
             longest = longest.max(outage(&questions, from, to)?);
         }
-        println!("{name}: {:?}, nobody answered for {longest:?}", from.elapsed());
+        println!("{name}: {:?}, longest outage {longest:?}", from.elapsed());
         Ok(longest)
     }
 
@@ -149,7 +146,7 @@ impl ControlPlane {
         self.owner_other_than("nobody")
     }
 
-    /// The same, once it is another one.
+    /// Waits for an owner other than `old`.
     pub fn owner_other_than(&self, old: &str) -> Result<String> {
         eventually(PATIENCE, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
@@ -160,43 +157,41 @@ impl ControlPlane {
         })
     }
 
-    /// Whom the Lease names.
+    /// The Lease holder.
     pub fn holder(&self) -> Result<Option<String>> {
         self.ask(|server| server.holder(LEASE))
     }
 
-    /// The nodes that have this role in the agents' eyes at the moment: all but one.
+    /// All nodes except `than`.
     pub fn others(&self, than: &str) -> Vec<String> {
         let names = self.lab.nodes().map(|node| node.name().to_owned());
         names.filter(|name| name != than).collect()
     }
 
-    /// The agent on a node.
     #[track_caller]
     pub fn agent(&mut self, node: &str) -> &mut Agent {
         let at = self.number(node);
         &mut self.agents[at]
     }
 
-    /// The API server on a node.
     #[track_caller]
     pub fn server(&mut self, node: &str) -> &mut ApiServer {
         let at = self.number(node);
         &mut self.servers[at]
     }
 
-    /// What an agent hears of its node's API server.
+    /// The proxy between a node's agent and its API server.
     #[track_caller]
     pub fn gate(&self, node: &str) -> &Gate {
         &self.gates[self.number(node)]
     }
 
-    /// What all agents hear.
+    /// Sets the behaviour of all API proxies.
     pub fn set_gates(&self, answers: Answers) {
         self.gates.iter().for_each(|gate| gate.set(answers));
     }
 
-    /// Asks any API server that answers.
+    /// Tries each API server until one succeeds.
     pub fn ask<T>(&self, question: impl Fn(&ApiServer) -> Result<T>) -> Result<T> {
         let mut last = None;
         for server in &self.servers {
@@ -208,20 +203,18 @@ impl ControlPlane {
         Err(last.context("there is no API server")?)
     }
 
-    /// What API servers are known by.
     pub fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
-    /// `kubectl` as an administrator types it on a host, by way of an address of the API.
+    /// Runs `kubectl` as admin on `from`, against the API at `address`.
     pub fn kubectl(&self, from: &Host, address: IpAddr, words: &[&str]) -> Result<String> {
         let name = format!("{address}.conf").replace(':', "-");
         let path = self.credentials.kubeconfig(&name, (address, PORT).into(), &User::Admin)?;
         kubectl(from, &path, words)
     }
 
-    /// An error unless `kubectl` reaches the API by way of the virtual IPs from every host of the lab,
-    /// the owner included.
+    /// Checks that `kubectl` reaches the API through the VIPs from every host, including the owner.
     pub fn expect_kubectl_everywhere(&self) -> Result<()> {
         for host in self.lab.hosts() {
             for vip in VIPS {
@@ -232,12 +225,12 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// The same from x1, by way of any API server that answers.
+    /// Runs `kubectl` on x1 against any working API server.
     pub fn administer(&self, words: &[&str]) -> Result<String> {
         self.ask(|server| kubectl(self.lab.host("x1"), &server.kubeconfig(), words))
     }
 
-    /// What `kube-vip manifest rbac` prints; without BPF, Go kube-vip's permissions.
+    /// The output of `kube-vip manifest rbac`, or Go kube-vip's RBAC rules when testing without BPF.
     pub fn rights(&self) -> Result<String> {
         if !has_bpf() {
             return Ok(GO_RBAC.to_owned());
@@ -246,14 +239,14 @@ impl ControlPlane {
         self.lab.host("x1").run(&[&program, "manifest", "rbac"])
     }
 
-    /// Applies a manifest, in place of what there was by these names.
+    /// Applies a manifest with `kubectl apply`.
     pub fn grant(&self, manifest: &str) -> Result<()> {
         let path = self.credentials.file("manifest.yaml");
         fs::write(&path, manifest)?;
         self.administer(&["apply", "-f", &path.display().to_string()]).map(drop)
     }
 
-    /// Gives the agents another token, as a kubelet does.
+    /// Rotates the agents' token, as a kubelet does.
     pub fn give_token(&self, name: &str) -> Result<()> {
         let (path, token) = (self.token_file(), self.ask(|server| server.token(name))?);
         let new = path.with_extension("new");
@@ -261,29 +254,26 @@ impl ControlPlane {
         fs::rename(&new, &path).context("changing the agents' token")
     }
 
-    /// What is in their token's file.
     pub fn token_file(&self) -> PathBuf {
         self.credentials.file("token")
     }
 
-    /// etcd, which no fault of a node reaches.
+    /// etcd runs on x1, so node faults do not affect it.
     pub fn etcd(&mut self) -> &mut Etcd {
         &mut self.etcd
     }
 
-    /// Starts all API servers again.
     pub fn restart_servers(&mut self) -> Result<()> {
         self.servers.iter_mut().try_for_each(ApiServer::relaunch)?;
         self.servers.iter_mut().try_for_each(ApiServer::wait_ready)
     }
 
-    /// An error unless a node is as it was before it had an agent.
+    /// Checks that a node is back in its state from before the agent started.
     pub fn expect_as_found(&self, node: &str) -> Result<()> {
         self.found[self.number(node)].expect_same(&self.lab.host(node).snapshot()?)
     }
 
-    /// Which nodes' API servers are reached through the virtual IP from outside. An error where one
-    /// connection of many fails.
+    /// The nodes whose API servers a client reaches through the VIP. Fails if any connection does.
     pub fn reached(&self) -> Result<BTreeSet<String>> {
         crate::api_client::servers(self.lab.host("c1"), VIPS[0], &self.credentials, 40)
     }
@@ -295,7 +285,7 @@ impl ControlPlane {
     }
 }
 
-/// With a home of its own, where it keeps what it has learnt of a server.
+/// Runs `kubectl` with a per-host `HOME` for its discovery cache.
 pub fn kubectl(from: &Host, kubeconfig: &Path, words: &[&str]) -> Result<String> {
     let home = format!("HOME={}", from.directory().display());
     let config = format!("--kubeconfig={}", kubeconfig.display());

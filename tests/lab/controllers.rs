@@ -1,5 +1,4 @@
-//! What a cluster has for Services besides its API server: controllers turn Pods into EndpointSlices, and
-//! kube-proxy has the kernel translate connections to them.
+//! Runs kube-controller-manager and kube-proxy for Service tests.
 
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const CONTROLLERS: &str = "serviceaccount-controller,endpointslice-controller";
 
-/// Starts them beside an API server.
+/// Starts the service account and EndpointSlice controllers on the API server's host.
 pub fn controllers(server: &ApiServer) -> Result<Process> {
     controller_manager(server, "kube-controller-manager", CONTROLLERS)
 }
@@ -30,7 +29,7 @@ fn controller_manager(server: &ApiServer, name: &str, controllers: &str) -> Resu
     let mut command = kubernetes_command(host, "kube-controller-manager")?;
     command.arg("--kubeconfig").arg(server.kubeconfig());
     command.arg(format!("--controllers={controllers}"));
-    // It would make an RSA key for a port that nobody asks.
+    // Avoids generating an RSA key for an unused port.
     command.arg("--secure-port=0");
     command.args(["--leader-elect=false", "--use-service-account-credentials=false"]);
     host.spawn(name, command)
@@ -41,7 +40,6 @@ pub fn kube_proxy(server: &ApiServer, node: &Host) -> Result<Process> {
     kube_proxy_with(server, node, &[])
 }
 
-/// The same with more flags.
 pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Result<Process> {
     let mut command = kubernetes_command(node, "kube-proxy")?;
     command.arg("--kubeconfig").arg(server.kubeconfig());

@@ -1,4 +1,4 @@
-//! What the parts of a control plane know each other by: certificates, keys and kubeconfigs.
+//! Certificates, keys and kubeconfigs for a test control plane.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,30 +18,29 @@ use crate::host::Host;
 use crate::https::Https;
 use crate::web::Authority;
 
-/// The first address of the cluster's Services, which is the API's.
+/// The cluster IP of the `kubernetes` Service.
 const SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
 
-/// Whom a kubeconfig is for.
+/// The identity in a kubeconfig.
 #[derive(Clone, Debug)]
 pub enum User {
-    /// One who may do everything.
     Admin,
-    /// Whose token is in this file.
+    /// The path of a bearer token file.
     Token(PathBuf),
 }
 
-/// One authority, and what it vouches for.
+/// A CA and the certificates that it issued.
 #[derive(Debug)]
 pub struct Credentials {
     directory: PathBuf,
     authority: Authority,
-    /// Certificates of API servers, and whose they are.
+    /// Maps API server certificates to host names.
     servers: Arc<BTreeMap<Vec<u8>, String>>,
     admin: (CertificateDer<'static>, Vec<u8>),
 }
 
 impl Credentials {
-    /// Makes all that API servers on these hosts need.
+    /// Generates the certificates and keys for API servers on these hosts.
     pub fn new(directory: &Path, hosts: &[&Host]) -> Result<Self> {
         fs::create_dir_all(directory)?;
         let authority = Authority::new()?;
@@ -72,12 +71,11 @@ impl Credentials {
         Ok(Self { directory: directory.to_owned(), authority, servers: Arc::new(servers), admin })
     }
 
-    /// One of their files.
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// Writes how to reach the API there, and as whom.
+    /// Writes a kubeconfig and returns its path.
     pub fn kubeconfig(&self, name: &str, server: SocketAddr, user: &User) -> Result<PathBuf> {
         let directory = self.directory.display();
         let user = match user {
@@ -111,12 +109,12 @@ users:
         Ok(path)
     }
 
-    /// For a server on the loopback of any host.
+    /// A TLS acceptor with a certificate for 127.0.0.1.
     pub(crate) fn loopback(&self) -> Result<TlsAcceptor> {
         self.authority.server(&[(Ipv4Addr::LOCALHOST, 0).into()])
     }
 
-    /// For whoever trusts the authority; without a certificate a request says itself whose it is.
+    /// A client that trusts the CA. Unless `as_admin` is set, requests must carry their own credentials.
     pub(crate) fn https(&self, as_admin: bool) -> Result<Https> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der())?;
@@ -133,7 +131,7 @@ users:
     }
 }
 
-/// By whatever name and address an API server is called.
+/// Certificate parameters that cover every name and address of an API server.
 fn server(host: &Host) -> Result<CertificateParams> {
     let own: [IpAddr; 5] = [
         host.v4().into(),

@@ -1,4 +1,4 @@
-//! Somebody who reads the documentation and types its commands.
+//! Extracts shell commands from the documentation and runs them.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -10,7 +10,7 @@ use crate::agent::program;
 use crate::apiserver::{ApiServer, kubernetes_program};
 use crate::host::Host;
 
-/// Gives a host files of its own where commands write.
+/// Gives a host a private `/etc` and `/var/lib` for commands to write to.
 const OWN_FILES: &str = "
     mkdir -p /run/etc /run/lib/kube-vip
     cp -a /etc/. /run/etc
@@ -18,8 +18,7 @@ const OWN_FILES: &str = "
     mount --bind /var/lib/kube-vip /run/lib/kube-vip
     mount --rbind /run/lib /var/lib";
 
-/// A shell on a host, in a directory that has `manifests/` like the repository, and with the programs that
-/// the commands are about.
+/// A shell on a lab host, with a copy of `manifests/` and the documented programs in `PATH`.
 #[derive(Debug)]
 pub struct Reader {
     host: Host,
@@ -27,7 +26,6 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// On a plain host.
     pub fn new(host: &Host) -> Result<Self> {
         host.shell(OWN_FILES)?;
         let (home, programs) = (host.directory().join("home"), host.directory().join("programs"));
@@ -42,7 +40,7 @@ impl Reader {
         Ok(Self { host: host.clone(), setup })
     }
 
-    /// As the administrator of a cluster.
+    /// Also provides `kubectl`, `helm` and an admin kubeconfig.
     pub fn administrator(host: &Host, server: &ApiServer) -> Result<Self> {
         let mut reader = Self::new(host)?;
         for name in ["kubectl", "helm"] {
@@ -52,13 +50,13 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Types these lines; what they print.
+    /// Runs the commands and returns their output.
     pub fn types(&self, commands: &str) -> Result<String> {
         self.host.shell(&format!("{}{commands}", self.setup))
     }
 }
 
-/// The blocks of commands under a heading of a document, up to the next heading of its kind.
+/// The `sh` code blocks in a document's section, including its subsections.
 pub fn commands(document: &str, heading: &str) -> Result<Vec<String>> {
     let path = root().join(document);
     let page = fs::read_to_string(&path).with_context(|| format!("reading {document}"))?;

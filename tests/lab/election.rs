@@ -1,4 +1,4 @@
-//! Hosts that elect among themselves.
+//! Fixtures for clusters that use quorum (Raft) election.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +13,13 @@ use crate::frame::Mac;
 use crate::observer::owner;
 use crate::wait::eventually;
 
-/// As `kube-vip secret` prints one.
+/// In the format of `kube-vip secret`.
 pub const SECRET: &str = "pTzYHUM0qkGDzZ5uGmXz4n0sK8e5oqXcxLJ1v1dDqnk=";
 
-/// Where each host keeps what it has promised: hosts of the lab have a /run of their own.
+/// The Raft state directory. Each lab host has its own `/run`.
 pub const STATE_DIR: &str = "/run/kube-vip-state";
 
-/// Has the hosts elect. Announcements come with a change of owner only.
+/// Enables quorum election. VIPs are announced only when their owner changes.
 pub fn by_quorum(config: &mut Config) {
     config.extra.push_str(&format!(
         "election: quorum\nsecret: {SECRET}\nquorum: {{stateDir: {STATE_DIR}}}\n\
@@ -27,12 +27,12 @@ pub fn by_quorum(config: &mut Config) {
     ));
 }
 
-/// Hosts that elect, with a server on each, and the clients c1 and c2; every VIP has an owner.
+/// Starts a quorum cluster with backends and clients c1 and c2, and waits until every VIP has an owner.
 pub fn electing(nodes: usize) -> Result<Cluster> {
     electing_over(nodes, web)
 }
 
-/// The same with other load balancers.
+/// Like `electing`, with custom load balancers.
 pub fn electing_over(
     nodes: usize,
     balancers: impl FnOnce(&Lab) -> Vec<Balancer>,
@@ -40,7 +40,7 @@ pub fn electing_over(
     electing_in(Lab::bridge(nodes, 2)?, balancers)
 }
 
-/// The same in a lab that has been prepared.
+/// Like `electing_over`, in an existing lab.
 pub fn electing_in(lab: Lab, balancers: impl FnOnce(&Lab) -> Vec<Balancer>) -> Result<Cluster> {
     let balancers = balancers(&lab);
     let setup = Setup { adapt: by_quorum, ..Setup::default() };
@@ -56,15 +56,15 @@ impl Lab {
     pub fn node_at(&self, mac: Mac) -> Result<&str> {
         let names: BTreeMap<Mac, &str> =
             self.nodes().map(|node| (node.mac(), node.name())).collect();
-        names.get(&mac).copied().with_context(|| format!("{mac} is no node"))
+        names.get(&mac).copied().with_context(|| format!("no node has MAC address {mac}"))
     }
 
-    /// Which node owns a VIP, by its answers.
+    /// The node that answers ARP or ND for a VIP.
     pub fn owner_of(&self, vip: IpAddr) -> Result<String> {
         self.node_at(owner(self.host("c1"), vip)?).map(str::to_owned)
     }
 
-    /// Waits until another node than this one owns a VIP. Returns which.
+    /// Waits for an owner other than `old` and returns it.
     pub fn owner_other_than(&self, old: &str, vip: IpAddr) -> Result<String> {
         eventually(3 * crate::PATIENCE, "another owner", || {
             let owner = self.owner_of(vip)?;

@@ -1,4 +1,4 @@
-//! A real etcd on a host: the memory of a control plane, or where agents agree.
+//! Runs a real etcd on a lab host, for API servers or for etcd-based election.
 
 use std::path::PathBuf;
 
@@ -16,39 +16,36 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts an empty one, which listens everywhere. It answers a moment later.
+    /// Starts an empty etcd on all addresses, without waiting for it.
     pub fn start(host: &Host) -> Result<Self> {
         Ok(Self { host: host.clone(), process: launch(host)? })
     }
 
-    /// Where others find it.
     pub fn url(&self) -> String {
         format!("http://{}:2379", self.host.v4())
     }
 
-    /// To be frozen or killed.
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
 
-    /// Starts it again after it was killed, with what it knew.
+    /// Restarts etcd, keeping its data.
     pub fn restart(&mut self) -> Result<()> {
         self.process.kill()?;
         self.process = launch(&self.host)?;
         Ok(())
     }
 
-    /// Copies all that it knows. Only one copy is kept.
+    /// Copies the data directory, replacing any previous backup.
     pub fn back_up(&self) -> Result<()> {
-        // What a process that is killed now would leave.
+        // Freezing makes the copy crash-consistent.
         self.process.freeze()?;
         let copied = self.copy("etcd", "backup");
         self.process.thaw()?;
         copied
     }
 
-    /// Has it know what it knew at the last backup, and nothing later. API servers do not notice by
-    /// themselves.
+    /// Rolls back to the last backup. Running API servers do not detect this.
     pub fn restore(&mut self) -> Result<()> {
         self.process.kill()?;
         self.copy("backup", "etcd")?;
@@ -59,7 +56,7 @@ impl Etcd {
     fn copy(&self, from: &str, to: &str) -> Result<()> {
         let directory = self.host.directory().display();
         let line = format!("rm -rf {directory}/{to}; cp -a {directory}/{from} {directory}/{to}");
-        self.host.shell(&line).map(drop).context("copying what etcd knows")
+        self.host.shell(&line).map(drop).context("copying the etcd data directory")
     }
 }
 
@@ -69,7 +66,7 @@ fn launch(host: &Host) -> Result<Process> {
     etcd.arg("--data-dir").arg(directory);
     etcd.args(["--listen-client-urls", "http://[::]:2379"]);
     etcd.args(["--advertise-client-urls", "http://127.0.0.1:2379"]);
-    // Nothing here outlives the machine.
+    // Test data need not be durable.
     etcd.args(["--unsafe-no-fsync", "--log-level", "warn"]);
     host.spawn("etcd", etcd).inspect(Process::prefer)
 }

@@ -1,4 +1,4 @@
-//! What can go wrong between hosts. (What goes wrong inside: `Process::freeze`, `kill`.)
+//! Network fault injection. For process faults, see `Process::freeze` and `Process::kill`.
 
 use std::fmt::Write as _;
 
@@ -14,18 +14,17 @@ impl Lab {
         self.wire().run(&["ip", "link", "set", host, "down"]).map(drop)
     }
 
-    /// Plugs it in again.
     pub fn plug_in(&self, host: &str) -> Result<()> {
         self.wire().run(&["ip", "link", "set", host, "up"]).map(drop)
     }
 
-    /// Nothing that `from` sends reaches `to` any more. The other direction is not touched.
+    /// Drops all frames from `from` to `to`, in that direction only.
     pub fn cut(&self, from: &str, to: &str) -> Result<()> {
         let mac = self.host(from).mac();
         self.fault(to, "egress", &format!("ether saddr {mac} drop"))
     }
 
-    /// Nothing passes between the two groups any more, in either direction.
+    /// Drops all frames between the two groups.
     pub fn partition(&self, one: &[&str], other: &[&str]) -> Result<()> {
         for a in one {
             for b in other {
@@ -36,21 +35,21 @@ impl Lab {
         Ok(())
     }
 
-    /// Loses this share (of a hundred) of all frames to and from a host.
+    /// Drops `percent` percent of the frames to and from a host.
     pub fn lose(&self, host: &str, percent: u8) -> Result<()> {
         let rule = format!("numgen random mod 100 < {percent} drop");
         self.fault(host, "ingress", &rule)?;
         self.fault(host, "egress", &rule)
     }
 
-    /// Makes the link to a host slow, both ways: what is sent queues for up to 300 ms.
+    /// Throttles a host's link in both directions, queueing frames for up to 300 ms.
     pub fn slow_down(&self, host: &str) -> Result<()> {
         let line = "tc qdisc replace dev DEV root tbf rate 2mbit burst 16kb latency 300ms";
         self.wire().shell(&line.replace("DEV", host))?;
         self.host(host).shell(&line.replace("DEV", "eth0")).map(drop)
     }
 
-    /// Ends that.
+    /// Undoes `slow_down`.
     pub fn speed_up(&self, host: &str) -> Result<()> {
         let line = "tc qdisc del dev DEV root";
         self.wire().shell(&line.replace("DEV", host))?;

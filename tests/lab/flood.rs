@@ -1,4 +1,4 @@
-//! Packets with random sources, as many as one sender can make: what an attacker sends.
+//! Generates SYN and UDP floods with random source addresses on a lab link.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +16,10 @@ use crate::frame::Mac;
 use crate::host::Host;
 use crate::sys;
 
-/// Packets between two looks at the clock.
+/// Packets sent between clock reads.
 const BATCH: u32 = 32;
 
-/// A flood, until it is dropped.
+/// A running flood, stopped on drop.
 #[derive(Debug)]
 pub struct Flood {
     stop: Arc<AtomicBool>,
@@ -28,8 +28,8 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Floods `target`, which is at `mac` on the link, from `host`: with SYNs, or with datagrams
-    /// that ask who is there. `rate` is in packets a second; without one it is as fast as can be.
+    /// Sends SYNs or `who` datagrams from `host` to `target` at `mac`. `rate` is in packets per second, and `None`
+    /// means unlimited.
     pub fn start(
         host: &Host,
         mac: Mac,
@@ -40,7 +40,7 @@ impl Flood {
         let socket = host.in_net(|| {
             let index = if_nametoindex("eth0").context("looking for eth0")?;
             let socket = sys::packet_socket(index).context("opening a packet socket")?;
-            // Nothing is read; what arrives is not to be kept for it.
+            // The socket is never read, so minimise its buffer.
             socket.set_recv_buffer_size(0)?;
             Ok(socket)
         })?;
@@ -62,7 +62,7 @@ impl Flood {
                     match socket.send(&frame((mac, from), target, transport, &mut random)) {
                         Ok(_) => count.fetch_add(1, Ordering::Relaxed),
                         Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
-                        // The interface's queue is full: that is as fast as can be.
+                        // The interface queue is full.
                         Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => continue,
                         Err(error) => return Err(error).context("flooding"),
                     };
@@ -79,7 +79,7 @@ impl Flood {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Ends it; how many packets there were.
+    /// Stops the flood and returns the number of packets sent.
     pub fn finish(mut self) -> Result<u64> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -98,7 +98,7 @@ impl Drop for Flood {
     }
 }
 
-/// xorshift64 (Marsaglia, 2003): any source will do.
+/// xorshift64 (Marsaglia, 2003). The quality of the randomness does not matter.
 struct Random(u64);
 
 impl Random {
@@ -138,7 +138,7 @@ fn frame(
         IpAddr::V4(vip) => {
             let length = (20 + segment.len() as u16).to_be_bytes();
             let mut header = vec![0x45, 0, length[0], length[1], e, f, 0, 0, 64, protocol, 0, 0];
-            // 11.0.0.0/8 is nobody's in a lab.
+            // 11.0.0.0/8 is unused in the lab.
             header.extend([11, b, c, d]);
             header.extend(vip.octets());
             let sum = sum(&header).checksum().to_ne_bytes();
@@ -164,7 +164,7 @@ fn frame(
     [&to.0[..], &from.0, &kind, &packet].concat()
 }
 
-/// Words of four bytes, the last one filled up with zeroes.
+/// Sums 32-bit words, zero-padding the last one.
 fn sum(bytes: &[u8]) -> Sum {
     bytes.chunks(4).fold(Sum::default(), |sum, chunk| {
         let mut word = [0; 4];

@@ -1,4 +1,4 @@
-//! XDP and TC programs that are not ours, small enough to be written by hand.
+//! Minimal XDP and TC programs that stand in for third-party ones.
 
 use std::ffi::CString;
 use std::io::Write as _;
@@ -15,7 +15,7 @@ use crate::sys;
 const SET: u8 = 0xb7;
 const EXIT: u8 = 0x95;
 
-/// What a foreign program does.
+/// The behaviour of a third-party program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Foreign {
     /// Lets everything pass.
@@ -27,7 +27,7 @@ pub enum Foreign {
 /// The Ethernet type set aside for local experiments.
 const EXPERIMENT: u16 = 0x88b5;
 
-/// A frame nobody takes notice of but [`Foreign::Reflect`].
+/// A frame that only [`Foreign::Reflect`] reacts to.
 pub fn experiment(to: Mac, from: Mac) -> Vec<u8> {
     let mut frame = [to.0, from.0].concat();
     frame.extend(EXPERIMENT.to_be_bytes());
@@ -36,7 +36,7 @@ pub fn experiment(to: Mac, from: Mac) -> Vec<u8> {
 }
 
 impl Host {
-    /// Puts somebody else's XDP program on an interface; it goes when the result is dropped.
+    /// Attaches a third-party XDP program until the result is dropped.
     pub fn foreign_xdp(&self, interface: &str, program: Foreign) -> Result<OwnedFd> {
         self.in_net(|| {
             let index = if_nametoindex(interface).context("looking for the interface")?;
@@ -53,10 +53,9 @@ impl Host {
         })
     }
 
-    /// Lets all frames pass through an XDP program on each of these interfaces, for good.
+    /// Attaches and pins an `XDP_PASS` program on each interface.
     ///
-    /// What XDP sends back (`XDP_TX`) into a veth waits in the other end's ring until something
-    /// else wakes that up, unless there is a program at that end too.
+    /// Without a program on the peer, `XDP_TX` frames wait in the veth's ring until something else wakes it.
     pub(crate) fn pass_through_xdp(&self, interfaces: &[String]) -> Result<()> {
         let program = Foreign::Pass.instructions();
         let bpffs = format!("/proc/{}/root/sys/fs/bpf", self.holder());
@@ -72,12 +71,10 @@ impl Host {
         })
     }
 
-    /// Sends a frame as it is.
     pub fn send_frame(&self, interface: &str, frame: &[u8]) -> Result<()> {
         self.send_frames(interface, frame, 1)
     }
 
-    /// Sends a frame so many times, as fast as that goes.
     pub fn send_frames(&self, interface: &str, frame: &[u8], times: u64) -> Result<()> {
         self.in_net(|| {
             let index = if_nametoindex(interface).context("looking for the interface")?;

@@ -1,4 +1,4 @@
-//! Frames by hand: the few that are sent, and the few fields that are looked at.
+//! Builds ARP and ND frames, and parses the header fields that tests check.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// Everybody on the segment.
     pub const BROADCAST: Self = Self([0xff; 6]);
 }
 
@@ -34,7 +33,7 @@ impl FromStr for Mac {
     fn from_str(text: &str) -> Result<Self> {
         let parts = text.trim().split(':').map(|part| u8::from_str_radix(part, 16));
         let bytes = parts.collect::<Result<Vec<_>, _>>().ok().and_then(|all| all.try_into().ok());
-        bytes.map(Self).with_context(|| format!("{text:?} is no MAC address"))
+        bytes.map(Self).with_context(|| format!("invalid MAC address {text:?}"))
     }
 }
 
@@ -49,7 +48,7 @@ pub fn arp_request(mac: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     arp_frame(1, Mac::BROADCAST, (mac, sender), (Mac([0; 6]), target))
 }
 
-/// An answer to `to`, whether it asked or not, that tells `address` to be at `mac`.
+/// An ARP reply to `to` that maps `address` to `mac`.
 pub fn arp_reply(mac: Mac, address: Ipv4Addr, to: (Mac, Ipv4Addr)) -> Vec<u8> {
     arp_frame(2, to.0, (mac, address), to)
 }
@@ -73,7 +72,7 @@ pub fn solicitation(mac: Mac, sender: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
     neighbour([135, 0, 1], (mac, sender), to, target)
 }
 
-/// An unsolicited neighbour advertisement to all nodes, overriding what they know.
+/// An unsolicited neighbour advertisement to all nodes, with the override flag.
 pub fn advertisement(mac: Mac, target: Ipv6Addr) -> Vec<u8> {
     const OVERRIDE: u8 = 0x20;
     let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -140,51 +139,40 @@ fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, message: &[u8]) -> u16 {
     !(sum as u16)
 }
 
-/// What tests look at in a frame.
+/// A parsed Ethernet frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Who it was sent to.
     pub to: Mac,
-    /// Who sent it.
     pub from: Mac,
-    /// Its length without the checksum of the wire.
+    /// The length without the FCS.
     pub length: usize,
-    /// What it carries.
     pub what: What,
 }
 
-/// What a frame carries.
+/// The parsed payload of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
     /// ARP, request (1) or reply (2).
     Arp {
-        /// 1 asks, 2 answers.
         operation: u16,
-        /// Whose address is told.
         sender: Ipv4Addr,
-        /// The MAC address told for it.
+        /// The sender hardware address.
         at: Mac,
-        /// Whose address is asked for.
         target: Ipv4Addr,
     },
     /// Neighbour solicitation (135) or advertisement (136).
     Neighbour {
-        /// 135 asks, 136 answers.
         kind: u8,
-        /// Who sent it; unspecified while it checks for duplicates.
+        /// Unspecified during duplicate address detection.
         sender: Ipv6Addr,
-        /// Who it was sent to.
         receiver: Ipv6Addr,
-        /// The address asked for or told.
         target: Ipv6Addr,
-        /// The MAC address told with it.
+        /// The link-layer address option.
         at: Option<Mac>,
     },
     /// Any other IP packet.
     Ip {
-        /// Its source.
         source: IpAddr,
-        /// Its destination.
         destination: IpAddr,
         /// Its protocol: 6 is TCP, 17 UDP, 1 and 58 ICMP.
         protocol: u8,
@@ -200,7 +188,7 @@ pub enum What {
 }
 
 impl Seen {
-    /// Reads a frame; one too short to say anything is `Other`.
+    /// Parses a frame. Truncated frames yield `Other`.
     pub fn of(frame: &[u8]) -> Self {
         let mac = |at: usize| array(frame, at).map_or(Mac([0; 6]), Mac);
         let kind = word(frame, 12).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The daemons of a home or site router in a lab host: dnsmasq, Kea and miniupnpd as Debian 12 has them.
+//! Runs Debian 12's dnsmasq, Kea and miniupnpd on a lab host.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::router::unpacked;
 use crate::{Host, Process, eventually};
 
-/// The directory that their packages are unpacked to.
+/// Names the directory with the unpacked packages.
 const VARIABLE: &str = "KUBE_VIP_GATEWAYS";
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -18,7 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 /// A running daemon, which is killed when this is dropped. Its lease file outlives it.
 #[derive(Debug)]
 pub struct Daemon {
-    /// For its log, and to pause it.
     pub process: Process,
     directory: PathBuf,
 }
@@ -85,7 +84,6 @@ impl Daemon {
         Self::start(host, "miniupnpd", "-d -f config -P pid", &config, 1900)
     }
 
-    /// What it has written.
     pub fn log(&self) -> String {
         self.process.output() + &self.process.log()
     }

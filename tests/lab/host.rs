@@ -1,4 +1,4 @@
-//! A host: network, mounts, host name and cgroup of its own, kept by one holder process.
+//! A simulated host: network, mount, UTS and cgroup namespaces, kept alive by a holder process.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -18,11 +18,11 @@ use crate::process::Process;
 use crate::reaper::Reaper;
 use crate::sys;
 
-/// Ends with the lab, and takes along what is left in the host if the reaper could not.
+/// Exits with the lab, and kills the host's remaining processes in case the reaper could not.
 const HOLDER: &str = "while read -r _; do :; done; echo 1 >/sys/fs/cgroup/cgroup.kill";
 
-/// Where the agent keeps what outlives it; every host has its own, empty at first. A directory to
-/// mount on has to exist: this empty one is all a lab leaves on its machine.
+/// The agent's state directory, a fresh tmpfs on each host. The empty mount point is the only thing that a lab leaves
+/// behind.
 const STATE: &str = "/var/lib/kube-vip";
 
 /// One host of a lab. Clones are the same host.
@@ -39,7 +39,7 @@ struct Inner {
     directory: PathBuf,
 }
 
-/// What a host's uplink is given.
+/// The addresses of a host's uplink.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Addresses {
     pub(crate) v4: Ipv4Addr,
@@ -60,7 +60,7 @@ impl Host {
         Self::start_at(reaper, name, Path::new(name), addresses)
     }
 
-    /// The same inside another host: its processes are among that one's.
+    /// Creates a host whose cgroup is nested in that of `outer`.
     pub(crate) fn start_in(
         reaper: &Reaper,
         outer: &Self,
@@ -75,7 +75,7 @@ impl Host {
         let cgroup = reaper.cgroup.join(place);
         let directory = reaper.directory.join(place);
         for path in [&cgroup, &directory] {
-            // An ended Pod of this name may have left it.
+            // The directory may remain from a deleted Pod of the same name.
             fs::create_dir_all(path).with_context(|| format!("making {}", path.display()))?;
         }
         fs::create_dir_all(STATE).with_context(|| format!("making {STATE}"))?;
@@ -107,7 +107,6 @@ impl Host {
         })))
     }
 
-    /// The host's name, which `hostname` inside says too.
     pub fn name(&self) -> &str {
         &self.0.name
     }
@@ -157,7 +156,7 @@ impl Host {
         command
     }
 
-    /// Runs a program in this host and returns what it wrote; an error when it fails.
+    /// Runs a program on this host and returns its standard output. Fails on a non-zero exit status.
     pub fn run(&self, line: &[&str]) -> Result<String> {
         let (program, arguments) = line.split_first().context("no program to run")?;
         let output = self
@@ -246,7 +245,7 @@ impl Host {
         })
     }
 
-    /// Ends the holder; what is left in the host goes with the lab.
+    /// Kills the holder. Other processes run until the lab is torn down.
     pub(crate) fn end(&self) {
         if let Ok(mut holder) = self.0.holder.lock() {
             let _ = holder.kill();
@@ -290,7 +289,7 @@ impl Namespaces {
     }
 }
 
-/// Gives the calling process namespaces of its own and mounts what a host has of its own.
+/// Moves the calling process into new namespaces and mounts the host's private file systems.
 fn become_host(name: &str) -> io::Result<()> {
     unshare(
         CloneFlags::CLONE_NEWNS
@@ -301,8 +300,8 @@ fn become_host(name: &str) -> io::Result<()> {
     nix::unistd::sethostname(name)?;
     let nothing = None::<&str>;
     mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_PRIVATE, nothing)?;
-    // The machine's own stays readable in /proc/mounts if it is only covered, and programs look
-    // there for cgroup2. Where it is no mount of its own there is nothing to take away.
+    // Mounts that are only covered stay listed in /proc/mounts, where programs look for cgroup2. This fails
+    // harmlessly if /sys is not a mount point.
     let _ = umount2("/sys", MntFlags::MNT_DETACH);
     for (kind, target) in [
         ("sysfs", "/sys"),

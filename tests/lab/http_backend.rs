@@ -1,9 +1,7 @@
-//! HTTP servers that say who they are and what they were asked.
+//! HTTP backends that report their identity and the request that they received.
 //!
-//! `/who` is answered with a line of JSON: the host's name, the number of the connection, the
-//! request's line and headers. `/echo` sends the body back as it comes, `/length`
-//! reads it to its end first and says how long it was. Whoever asks for the
-//! protocol `echo` gets it.
+//! `/who` returns a JSON line with the host name, connection number, request line and headers. `/echo` streams the
+//! body back, and `/length` returns its length. `Upgrade: echo` switches to a raw echo.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,7 +25,7 @@ use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::wait::eventually;
 
-/// A server on a host's own addresses; it ends, with all its connections, when this is dropped.
+/// A running HTTP backend. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct Site {
     _runtime: NetRuntime,

@@ -1,5 +1,5 @@
-//! HTTPS with an API server, to the address that it is asked at: a certificate for another one does
-//! not do, and says which server it was.
+//! An HTTPS client that verifies an API server's certificate against the dialled address, and identifies the server
+//! by it.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// Whom to trust, and who that is.
+/// A TLS connector and a map from server certificates to host names.
 #[derive(Clone)]
 pub(crate) struct Https {
     tls: TlsConnector,
@@ -28,8 +28,7 @@ impl Https {
         Self { tls: Arc::new(tls).into(), servers }
     }
 
-    /// Sends a request over a connection of its own. Returns the name of the host that answers, and
-    /// the answer as soon as it begins.
+    /// Sends a request on a new connection. Returns the server's host name and the response, once its headers arrive.
     pub(crate) async fn ask<B>(
         &self,
         to: SocketAddr,
@@ -45,9 +44,9 @@ impl Https {
         let (_, session) = stream.get_ref();
         let shown = session.peer_certificates().and_then(<[_]>::first);
         let server = shown.and_then(|it| self.servers.get(it.as_ref()));
-        let server = server.context("the certificate of no host")?.clone();
+        let server = server.context("unknown server certificate")?.clone();
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // It ends with the answer.
+        // The task exits when the response is complete.
         tokio::spawn(connection);
         Ok((server, sender.send_request(request).await?))
     }

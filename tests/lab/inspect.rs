@@ -1,4 +1,4 @@
-//! Looking at a host: counters, neighbours, and everything an agent must leave as it was.
+//! Host inspection: link counters, neighbour entries, and snapshots of the state that an agent must restore.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,16 +13,14 @@ use aya::programs::{SchedClassifier, TcAttachType};
 use crate::frame::Mac;
 use crate::host::Host;
 
-/// What passed an interface.
+/// Interface traffic counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Bytes received.
     pub rx_bytes: u64,
-    /// Frames received.
     pub rx_frames: u64,
-    /// Bytes sent, what XDP sent included.
+    /// Includes XDP traffic.
     pub tx_bytes: u64,
-    /// Frames sent, what XDP sent included.
+    /// Includes XDP traffic.
     pub tx_frames: u64,
 }
 
@@ -39,17 +37,14 @@ impl Sub for Counters {
     }
 }
 
-/// How a neighbour entry is set.
+/// The state of a neighbour entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Used, and checked soon after its use.
     Stale,
-    /// Used until it is forgotten.
     Permanent,
 }
 
 impl Host {
-    /// What passed an interface of this host so far.
     pub fn counters(&self, interface: &str) -> Result<Counters> {
         let table = self.in_net(|| {
             fs::read_to_string("/proc/thread-self/net/dev").context("reading the link counters")
@@ -67,7 +62,7 @@ impl Host {
         })
     }
 
-    /// Makes this host believe that `address` is at `mac`.
+    /// Sets the neighbour entry for `address`.
     pub fn believe(&self, address: IpAddr, mac: Mac, entry: Entry) -> Result<()> {
         let state = match entry {
             Entry::Stale => "stale",
@@ -79,12 +74,12 @@ impl Host {
         self.run(&line).map(drop)
     }
 
-    /// Forgets the neighbour entry of `address`, if there is one.
+    /// Deletes the neighbour entry for `address`, if any.
     pub fn forget(&self, address: IpAddr) -> Result<()> {
         self.shell(&format!("ip neigh del {address} dev eth0 2>/dev/null || true")).map(drop)
     }
 
-    /// The number of the XDP program on an interface.
+    /// The ID of the XDP program on an interface.
     pub fn xdp_program(&self, interface: &str) -> Result<Option<u64>> {
         let text = self.run(&["ip", "-j", "link", "show", "dev", interface])?;
         let links: serde_json::Value = serde_json::from_str(&text)?;
@@ -161,7 +156,7 @@ fn collect(directory: &Path, out: &mut String) -> Result<()> {
     Ok(())
 }
 
-/// What a host was like at one moment.
+/// A host's network and BPF state at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     host: String,
@@ -169,7 +164,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// An error showing the lines that differ, unless `later` is the same.
+    /// Fails with a diff if `later` differs.
     pub fn expect_same(&self, later: &Self) -> Result<()> {
         let mut report = String::new();
         for (title, before) in &self.sections {
@@ -185,7 +180,7 @@ impl Snapshot {
                 }
             }
         }
-        ensure!(report.is_empty(), "{} is not as it was found:\n{report}", self.host);
+        ensure!(report.is_empty(), "the state of {} has changed:\n{report}", self.host);
         Ok(())
     }
 }

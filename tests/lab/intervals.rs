@@ -1,7 +1,7 @@
-//! From when to when each host owned each VIP, read out of the maps that the hosts' programs go by.
+//! Records each host's VIP ownership intervals by polling its eBPF maps.
 //!
-//! All hosts of a lab are under one kernel with one clock, so intervals can be compared exactly. A map
-//! keeps the last ownership until the next one begins, so looking often enough sees every one.
+//! All lab hosts share one clock, so intervals compare exactly. A map keeps the last interval until the next begins,
+//! so frequent polling sees all of them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,18 +19,15 @@ use crate::background::Background;
 use crate::build::Lab;
 use crate::overlap::two_owners;
 
-/// Between two looks at all maps. A host that has given a VIP back gets it again later than that: a
-/// command has to be agreed on before.
-const LOOK: Duration = Duration::from_millis(2);
-/// Between two looks whether an agent has made new maps.
-const REOPEN: Duration = Duration::from_millis(100);
+/// Shorter than the time to regain a released VIP, which needs a consensus round.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often to check whether an agent has created new maps.
+const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A host owned a VIP, by its programs' clock.
+/// A period during which a host owned a VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interval {
-    /// The host.
     pub host: String,
-    /// The VIP.
     pub vip: IpAddr,
     /// Number of the grant.
     pub epoch: u64,
@@ -40,12 +37,11 @@ pub struct Interval {
     pub until: u64,
 }
 
-/// Looks at the maps of all hosts until it is finished or dropped. An overlap then fails the test.
+/// Polls the maps of all nodes until finished or dropped. An overlap then fails the test.
 #[derive(Debug)]
 pub struct Intervals(Background<Vec<Interval>>);
 
 impl Intervals {
-    /// Begins to look at the maps of all nodes.
     pub fn start(lab: &Lab) -> Result<Self> {
         let place = |host: &crate::Host| {
             let pins = format!("/proc/{}/root/sys/fs/bpf/kube-vip/default", host.holder());
@@ -56,14 +52,14 @@ impl Intervals {
             let mut seen = Seen::default();
             let mut reopened: Option<Instant> = None;
             while !stopped.load(Ordering::Relaxed) {
-                if reopened.is_none_or(|at| at.elapsed() > REOPEN) {
+                if reopened.is_none_or(|at| at.elapsed() > REOPEN_INTERVAL) {
                     hosts.iter_mut().for_each(Maps::reopen);
                     reopened = Some(Instant::now());
                 }
                 for host in &hosts {
                     host.look(&mut seen)?;
                 }
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
             // The last pass may have read an owner just before its release, and then its successor.
             let mut last = Seen::default();
@@ -78,13 +74,12 @@ impl Intervals {
         Background::observe("intervals".to_owned(), work).map(Self)
     }
 
-    /// Ends it and returns every ownership that was seen.
     pub fn finish(self) -> Result<Vec<Interval>> {
         self.0.finish()
     }
 }
 
-/// An error naming two hosts that owned one VIP at one moment.
+/// Fails if two hosts owned a VIP at the same time.
 pub fn expect_one_owner(intervals: &[Interval]) -> Result<()> {
     for (at, one) in intervals.iter().enumerate() {
         for other in &intervals[at + 1..] {
@@ -108,14 +103,14 @@ pub fn expect_one_owner(intervals: &[Interval]) -> Result<()> {
     Ok(())
 }
 
-/// Host, VIP and beginning tell one ownership from another.
+/// Intervals by host, VIP and start time.
 #[derive(Default)]
 struct Seen(BTreeMap<(String, IpAddr, u64), Interval>);
 
 impl Seen {
     fn note(&mut self, host: &str, vip: IpAddr, lease: Lease) {
         let Lease { since, until, epoch } = lease;
-        // One that was over before it could begin: the agent wrote what had been granted too late.
+        // The grant had expired by the time the agent wrote it.
         if until <= since {
             return;
         }
@@ -132,19 +127,18 @@ struct Maps {
 }
 
 struct Open {
-    /// The kernel's number of LEASES.
+    /// The map ID of `LEASES`.
     id: u32,
     leases: Array<MapData, Lease>,
     vips: BTreeMap<IpAddr, u32>,
 }
 
 impl Maps {
-    /// Opens the maps of an agent that has made new ones. Those of one that is gone are kept: they
-    /// say how its last ownership ended.
+    /// Opens newly created maps. Those of an exited agent stay open, because they show when its last interval ended.
     fn reopen(&mut self) {
         let Ok(entries) = std::fs::read_dir(&self.pins) else { return };
         for entry in entries.flatten() {
-            // What is half made or half taken away is looked at next time.
+            // Partly created or removed maps are retried on the next call.
             if let Some(open) = open(&entry.path()) {
                 self.open = Some(open);
             }
@@ -175,7 +169,7 @@ fn open(directory: &Path) -> Option<Open> {
             vips.insert(address.to_ip(), vip.lease);
         }
     }
-    // An agent that has made its maps a moment ago has put nothing into them yet.
+    // Newly created maps are still empty.
     (!vips.is_empty()).then_some(Open { id, leases, vips })
 }
 

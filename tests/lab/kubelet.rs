@@ -1,5 +1,4 @@
-//! What a kubelet does with a manifest's only container, as far as kube-vip can tell: its arguments and
-//! variables, files that are mounted, and names of hosts.
+//! Simulates how a kubelet starts a manifest's container: arguments, environment, mounted files and host aliases.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,16 +11,14 @@ use crate::agent::Launch;
 use crate::apiserver::ApiServer;
 use crate::host::Host;
 
-/// Where a Pod finds its service account.
 const ACCOUNT: &str = "/run/secrets/kubernetes.io/serviceaccount";
 
 /// Gives a program an `/etc` of its own, as a container has one.
 const CONTAINER: &str = "mount --bind \"$0\" /etc; exec \"$@\"";
 
-/// How the agent is started on a node that has this manifest, a Pod's or a DaemonSet's; only the program
-/// is another one than the image's.
+/// Converts a Pod or DaemonSet manifest into launch options for the binary under test.
 pub fn container(manifest: &str, node: &Host, server: &ApiServer, admin: &Admin) -> Result<Launch> {
-    let object: Value = serde_saphyr::from_str(manifest).context("the manifest is no YAML")?;
+    let object: Value = serde_saphyr::from_str(manifest).context("invalid manifest YAML")?;
     let spec = match object["kind"].as_str() {
         Some("DaemonSet") => &object["spec"]["template"]["spec"],
         _ => &object["spec"],
@@ -55,7 +52,7 @@ pub fn container(manifest: &str, node: &Host, server: &ApiServer, admin: &Admin)
     Ok(launch)
 }
 
-/// The container's `/etc`: nothing but what the Pod asks for.
+/// Builds the container's `/etc` from the Pod's host aliases and mounts.
 fn etc(spec: &Value, node: &Host, server: &ApiServer) -> Result<PathBuf> {
     let etc = node.directory().join("etc");
     fs::create_dir_all(etc.join("kubernetes"))?;

@@ -1,9 +1,8 @@
-//! The lab: hosts on one machine that behave like hosts, joined by links, with faults to inject.
+//! The lab: a network of simulated hosts on one machine, with fault injection.
 //!
-//! Every host has network, mounts, name and cgroup of its own, kept by one holder process; the
-//! bridges between them live in a namespace of their own too. Nothing is made in the machine's
-//! own network, several labs at once do not meet, and a lab whose process dies, of whatever,
-//! is cleared away by its reaper.
+//! Each host has its own network, mount, UTS and cgroup namespaces, kept alive by a holder process. The bridges are
+//! in a separate namespace, so the machine's network is untouched and concurrent labs are isolated. A reaper process
+//! cleans up if the test dies.
 //!
 //! ```no_run
 //! # fn main() -> anyhow::Result<()> {
@@ -133,7 +132,7 @@ pub use routed::{
 pub use router::Router;
 pub use server::Server;
 pub use services::{Case, Services};
-pub use stream::{Passed, Stream};
+pub use stream::{StreamStats, Stream};
 pub use sweep::{Sweep, first_answers, sweep};
 pub use topology::Topology;
 pub use wait::eventually;

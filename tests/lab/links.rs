@@ -1,4 +1,4 @@
-//! Links beyond the one each host begins with: a second network, devices on top of eth0, overlays.
+//! Additional links: a second network, devices stacked on eth0, and overlays.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -15,7 +15,7 @@ use crate::sys;
 const SIDE: u8 = 200;
 const OVERLAY: u8 = 201;
 
-/// What stands on eth0 and has its addresses instead.
+/// A device stacked on eth0 that takes over its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stacked {
     /// A bridge with eth0 as its port: `br0`.
@@ -25,7 +25,6 @@ pub enum Stacked {
 }
 
 impl Stacked {
-    /// The device's name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Bridge => "br0",
@@ -73,7 +72,7 @@ impl Host {
                 "link add {name} address {mac} type bridge stp_state 0 forward_delay 0 mcast_snooping 0\n\
                  link set eth0 master {name}"
             ),
-            // The device below needs an address of its own: it keeps frames to that one.
+            // The parent needs a different MAC address, because it consumes frames sent to its own.
             Stacked::Macvlan => format!(
                 "link set eth0 address 02:77:ff:00:00:{:02x}\n\
                  link add {name} link eth0 address {mac} type macvlan mode bridge",
@@ -124,7 +123,7 @@ impl Lab {
         other.in_net(|| plain_frames(second))
     }
 
-    /// A VXLAN over IPv4 between these hosts, as overlays of clusters are made.
+    /// Creates a VXLAN overlay over IPv4 between these hosts, as CNI plugins do.
     pub fn overlay(&self, name: &str, hosts: &[&str]) -> Result<()> {
         for host in hosts.iter().map(|name| self.host(name)) {
             let [v4, v6] = host.overlay_addresses();

@@ -1,4 +1,4 @@
-//! Where names lead on a host: it has an `/etc/hosts` of its own, which can change at any time.
+//! Per-host name resolution through a private `/etc/hosts`.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ const MOUNT: &str =
     "[ -e /run/hosts ] || { touch /run/hosts; mount --bind /run/hosts /etc/hosts; }";
 
 impl Host {
-    /// From now on these names lead there, and no others anywhere.
+    /// Replaces the entries of this host's `/etc/hosts`.
     pub fn lead(&self, names: &[(&str, IpAddr)]) -> Result<()> {
         self.shell(MOUNT)?;
         let lines = names.iter().map(|(name, address)| format!("{address} {name}\n"));

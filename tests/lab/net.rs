@@ -1,4 +1,4 @@
-//! A thread with an event loop inside a host's network: what is opened by its tasks is there.
+//! A Tokio runtime on a thread inside a host's network namespace.
 
 use std::future::Future;
 use std::sync::mpsc;
@@ -19,7 +19,7 @@ pub(crate) struct NetRuntime {
 }
 
 impl NetRuntime {
-    /// In the network of `host`, or where the process is.
+    /// Uses the current namespace if `host` is `None`.
     pub(crate) fn start(host: Option<&Host>) -> Result<Self> {
         let (ready, started) = mpsc::channel();
         let (stop, stopped) = oneshot::channel();

@@ -1,6 +1,6 @@
-//! Asks the whole segment for an address and collects every answer.
+//! Sends ARP and ND requests and collects every reply.
 //!
-//! An ordinary resolver is content with the first answer, and so hides a second owner.
+//! An ordinary resolver stops at the first reply, which would hide a second owner.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write as _};
@@ -34,46 +34,45 @@ pub fn who_has(host: &Host, target: IpAddr) -> Result<BTreeSet<Mac>> {
 
 /// Like [`who_has`], for tests that deliberately put an address on several hosts.
 pub fn responders(host: &Host, target: IpAddr) -> Result<BTreeSet<Mac>> {
-    host.in_net(|| Ok(Asker::new(host, target)?.ask(WINDOW)?.answered))
+    host.in_net(|| Ok(Prober::new(host, target)?.ask(WINDOW)?.answered))
 }
 
-/// How long an answer may take while the machine does something else.
-const BUSY: Duration = Duration::from_secs(1);
+/// The reply window of the retry, allowing for a busy machine.
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
 
 /// The one host that answers for `target`; an error if none does. Panics if several do.
 #[track_caller]
 pub fn owner(host: &Host, target: IpAddr) -> Result<Mac> {
     let answers = host.in_net(|| {
-        let asker = Asker::new(host, target)?;
+        let asker = Prober::new(host, target)?;
         let heard = asker.ask(WINDOW)?;
-        let heard = if heard.answered.is_empty() { asker.ask(BUSY)? } else { heard };
+        let heard = if heard.answered.is_empty() { asker.ask(RETRY_WINDOW)? } else { heard };
         Ok(heard.answered)
     })?;
     overlap::check(target, &answers);
     answers.first().copied().with_context(|| format!("no host answers for {target}"))
 }
 
-/// One request and what was heard for a while after it.
+/// The replies and announcements received after one request.
 #[derive(Clone, Debug)]
 pub struct Heard {
     /// When the request was sent.
     pub at: Instant,
-    /// Who answered it.
     pub answered: BTreeSet<Mac>,
-    /// Who told everybody unasked (gratuitous ARP, unsolicited advertisements).
+    /// Senders of gratuitous ARP or unsolicited advertisements.
     pub announced: BTreeSet<Mac>,
 }
 
-struct Asker {
+struct Prober {
     socket: Socket,
     me: Mac,
-    /// Answers to another one are to somebody else's question.
+    /// The source address of requests. Replies to other addresses are ignored.
     own: IpAddr,
     target: IpAddr,
     request: Vec<u8>,
 }
 
-impl Asker {
+impl Prober {
     /// To be called inside the host's network.
     fn new(host: &Host, target: IpAddr) -> Result<Self> {
         let index = if_nametoindex("eth0").context("looking for eth0")?;
@@ -108,7 +107,7 @@ impl Asker {
 
     fn note(&self, seen: &Seen, replies: &mut BTreeSet<Mac>, announced: &mut BTreeSet<Mac>) {
         let (told, at, to) = match seen.what {
-            // Whoever only asks with another address as sender tells nothing about the target.
+            // An ARP frame only makes a claim about its sender address.
             What::Arp { sender, at, target: to, .. } => (IpAddr::V4(sender), at, IpAddr::V4(to)),
             What::Neighbour { kind: 136, target, at, receiver, .. } => {
                 (IpAddr::V6(target), at.unwrap_or(seen.from), IpAddr::V6(receiver))
@@ -135,17 +134,17 @@ fn is_request(seen: &Seen, own: IpAddr, target: IpAddr) -> bool {
     }
 }
 
-/// Asks for an address again and again until it is finished. Two replies to one request fail the test.
+/// Polls an address until finished. Two replies to one request fail the test.
 #[derive(Debug)]
 pub struct Watch(Background<Vec<Heard>>);
 
 impl Watch {
-    /// Begins to ask for `target` from `host`, about twenty times a second.
+    /// Probes `target` from `host` about twenty times per second.
     pub fn start(host: &Host, target: IpAddr) -> Result<Self> {
         let host = host.clone();
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
-            let asker = Asker::new(&host, target)?;
+            let asker = Prober::new(&host, target)?;
             let mut all = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
                 let heard = asker.ask(Duration::from_millis(50))?;
@@ -157,7 +156,6 @@ impl Watch {
         Background::observe(format!("watch of {target}"), work).map(Self)
     }
 
-    /// Ends it and returns what was heard, in order.
     pub fn finish(self) -> Result<Vec<Heard>> {
         self.0.finish()
     }

@@ -1,5 +1,5 @@
-//! Asks a whole segment for an address every ten milliseconds, and tells the answers of one question
-//! from those of the next: each has a sender of its own, to whom it is answered.
+//! Probes an address with ARP or ND every 10 ms. Each request uses a different sender address, so that replies can be
+//! matched to requests.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -18,25 +18,22 @@ use crate::host::Host;
 use crate::observer::listen_until;
 use crate::{overlap, sys};
 
-/// From one question to the next.
 const PERIOD: Duration = Duration::from_millis(10);
 
-/// So many senders are used in turn: an answer may come so many periods late.
+/// The number of sender addresses in rotation, and thus how many periods late a reply may be.
 const SENDERS: usize = 78;
 
 /// How long [`Questions::finish_answered`] waits.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One question and who answered it.
+/// One request and the hosts that replied.
 #[derive(Clone, Debug)]
 pub struct Question {
-    /// When it was asked.
     pub at: Instant,
-    /// Who answered it.
     pub answered: BTreeSet<Mac>,
 }
 
-/// Asks until it is finished. Two replies to one request fail the test.
+/// Probes until finished. Two replies to one request fail the test.
 #[derive(Debug)]
 pub struct Questions {
     work: Background<Vec<Question>>,
@@ -45,14 +42,13 @@ pub struct Questions {
 }
 
 impl Questions {
-    /// Begins to ask for `target` from `host`.
     pub fn start(host: &Host, target: IpAddr) -> Result<Self> {
         let host = host.clone();
         let awaited = Arc::new(OnceLock::new());
         let since = Arc::clone(&awaited);
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
-            let mut asker = Asker::new(&host, target)?;
+            let mut asker = Prober::new(&host, target)?;
             let mut next = Instant::now();
             while !stopped.load(Ordering::Relaxed)
                 || since.get().is_some_and(|it| asker.awaits(*it))
@@ -68,7 +64,6 @@ impl Questions {
             .map(|work| Self { work, awaited })
     }
 
-    /// Ends it and returns all questions, in order.
     pub fn finish(self) -> Result<Vec<Question>> {
         self.work.finish()
     }
@@ -82,36 +77,35 @@ impl Questions {
 
 /// An error if no request was answered; [`Questions`] itself rules out two answers.
 pub fn expect_one_answer(questions: &[Question]) -> Result<()> {
-    ensure!(questions.iter().any(|it| !it.answered.is_empty()), "nobody ever answered");
+    ensure!(questions.iter().any(|it| !it.answered.is_empty()), "no request was answered");
     Ok(())
 }
 
-/// The longest time around `from` to `to` in which nobody answered: from the last question that was
-/// answered to the first one after that.
+/// The longest gap between answered requests that overlaps `from..to`.
 pub fn outage(questions: &[Question], from: Instant, to: Instant) -> Result<Duration> {
     let answered: Vec<Instant> =
         questions.iter().filter(|it| !it.answered.is_empty()).map(|it| it.at).collect();
     let pairs = answered.windows(2).filter(|pair| pair[1] >= from && pair[0] <= to);
     let longest = pairs.map(|pair| pair[1] - pair[0]).max();
     let after = answered.last().is_some_and(|last| *last >= to);
-    longest.filter(|_| after).context("nobody answered any more")
+    longest.filter(|_| after).context("the outage did not end")
 }
 
-struct Asker {
+struct Prober {
     socket: Socket,
     me: Mac,
     target: IpAddr,
     asked: Vec<Question>,
 }
 
-impl Asker {
+impl Prober {
     fn new(host: &Host, target: IpAddr) -> Result<Self> {
         let index = if_nametoindex("eth0").context("looking for eth0")?;
         let socket = sys::packet_socket(index).context("opening a packet socket on eth0")?;
         Ok(Self { socket, me: host.mac(), target, asked: Vec::new() })
     }
 
-    /// Addresses that no host of a lab has, within its network: a kernel answers no others.
+    /// Unused addresses inside the lab's subnet, because the kernel does not reply to off-link senders.
     fn sender(number: usize) -> (Ipv4Addr, Ipv6Addr) {
         let low = (number % SENDERS) as u8;
         let v6 = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0xa5c, low.into());
@@ -140,7 +134,7 @@ impl Asker {
     }
 }
 
-/// Notes an answer with the question that it is to.
+/// Matches a reply to its request.
 fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [Question]) {
     let (told, at, to) = match seen.what {
         What::Arp { operation: 2, sender, at, target: to } => {
@@ -156,7 +150,7 @@ fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [Question]) {
     }
     let newest = (0..asked.len()).rev().take(SENDERS);
     let mut newest = newest.filter(|number| {
-        let (v4, v6) = Asker::sender(*number);
+        let (v4, v6) = Prober::sender(*number);
         to == IpAddr::V4(v4) || to == IpAddr::V6(v6)
     });
     if let Some(number) = newest.next() {

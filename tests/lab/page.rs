@@ -1,4 +1,4 @@
-//! Reads a page over HTTP, as programs that watch do.
+//! A minimal HTTP client for the metrics and health endpoints.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -9,7 +9,7 @@ use crate::agent::PATIENCE;
 use crate::host::Host;
 
 impl Host {
-    /// The status and the text of a page, asked for by a process of this host.
+    /// Sends a GET from this host and returns the status and body.
     pub fn page(&self, server: SocketAddr, path: &str) -> Result<(u16, String)> {
         self.in_net(|| {
             let mut stream = TcpStream::connect_timeout(&server, PATIENCE)
@@ -18,7 +18,7 @@ impl Host {
             write!(stream, "GET {path} HTTP/1.1\r\nHost: {server}\r\nConnection: close\r\n\r\n")?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).with_context(|| format!("{server}{path}"))?;
-            let (head, body) = answer.split_once("\r\n\r\n").context("an answer cut short")?;
+            let (head, body) = answer.split_once("\r\n\r\n").context("truncated response")?;
             let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
             Ok((status.with_context(|| format!("no status: {head}"))?, body.to_owned()))
         })

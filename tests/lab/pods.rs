@@ -1,5 +1,5 @@
-//! Pods as a network plugin with a bridge makes them: a namespace with an address of its node's range, routes
-//! between the nodes, and the node's own address for what leaves the cluster.
+//! Simulates a bridge CNI plugin: a namespace per Pod, routes between the nodes' Pod CIDRs, and masquerading for
+//! traffic that leaves the cluster.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,20 +14,20 @@ use crate::worker::Worker;
 
 const BRIDGE: &str = "cni0";
 
-/// The number of a node's gateway among its Pods.
+/// The host part of the gateway address in each Pod CIDR.
 const GATEWAY: u8 = 1;
 
-/// A Pod that says who it is and whom it sees; gone when dropped.
+/// A Pod that runs a backend server, removed on drop.
 #[derive(Debug)]
 pub struct Pod {
     server: Server,
-    /// The process that serves in its place.
+    /// Set if the server runs in a separate process.
     worker: Option<Worker>,
     host: Host,
     node: Host,
 }
 
-/// The addresses of all Pods.
+/// The cluster CIDRs.
 pub(crate) const ALL: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/48"];
 
 fn addresses(node: &Host, number: u8) -> Addresses {
@@ -40,7 +40,7 @@ fn addresses(node: &Host, number: u8) -> Addresses {
 }
 
 impl Host {
-    /// The addresses of the Pods on this node.
+    /// This node's Pod CIDRs.
     pub fn pod_ranges(&self) -> [String; 2] {
         let Addresses { v4, v6, .. } = addresses(self, 0);
         [format!("{v4}/24"), format!("{v6}/64")]
@@ -48,7 +48,7 @@ impl Host {
 }
 
 impl Lab {
-    /// Makes the nodes' part of it.
+    /// Creates the Pod bridge, routes and masquerade rules on every node.
     pub fn pod_network(&self) -> Result<()> {
         for node in self.nodes() {
             let Addresses { v4, v6, mac } = addresses(node, GATEWAY);
@@ -108,7 +108,7 @@ pub(crate) fn attach_to_bridge(node: &Host, host: &Host) -> Result<()> {
     let link = format!("pod{number}");
     let mut batch = String::new();
     join(&mut batch, BRIDGE, &link, "eth0", host.holder(), own.mac)?;
-    // kube-proxy may lead a Pod to itself.
+    // kube-proxy may route a Pod's connection back to that Pod.
     writeln!(batch, "link set {link} type bridge_slave hairpin on")?;
     node.feed(&["ip", "-batch", "-"], &batch)?;
     let Addresses { v4, v6, .. } = own;
@@ -122,22 +122,20 @@ pub(crate) fn attach_to_bridge(node: &Host, host: &Host) -> Result<()> {
 }
 
 impl Pod {
-    /// Its name, which its answers have: the node's and its own.
+    /// The name in the Pod's replies, such as `n1-p10`.
     pub fn name(&self) -> &str {
         self.host.name()
     }
 
-    /// Its namespace.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// The node it runs on.
     pub fn node(&self) -> &Host {
         &self.node
     }
 
-    /// Moves its server into a process with a limit of open files of its own. [`Self::server`] sees nobody then.
+    /// Moves the server to a process with its own open file limit. [`Self::server`] then records no clients.
     pub(crate) fn serve_apart(&mut self, port: u16) -> Result<()> {
         self.server = Server::start(&self.host, &[])?;
         let places = [(self.host.v4(), port).into(), (self.host.v6(), port).into()];
@@ -145,7 +143,6 @@ impl Pod {
         Ok(())
     }
 
-    /// Whom it has seen.
     pub fn server(&self) -> &Server {
         &self.server
     }

@@ -24,39 +24,38 @@ impl Process {
         Self { name, child, out, err }
     }
 
-    /// Its process number, as seen from everywhere (hosts share the process table).
+    /// Valid on every host, since hosts share the PID namespace.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its standard input, once, where it was started with one.
+    /// Takes the standard input pipe, if there is one.
     pub(crate) fn input(&mut self) -> Option<ChildStdin> {
         self.child.stdin.take()
     }
 
-    /// Gives it more processor time than to those that are only starting: outside the lab a host shares its processors
-    /// with no other. Kernels without autogroups (`sched(7)`) share by `nice` alone, which is left as it is.
+    /// Raises the CPU priority above that of processes that are still starting, since real hosts do not share CPUs.
+    /// Has no effect without autogroups (`sched(7)`).
     pub(crate) fn prefer(&self) {
         let _ = fs::write(format!("/proc/{}/autogroup", self.pid()), "-10");
     }
 
-    /// Sends a signal to this process and to no other.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(Pid::from_raw(self.child.id() as i32), signal)
             .with_context(|| format!("sending {signal} to {}", self.name))
     }
 
-    /// Stops it where it stands (SIGSTOP): it holds what it has and does nothing.
+    /// Sends SIGSTOP.
     pub fn freeze(&self) -> Result<()> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// Lets it go on after `freeze`.
+    /// Sends SIGCONT.
     pub fn thaw(&self) -> Result<()> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// Kills it without warning (SIGKILL).
+    /// Sends SIGKILL and waits for the exit.
     pub fn kill(&mut self) -> Result<()> {
         if self.ended()?.is_none() {
             self.signal(Signal::SIGKILL)?;
@@ -65,7 +64,7 @@ impl Process {
         Ok(())
     }
 
-    /// Asks it to end (SIGTERM) and waits; an error when it has not ended after `patience`.
+    /// Sends SIGTERM and waits up to `patience` for the exit.
     pub fn terminate(&mut self, patience: Duration) -> Result<ExitStatus> {
         if let Some(status) = self.ended()? {
             return Ok(status);
@@ -74,14 +73,14 @@ impl Process {
         let status = self.wait(patience)?;
         status.with_context(|| {
             format!(
-                "{} did not end within {patience:?} of SIGTERM; it said:\n{}",
+                "{} did not end within {patience:?} of SIGTERM; log:\n{}",
                 self.name,
                 self.log()
             )
         })
     }
 
-    /// Waits for its end; nothing when it is still running after `patience`.
+    /// Waits for the exit. Returns `None` on timeout.
     pub fn wait(&mut self, patience: Duration) -> Result<Option<ExitStatus>> {
         let deadline = Instant::now() + patience;
         loop {
@@ -95,34 +94,33 @@ impl Process {
         }
     }
 
-    /// How it ended, if it has.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().with_context(|| format!("asking after {}", self.name))
+        self.child.try_wait().with_context(|| format!("polling {}", self.name))
     }
 
-    /// An error with its log when it has ended.
+    /// Fails with the log if the process has exited.
     pub fn expect_running(&mut self) -> Result<()> {
         if let Some(status) = self.ended()? {
-            bail!("{} has ended with {status}; it said:\n{}", self.name, self.log());
+            bail!("{} has ended with {status}; log:\n{}", self.name, self.log());
         }
         Ok(())
     }
 
-    /// What it wrote to standard error so far.
+    /// Standard error so far.
     pub fn log(&self) -> String {
         fs::read(&self.err)
             .map(|text| String::from_utf8_lossy(&text).into_owned())
             .unwrap_or_default()
     }
 
-    /// What it wrote to standard output so far.
+    /// Standard output so far.
     pub fn output(&self) -> String {
         fs::read(&self.out)
             .map(|text| String::from_utf8_lossy(&text).into_owned())
             .unwrap_or_default()
     }
 
-    /// The processor time of all its threads so far, in the kernel too.
+    /// User and system CPU time of all threads.
     pub fn cpu_time(&self) -> Result<Duration> {
         let pid = Pid::from_raw(self.pid().cast_signed());
         Ok(clock_getcpuclockid(pid)?.now()?.into())
@@ -133,13 +131,13 @@ impl Process {
         self.memory("VmRSS:")
     }
 
-    /// The same without the program's code, which an agent gives back after its start and then reads again: the measure
-    /// of growth.
+    /// Anonymous resident memory in bytes. Use it to measure growth: it excludes code pages, which an agent releases
+    /// after startup and faults in again.
     pub fn anonymous(&self) -> Result<u64> {
         self.memory("RssAnon:")
     }
 
-    /// The most that has ever been resident, in bytes.
+    /// Peak resident memory in bytes.
     pub fn peak(&self) -> Result<u64> {
         self.memory("VmHWM:")
     }
@@ -156,7 +154,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // A std Child remembers that it was waited for, so this never hits a reused number.
+        // `Child` remembers being reaped, so this cannot hit a reused PID.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,4 +1,4 @@
-//! Runs a scenario as a user gets it who changes only the image in Go kube-vip's manifest.
+//! Runs tests with the privileges of Go kube-vip's manifest, as after an image-only migration.
 
 use std::cell::Cell;
 use std::fs;

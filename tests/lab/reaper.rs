@@ -1,7 +1,7 @@
-//! The process that clears a lab away, however its owner ended.
+//! The process that cleans up a lab, even if the test crashes.
 //!
-//! It and the holders of all hosts read from one pipe whose other end the owner holds. When the
-//! owner drops the lab, or dies of whatever, they see the end of the file.
+//! The reaper and all host holders read from a pipe whose write end the test holds. They see EOF when the test drops
+//! the lab or dies.
 
 use std::fs;
 use std::io::{PipeReader, PipeWriter};
@@ -25,13 +25,12 @@ done
 rm -rf "$2$$"
 "#;
 
-/// The life line of a lab.
 #[derive(Debug)]
 pub(crate) struct Reaper {
     child: Child,
     reader: PipeReader,
     writer: Option<PipeWriter>,
-    /// The cgroup all hosts of the lab are below of.
+    /// The parent cgroup of all lab hosts.
     pub(crate) cgroup: PathBuf,
     /// Where configuration and logs of the lab are kept.
     pub(crate) directory: PathBuf,
@@ -51,7 +50,7 @@ impl Reaper {
             .stdin(reader.try_clone()?)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        // A session of its own: Ctrl-C and the end of the terminal must not take it along.
+        // A new session protects the reaper from Ctrl-C and terminal hangups.
         sys::before_exec(&mut command, || Ok(nix::unistd::setsid().map(drop)?));
         let child = command.spawn().context("starting the lab's reaper (/bin/sh)")?;
         let name = format!("{}{}", cgroup::PREFIX, child.id());
@@ -67,12 +66,12 @@ impl Reaper {
         Ok(reaper)
     }
 
-    /// An input that ends when the lab does.
+    /// A pipe that reaches EOF when the lab is torn down.
     pub(crate) fn life_line(&self) -> Result<Stdio> {
         Ok(self.reader.try_clone().context("copying the lab's pipe")?.into())
     }
 
-    /// Lets the lab outlive this process: it ends with the process whose number is returned.
+    /// Lets the lab outlive this process. Killing the returned PID tears it down.
     pub(crate) fn hand_over(&mut self) -> Result<u32> {
         let writer = self.writer.take().context("the lab was handed over already")?;
         let mut command = Command::new("sleep");
@@ -84,7 +83,7 @@ impl Reaper {
 }
 
 impl Reaper {
-    /// Ends the lab and waits until it is gone, unless it was handed over; says whether it was.
+    /// Tears down the lab and waits, unless it was handed over. Returns whether it was handed over.
     pub(crate) fn end(&mut self) -> bool {
         let ours = self.writer.take().is_some();
         if ours {

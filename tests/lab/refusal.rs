@@ -1,21 +1,20 @@
-//! A start that is to be refused.
+//! Checks of expected startup failures.
 
 use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Launch, PATIENCE, program, write_private};
 use crate::host::Host;
 
-/// What was said when the program did not start.
+/// The result of a failed start.
 #[derive(Clone, Debug)]
 pub struct Refusal {
-    /// Its exit code.
     pub code: Option<i32>,
     /// Standard error.
     pub said: String,
 }
 
 impl Refusal {
-    /// The same with this file.
+    /// Expects `kube-vip start` to reject this configuration file.
     pub fn of_file(host: &Host, content: &str) -> Result<Self> {
         let path = host.directory().join("wrong.yaml");
         write_private(&path, content)?;
@@ -23,8 +22,7 @@ impl Refusal {
         Self::of(host, &["start", "-c", path], &Launch::default())
     }
 
-    /// Runs the program with these arguments and waits until it has given up; an error when it
-    /// goes on.
+    /// Runs the binary and waits for it to exit. Fails if it keeps running.
     pub fn of(host: &Host, arguments: &[&str], launch: &Launch) -> Result<Self> {
         let mut command = launch.command(host, &program()?);
         command.args(arguments);
@@ -39,7 +37,7 @@ impl Refusal {
         Ok(Self { code: status.code(), said: process.log() })
     }
 
-    /// An error unless it was one line that names all of these, and exit code 1.
+    /// Checks for exit code 1 and a one-line error that contains all of `named`.
     pub fn expect(&self, named: &[&str]) -> Result<()> {
         let Self { code, said } = self;
         ensure!(*code == Some(1), "exit code {code:?}; {said}");
@@ -50,7 +48,7 @@ impl Refusal {
         }
         let causes: Vec<&str> = said.trim_end().split(": ").collect();
         let twice = causes.iter().find(|cause| causes.iter().filter(|it| it == cause).count() > 1);
-        ensure!(twice.is_none(), "{twice:?} is said twice: {said}");
+        ensure!(twice.is_none(), "{twice:?} appears twice: {said}");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! What became of a burst.
+//! Burst results and assertions on them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,18 +12,16 @@ use tokio::time::error::Elapsed;
 
 use crate::connection::{Connection, Who};
 
-/// What became of a burst of connections or datagrams.
+/// The result of a burst of connections or datagrams.
 #[derive(Debug, Default)]
 pub struct Report {
     /// How many were answered by each host.
     pub by_host: BTreeMap<String, usize>,
     /// How many times servers saw each client address.
     pub by_client: BTreeMap<IpAddr, usize>,
-    /// What failed, and why.
     pub failures: Vec<Failure>,
-    /// Open connections, when they were to be held.
+    /// The connections kept open by `Burst::hold`.
     pub held: Vec<(Who, Connection)>,
-    /// How long all of it took.
     pub elapsed: Duration,
     connects: Vec<Duration>,
     wholes: Vec<Duration>,
@@ -52,22 +50,21 @@ impl Report {
         }
     }
 
-    /// How many were answered.
     pub fn answers(&self) -> usize {
         self.wholes.len()
     }
 
-    /// The time to connect that this share of them (0.5, 0.99, 1.0) stayed within.
+    /// The connect latency at quantile `share`.
     pub fn connect_time(&self, share: f64) -> Duration {
         percentile(&self.connects, share)
     }
 
-    /// The time from the first packet to the answer that this share of them stayed within.
+    /// The latency from first packet to reply at quantile `share`.
     pub fn answer_time(&self, share: f64) -> Duration {
         percentile(&self.wholes, share)
     }
 
-    /// An error naming the first reasons unless all `count` were answered.
+    /// Checks that all `count` requests were answered.
     pub fn expect_all(&self, count: usize) -> Result<()> {
         if self.failures.is_empty() && self.answers() == count {
             return Ok(());
@@ -83,7 +80,7 @@ impl Report {
         );
     }
 
-    /// An error unless exactly these hosts answered, each within `tolerance` of its equal share.
+    /// Checks that exactly these hosts answered, each within `tolerance` of an equal share.
     pub fn expect_even(&self, hosts: &[&str], tolerance: f64) -> Result<()> {
         let names = self.by_host.keys().map(String::as_str).collect::<Vec<_>>();
         ensure!(names == hosts, "{hosts:?} should have answered, {names:?} did; {self}");
@@ -95,7 +92,7 @@ impl Report {
         Ok(())
     }
 
-    /// An error unless servers saw `client` and nobody else.
+    /// Checks that `client` is the only source address that the servers saw.
     pub fn expect_client(&self, client: impl Into<IpAddr>) -> Result<()> {
         let client = client.into();
         let only = self.by_client.len() == 1 && self.by_client.contains_key(&client);
@@ -130,11 +127,10 @@ fn percentile(sorted: &[Duration], share: f64) -> Duration {
 pub struct Failure {
     /// `connect`, `request` or `answer`.
     pub stage: &'static str,
-    /// What the kernel said, or that nothing came in time.
+    /// The OS error or a timeout message.
     pub reason: String,
-    /// Its own address, if it had one.
     pub source: Option<SocketAddr>,
-    /// When it began, counted from the beginning of the burst.
+    /// The start time, relative to the start of the burst.
     pub at: Duration,
 }
 
@@ -153,7 +149,7 @@ impl Failure {
     }
 }
 
-/// Answers counted while a burst runs, for somebody who watches.
+/// Live reply counts of a running burst.
 #[derive(Debug, Default)]
 pub struct Progress(Mutex<BTreeMap<String, usize>>);
 

@@ -1,4 +1,4 @@
-//! A cluster behind a router that learns its paths by BGP, and what happens to connections while nodes come and go.
+//! A cluster behind a BGP router, for testing that connections survive node churn.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -32,7 +32,7 @@ pub const BY_BGP: [(&str, &str); 6] = [
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// FRR on `core`, which takes sessions from the first network. `more` is in its `router bgp`.
+/// Starts FRR on `core`, accepting sessions from the first subnet. `more` extends its `router bgp` section.
 pub fn frr_for_nodes(lab: &Lab, more: &str) -> Result<Router> {
     let config = format!(
         "router bgp 65100
@@ -71,17 +71,16 @@ pub fn bird_for_nodes(lab: &Lab) -> Result<Router> {
 /// Nodes and their API server on one side of the router, and the client c1 on the other.
 #[derive(Debug)]
 pub struct Routed {
-    /// FRR, unless another daemon was asked for.
+    /// FRR by default.
     pub router: Router,
     proxies: Vec<Process>,
-    /// The rest.
     pub cluster: Services,
 }
 
-/// What happens to a node, and is undone a moment later.
+/// A temporary node fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Disturbance {
-    /// It leaves the cluster with its data plane, and joins as a new one.
+    /// The node is deleted along with its data plane, and rejoins as a new one.
     Replaced,
     /// `kube-vip drain`.
     Drained,
@@ -93,24 +92,23 @@ pub enum Disturbance {
     Killed,
 }
 
-/// What has become of long connections.
+/// The results for long-lived connections under churn.
 #[derive(Debug, Default)]
 pub struct Survival {
-    /// Requests that were answered meanwhile.
+    /// The number of successful requests.
     pub requests: usize,
-    /// For each connection that broke: during what, and how.
+    /// The phase and error of each broken connection.
     pub broken: Vec<String>,
-    /// How often each thing has happened.
     pub disturbances: BTreeMap<Disturbance, usize>,
 }
 
 impl Routed {
-    /// So many nodes whose agents serve Services by BGP; `more` is in their environment.
+    /// Starts nodes that advertise Services over BGP. `more` adds environment variables for the agents.
     pub fn start(nodes: usize, more: &[(&str, &str)]) -> Result<Self> {
         Self::behind(|lab| frr_for_nodes(lab, ""), nodes, more)
     }
 
-    /// The same with another router.
+    /// Like `start`, with a custom router.
     pub fn behind(
         router: impl FnOnce(&Lab) -> Result<Router>,
         nodes: usize,
@@ -125,7 +123,7 @@ impl Routed {
         })
     }
 
-    /// The same with agents that only announce, and kube-proxy to serve.
+    /// Like `start`, but agents only advertise routes and kube-proxy does the balancing.
     pub fn with_kube_proxy(nodes: usize, launch: impl Fn(Launch) -> Launch) -> Result<Self> {
         let lab = Self::lab(nodes)?;
         let router = frr_for_nodes(&lab, "")?;
@@ -138,28 +136,28 @@ impl Routed {
         Ok(Self { router, proxies, cluster })
     }
 
-    /// The hosts alone.
+    /// Builds the topology without starting any daemon.
     pub fn lab(nodes: usize) -> Result<Lab> {
         let names: Vec<String> = (1..=nodes).map(|number| format!("n{number}")).collect();
         let inside: Vec<&str> = names.iter().map(String::as_str).chain(["x1"]).collect();
         Lab::new(&Topology::routed(&[&inside, &["c1"]])?)
     }
 
-    /// Runs a test, and adds what agents and router know to what it fails with.
+    /// Runs a test, attaching agent and router diagnostics to any error.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| {
             anyhow!("{:#}\n== router ==\n{}", self.cluster.explanation(&error), self.router.log())
         })
     }
 
-    /// The router leads these addresses to exactly these nodes, soon.
+    /// Waits until the router's next hops for these addresses are exactly `nodes`.
     pub fn expect_paths(&self, addresses: &[IpAddr], nodes: &[&str]) -> Result<()> {
         let hosts = || nodes.iter().map(|name| self.cluster.lab.host(name));
         addresses.iter().try_for_each(|address| self.router.expect_paths(*address, hosts()))
     }
 
-    /// Opens `count` connections to a Service with Pods on all nodes but the last, and keeps them busy while nodes are
-    /// disturbed `rounds` times and further Pods come. Those to the Pods of a node that is cut off rest meanwhile.
+    /// Keeps `count` connections busy through `rounds` node faults while Pods are added. All nodes but the last have
+    /// Pods. Connections to an unplugged node's Pods stay idle during that fault.
     pub fn reshuffle(&mut self, count: usize, rounds: usize) -> Result<Survival> {
         use Disturbance::{CutOff, Drained, Killed, Replaced, Stopped};
         let names: Vec<String> = self.cluster.lab.nodes().map(|it| it.name().to_owned()).collect();
@@ -231,7 +229,6 @@ impl Routed {
         Ok(survival)
     }
 
-    /// Does that to a node.
     pub fn disturb(&mut self, node: &str, what: Disturbance) -> Result<()> {
         let cluster = &mut self.cluster;
         match what {
@@ -248,9 +245,9 @@ impl Routed {
                 cluster.lab.unplug(node)
             }
             Disturbance::Replaced => {
-                // Unlike SIGTERM it takes the data plane away.
+                // Unlike SIGTERM, SIGINT removes the data plane.
                 cluster.agent(node).process().signal(Signal::SIGINT)?;
-                cluster.agent(node).process().wait(PATIENCE)?.context("it has not ended")?;
+                cluster.agent(node).process().wait(PATIENCE)?.context("the agent did not exit")?;
                 cluster.server.forget(cluster.lab.host(node))
             }
         }
@@ -265,13 +262,13 @@ impl Routed {
             Disturbance::Replaced => cluster.server.register(cluster.lab.host(node), true)?,
             Disturbance::Stopped | Disturbance::Killed => {}
         }
-        cluster.agent(node).process().wait(PATIENCE)?.context("it has not ended")?;
+        cluster.agent(node).process().wait(PATIENCE)?.context("the agent did not exit")?;
         cluster.agent(node).restart()
     }
 }
 
 impl Survival {
-    /// Asks on every connection, over and over, while something happens and once more after it.
+    /// Sends requests on every connection while `happens` runs, and once more afterwards.
     fn keep_busy(
         &mut self,
         held: &mut [Option<(Who, Connection)>],
@@ -280,7 +277,7 @@ impl Survival {
         happens: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         const THREADS: usize = 4;
-        /// Between two requests of a thread, so that agents and router have their share of a small machine.
+        /// The pause between a thread's requests, which leaves CPU time for the agents and the router.
         const PAUSE: Duration = Duration::from_micros(500);
         let is_over = AtomicBool::new(false);
         let ask = |some: &mut [Option<(Who, Connection)>]| {

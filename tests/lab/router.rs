@@ -1,4 +1,4 @@
-//! Routing daemons in a host of the lab: FRR, BIRD and GoBGP as Debian 12 has them.
+//! Runs Debian 12's FRR, BIRD and GoBGP on a lab host.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use crate::{Host, Process, eventually};
 
-/// The directory that their packages are unpacked to.
+/// Names the directory with the unpacked packages.
 const VARIABLE: &str = "KUBE_VIP_ROUTERS";
 
-/// For sessions and routes, on a busy machine.
+/// The timeout for sessions and routes, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 /// FRR wants a group of its own, and keeps files in /var/tmp. `$1` is the daemon's directory and `$2` the packages'.
@@ -37,7 +37,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// zebra, bfdd and bgpd, with the configurations of the first and the last.
+    /// Starts zebra, bfdd and bgpd.
     pub fn frr(host: &Host, zebra: &str, bgpd: &str) -> Result<Self> {
         let mut router = Self::prepare(host, "frr")?;
         let directory = router.directory.display().to_string();
@@ -69,7 +69,7 @@ impl Router {
         Ok(router)
     }
 
-    /// GoBGP, which writes nothing into the kernel.
+    /// Starts GoBGP, which installs no kernel routes.
     pub fn gobgp(host: &Host, toml: &str) -> Result<Self> {
         let mut router = Self::prepare(host, "gobgp")?;
         fs::write(router.directory.join("gobgpd.toml"), toml)?;
@@ -82,7 +82,7 @@ impl Router {
         Ok(router)
     }
 
-    /// A command at the terminal of one of FRR's daemons; it and its answer end with zeros.
+    /// Runs a command on an FRR daemon's VTY socket. Commands and replies are NUL-terminated.
     pub fn vty(&self, daemon: &str, line: &str) -> Result<String> {
         let mut socket = UnixStream::connect(self.directory.join(format!("{daemon}.vty")))?;
         socket.set_read_timeout(Some(PATIENCE))?;
@@ -112,12 +112,11 @@ impl Router {
         Ok(known["paths"].as_array().cloned().unwrap_or_default())
     }
 
-    /// What BIRD's client prints.
     pub fn birdc(&self, line: &str) -> Result<String> {
         self.ask("/usr/sbin/birdc", &format!("-s bird.ctl {line}"))
     }
 
-    /// What GoBGP's client prints.
+    /// Runs the `gobgp` CLI.
     pub fn gobgp_says(&self, line: &str) -> Result<String> {
         self.ask("/usr/bin/gobgp", line)
     }
@@ -133,7 +132,7 @@ impl Router {
         Ok(routes.iter().chain(hops).filter_map(gateway).collect())
     }
 
-    /// The kernel spreads packets to an address over exactly these hosts, soon.
+    /// Waits until the kernel's next hops for `address` are exactly these hosts.
     pub fn expect_paths<'a>(
         &self,
         address: IpAddr,
@@ -146,13 +145,12 @@ impl Router {
             let has_all = expected.iter().all(|either| either.iter().any(|it| found.contains(it)));
             ensure!(
                 has_all && found.len() == expected.len(),
-                "{address} is by way of {found:?}, not {expected:?}"
+                "{address} is routed via {found:?}, expected {expected:?}"
             );
             Ok(())
         })
     }
 
-    /// What the daemons have written.
     pub fn log(&self) -> String {
         self.processes.iter().map(|process| process.output() + &process.log()).collect()
     }

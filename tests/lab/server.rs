@@ -1,10 +1,11 @@
-//! Backends: TCP and UDP servers that say who they are and whom they saw.
+//! TCP and UDP backends that report their host name and the client's address.
 //!
-//! TCP is spoken in lines: `who` is answered with the host's name and the client's address as
-//! the server sees it, `echo TEXT` with TEXT, `download N` with N bytes of known content,
-//! `upload N` and N bytes of it with `ok N` or `differs at K`. Connections stay open until the
-//! client ends them. A UDP datagram is answered like `who`, unless it begins with `echo `: that one
-//! comes back as it is, and `echo ` alone as a datagram without content.
+//! The TCP protocol is line-based. `who` returns the host name and client address, `echo TEXT` returns TEXT, and
+//! `download N` returns N bytes of the test payload. `upload N`, followed by N bytes, returns `ok N` or `differs at
+//! K`. Only the client closes connections.
+//!
+//! A UDP datagram is treated as `who` unless it starts with `echo `, in which case it is echoed. A bare `echo ` gets
+//! an empty datagram.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +23,7 @@ use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::wait::eventually;
 
-/// Servers on one host; they end, with all their connections, when this is dropped.
+/// The backends on one host. Dropping this closes all their connections.
 #[derive(Debug)]
 pub struct Server {
     shared: Arc<Shared>,
@@ -32,7 +33,7 @@ pub struct Server {
 #[derive(Debug)]
 struct Shared {
     name: String,
-    /// Said first on every connection, as SSH does.
+    /// Sent first on every connection, as in SSH.
     banner: Option<String>,
     tcp: Mutex<Vec<SocketAddr>>,
     udp: Mutex<Vec<SocketAddr>>,
@@ -54,7 +55,7 @@ impl Server {
         Self::start(host, &[(host.v4(), port).into(), (host.v6(), port).into()])
     }
 
-    /// Where this process is, for a process that runs in a host already.
+    /// Listens in the current network namespace.
     pub fn here(name: &str, addresses: &[SocketAddr]) -> Result<Self> {
         Self::launch(None, name, addresses, None)
     }
@@ -73,8 +74,7 @@ impl Server {
             udp: Mutex::default(),
         });
         for &address in addresses {
-            // A process that is just being started in another host may hold an earlier listener
-            // until it becomes its program.
+            // A child forked for another host may hold an earlier listener until it execs.
             eventually(PATIENCE, "a free address", || {
                 let shared = Arc::clone(&shared);
                 runtime.run(async move { listen(address, &shared) })
@@ -108,8 +108,7 @@ fn listen(address: SocketAddr, shared: &Arc<Shared>) -> Result<()> {
     stream.listen(4096).with_context(what)?;
     let listener = TcpListener::from_std(stream.into()).with_context(what)?;
     let datagrams = bound(address, Type::DGRAM, Protocol::UDP).with_context(what)?;
-    // A server that is late on a busy machine must not be the one who loses datagrams.
-    // In a Pod there is no right to more than the host's limit.
+    // A large buffer avoids drops on a busy machine. A Pod lacks the capability to exceed `rmem_max`.
     if setsockopt(&datagrams, RcvBufForce, &(8 << 20)).is_err() {
         setsockopt(&datagrams, RcvBuf, &(8 << 20)).with_context(what)?;
     }
@@ -140,13 +139,13 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
                 note(&shared.tcp, client);
                 let shared = Arc::clone(&shared);
                 tokio::spawn(async move {
-                    // A client that resets its connection is no concern of the server's.
+                    // Client resets are expected.
                     let _ = serve(stream, client, &shared).await;
                 });
             }
             Err(error) => {
                 eprintln!("lab: a server of {} cannot accept: {error}", shared.name);
-                // Without descriptors it fails again at once.
+                // Back off, since `EMFILE` would recur immediately.
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             }
         }

@@ -1,5 +1,4 @@
-//! Nodes that serve Services: agents, Pods behind bridges, and beside them an API server with its own
-//! controllers.
+//! A fixture for Service tests: nodes with agents and Pods, an API server and its controllers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -25,52 +24,49 @@ use crate::report::Report;
 use crate::topology::Topology;
 use crate::wait::eventually;
 
-/// How long a cluster may take to do what it should, on a busy machine.
+/// The convergence timeout, allowing for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where Pods listen.
+/// The Pods' listening port.
 const PORT: u16 = 8080;
 
-/// As `kube-vip manifest daemonset --services --arp` has it.
+/// The settings of `kube-vip manifest daemonset --services --arp`.
 const SETTINGS: [(&str, &str); 3] = [
     ("cp_enable", "false"),
     ("vip_keeponexit", "true"),
-    // A lab host sees a part of the machine's.
+    // A lab host sees only a subtree of the machine's cgroups.
     ("vip_cgrouproot", "/sys/fs/cgroup"),
 ];
 
-/// A part of a test.
+/// A test case that runs on a shared cluster.
 pub type Case = fn(&mut Services) -> Result<()>;
 
 /// Nodes n1 to n3 with agents that serve Services alone, the API server on x1, and a client c1.
 #[derive(Debug)]
 pub struct Services {
     pods: Vec<Pod>,
-    /// Pods that there have been.
+    /// A counter for allocating Pod addresses.
     numbers: u8,
     agents: Vec<Agent>,
-    /// Whoever may do everything.
     pub admin: Admin,
-    /// It is on c1.
+    /// Runs on c1.
     pub client: Client,
     _controllers: Process,
     _proxies: Vec<Process>,
     /// For the agents.
     kubeconfig: PathBuf,
-    /// The API server.
     pub server: ApiServer,
-    /// The hosts.
     pub lab: Lab,
 }
 
 impl Services {
-    /// Starts it and waits until the agents know each other: before that they translate. `more` is in the
-    /// agents' environment besides what is usual.
+    /// Starts the cluster and waits for peer discovery, before which agents use NAT. `more` adds environment
+    /// variables for the agents.
     pub fn start(more: &[(&str, &str)]) -> Result<Self> {
         Self::start_in(Lab::new(&Topology::bridge(3, 1)?.and("x1")?)?, more)
     }
 
-    /// The same in a lab that has more.
+    /// Like `start`, in an existing lab.
     pub fn start_in(lab: Lab, more: &[(&str, &str)]) -> Result<Self> {
         let all = Self::launch(lab, more, |launch| launch)?;
         eventually(PATIENCE, "answers of all data planes", || {
@@ -90,7 +86,7 @@ impl Services {
         Ok(all)
     }
 
-    /// Starts it with agents that are launched in another way, and does not wait for them.
+    /// Starts the cluster with custom launch options, without waiting for the agents.
     pub fn launch(
         lab: Lab,
         more: &[(&str, &str)],
@@ -152,7 +148,7 @@ impl Services {
         Ok(())
     }
 
-    /// Runs a test and adds what the agents know to what it fails with.
+    /// Runs a test, attaching the agents' logs and status to any error.
     pub fn explain(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         test(&mut self).map_err(|error| self.explanation(&error))
     }
@@ -188,7 +184,7 @@ impl Services {
             .try_for_each(|name| self.admin.delete(&format!("{ALL}/{name}")))
     }
 
-    /// An error with what the agents know.
+    /// Appends the agents' logs and status to `error`.
     pub fn explanation(&self, error: &anyhow::Error) -> anyhow::Error {
         let logs = self.agents.iter().map(|agent| {
             let status = agent.cli(&["status", "-o", "wide"]);
@@ -198,25 +194,22 @@ impl Services {
         anyhow::anyhow!("{error:#}\n{}", logs.collect::<Vec<_>>().join("\n"))
     }
 
-    /// The agent on a node.
     #[track_caller]
     pub fn agent(&mut self, name: &str) -> &mut Agent {
         let found = self.agents.iter_mut().find(|agent| agent.host().name() == name);
         found.unwrap_or_else(|| panic!("no agent on {name}"))
     }
 
-    /// What the agent on a node says of itself.
     pub fn status_of(&self, name: &str) -> Result<Value> {
         let agent = self.agents.iter().find(|agent| agent.host().name() == name);
         agent.with_context(|| format!("no agent on {name}"))?.status()
     }
 
-    /// The Pods that run.
     pub fn pods(&self) -> &[Pod] {
         &self.pods
     }
 
-    /// Starts a Pod of this app, as a kubelet does; its name.
+    /// Starts a ready Pod with this `app` label and returns its name.
     pub fn run_pod(&mut self, node: &str, app: &str) -> Result<String> {
         self.run_pod_with(node, app, attach_to_bridge)
     }
@@ -228,7 +221,7 @@ impl Services {
         app: &str,
         attach: impl FnOnce(&Host, &Host) -> Result<()>,
     ) -> Result<String> {
-        // An address may be another Pod's after a while, as everywhere.
+        // Pod addresses are eventually reused, as in real clusters.
         self.numbers = self.numbers % 240 + 1;
         let pod = self.lab.pod_with(node, 9 + self.numbers, PORT, attach)?;
         let name = pod.name().to_owned();
@@ -241,13 +234,13 @@ impl Services {
         Ok(name)
     }
 
-    /// The same for a Pod that is to hold thousands of connections; before a Service selects it.
+    /// Starts a Pod that can hold thousands of connections. Call this before a Service selects it.
     pub fn run_large_pod(&mut self, node: &str, app: &str) -> Result<()> {
         self.run_pod(node, app)?;
         self.pods.last_mut().context("no Pod")?.serve_apart(PORT)
     }
 
-    /// Whether a Pod is ready, as its kubelet says.
+    /// Sets a Pod's `Ready` condition.
     pub fn set_ready(&self, name: &str, ready: bool) -> Result<()> {
         let pod = self.pods.iter().find(|pod| pod.name() == name);
         let pod = pod.with_context(|| format!("no Pod {name}"))?;
@@ -263,30 +256,29 @@ impl Services {
         self.admin.set_status(&path_of_pod(name), &status)
     }
 
-    /// Has a Pod end when it is done with what it has.
+    /// Marks a Pod as terminating, leaving its server running.
     pub fn drain_pod(&self, name: &str) -> Result<()> {
         self.admin.delete_within(&path_of_pod(name), 30)
     }
 
-    /// Ends a Pod, with whatever it is doing.
+    /// Kills and deletes a Pod.
     pub fn end_pod(&mut self, name: &str) -> Result<()> {
         self.pods.retain(|pod| pod.name() != name);
         self.admin.delete(&path_of_pod(name))
     }
 
-    /// Ends all Pods on a node.
     pub fn end_pods(&mut self, node: &str) -> Result<()> {
         let there = self.pods.iter().filter(|pod| pod.node().name() == node);
         let there: Vec<_> = there.map(|pod| pod.name().to_owned()).collect();
         there.iter().try_for_each(|name| self.end_pod(name))
     }
 
-    /// A Service for the Pods of an app, at port 80 for TCP and UDP, of both IP versions.
+    /// Creates a dual-stack Service for `app` on TCP and UDP port 80.
     pub fn serve(&self, name: &str, app: &str, metadata: &str) -> Result<()> {
         self.serve_with(name, app, metadata, "ipFamilyPolicy: PreferDualStack")
     }
 
-    /// The same with this in its `spec`.
+    /// Like `serve`, with custom `spec` fields.
     pub fn serve_with(&self, name: &str, app: &str, metadata: &str, spec: &str) -> Result<()> {
         self.admin.apply(&format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: default, {metadata}}}, \
@@ -296,19 +288,18 @@ impl Services {
         ))
     }
 
-    /// What the API says of a Service.
     pub fn service(&self, name: &str) -> Result<Value> {
         self.admin.get(&format!("/api/v1/namespaces/default/services/{name}"))
     }
 
-    /// Where clients are told to find it.
+    /// The addresses in the Service's `status.loadBalancer.ingress`.
     pub fn told(&self, name: &str) -> Result<Vec<String>> {
         let service = self.service(name)?;
         let told = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
         Ok(told.filter_map(|it| it["ip"].as_str().map(str::to_owned)).collect())
     }
 
-    /// The same, soon.
+    /// Waits until the Service's status lists exactly these addresses.
     pub fn expect_told(&self, name: &str, addresses: &[&str]) -> Result<()> {
         eventually(PATIENCE, "the Service's status", || {
             let told = self.told(name)?;
@@ -317,7 +308,7 @@ impl Services {
         })
     }
 
-    /// `kubectl describe service` shows one event of this kind, whichever nodes there are.
+    /// Waits until the Service has exactly one event with this reason and note, across all nodes.
     pub fn expect_event(&self, name: &str, reason: &str, note: &str) -> Result<()> {
         if !has_bpf() {
             println!("not checked: event {reason}, since Go kube-vip's RBAC allows none");
@@ -335,24 +326,24 @@ impl Services {
                 event["reason"] == reason && message.contains(note)
             };
             let count = events.iter().filter(is_meant).count();
-            ensure!(count == 1, "{count} say {reason} of {name} with {note}: {events:#?}");
+            ensure!(count == 1, "{name} has {count} {reason} events with {note}: {events:#?}");
             Ok(())
         })
     }
 
-    /// Somebody answers for an address, soon.
+    /// Waits until a node answers for `address`.
     pub fn expect_owner(&self, address: &str) -> Result<()> {
         let address = address.parse()?;
         eventually(PATIENCE, "an owner", || self.lab.owner_of(address).map(drop))
     }
 
-    /// Connections and datagrams from outside come to all Pods evenly, which see who sent them.
+    /// Checks that external TCP and UDP traffic reaches all Pods evenly and keeps its source address.
     pub fn expect_all_pods(&self, address: IpAddr) -> Result<()> {
         let seen = self.lab.host("c1").address_like(address);
         self.expect_all_pods_see(&self.client, seen, address)
     }
 
-    /// The same for another client, which Pods see at this address.
+    /// Like `expect_all_pods`, for a client that Pods see as `seen`.
     pub fn expect_all_pods_see(
         &self,
         client: &Client,
@@ -376,8 +367,8 @@ impl Services {
             report.expect_all(60)?;
             let reached: BTreeSet<&str> = report.by_host.keys().map(String::as_str).collect();
             ensure!(reached.iter().eq(&names), "{reached:?} instead of {names:?}");
-            // Until the agents know each other in this IP version the owner translates. Its table may be a moment
-            // older than that of the Pods' nodes.
+            // The owner uses NAT until peers are discovered in this address family, and its table may lag behind
+            // those of the Pods' nodes.
             sees_client(&report)?;
             fits(client.connect(Burst::new(target, COUNT))?).context("TCP")
         })?;

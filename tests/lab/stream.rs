@@ -1,4 +1,4 @@
-//! A steady stream of numbered datagrams that come back, so that each one that does not is known.
+//! Measures packet loss with a steady stream of numbered UDP echoes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -12,42 +12,41 @@ use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use crate::background::Background;
 use crate::host::Host;
 
-/// What has not come back after so long is lost.
+/// A datagram counts as lost after this time.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// So many may be under way: more would overflow the lab's own queues when a process is late.
-const UNDER_WAY: usize = 100;
+/// More would overflow the lab's own queues when a process is descheduled.
+const MAX_IN_FLIGHT: usize = 100;
 
-/// Datagrams on their way, until the stream is finished.
+/// A running stream.
 #[derive(Debug)]
-pub struct Stream(Background<Passed>);
+pub struct Stream(Background<StreamStats>);
 
-/// What became of them.
+/// The result of a stream.
 #[derive(Debug, Default)]
-pub struct Passed {
-    /// How many were sent.
+pub struct StreamStats {
     pub sent: u64,
-    /// Those that did not come back: when they were sent, and from which port.
+    /// The send time and source port of each lost datagram.
     pub lost: Vec<(Instant, u16)>,
 }
 
 impl Stream {
-    /// Sends `rate` datagrams a second from `host` to `target`, from so many sockets in turn.
+    /// Sends `rate` datagrams per second from `host` to `target`, rotating over `sockets` sockets.
     pub fn start(host: &Host, target: SocketAddr, sockets: usize, rate: u32) -> Result<Self> {
         let host = host.clone();
         let work = move |stopped: &AtomicBool| {
             host.enter_net()?;
             let sockets = (0..sockets).map(|_| open(target)).collect::<Result<Vec<_>>>()?;
             let mut sender =
-                Sender { sockets, under_way: BTreeMap::new(), passed: Passed::default() };
+                Sender { sockets, under_way: BTreeMap::new(), passed: StreamStats::default() };
             let (began, mut due) = (Instant::now(), 0);
             while !stopped.load(Ordering::Relaxed) {
                 let now = (began.elapsed().as_secs_f64() * f64::from(rate)) as u64;
-                while due < now && sender.under_way.len() < UNDER_WAY {
+                while due < now && sender.under_way.len() < MAX_IN_FLIGHT {
                     sender.send()?;
                     due += 1;
                 }
-                // What could not be sent in time is not made up for.
+                // Skip missed sends instead of catching up.
                 due = now;
                 std::thread::sleep(Duration::from_micros(500));
                 sender.receive()?;
@@ -64,8 +63,7 @@ impl Stream {
         Background::start(format!("stream to {target}"), work).map(Self)
     }
 
-    /// Ends it, and says what became of the datagrams.
-    pub fn finish(self) -> Result<Passed> {
+    pub fn finish(self) -> Result<StreamStats> {
         self.0.finish()
     }
 }
@@ -86,7 +84,7 @@ fn open(target: SocketAddr) -> Result<(UdpSocket, u16)> {
 struct Sender {
     sockets: Vec<(UdpSocket, u16)>,
     under_way: BTreeMap<u64, (Instant, u16)>,
-    passed: Passed,
+    passed: StreamStats,
 }
 
 impl Sender {

@@ -1,4 +1,4 @@
-//! Asks for many addresses at once: who has them all is known within a moment, and costs the agents nothing.
+//! Finds the owners of many addresses with an ARP sweep, which is fast and puts no load on the agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -14,32 +14,32 @@ use crate::host::Host;
 use crate::observer::listen_until;
 use crate::{overlap, sys};
 
-/// So many requests go out together: a link's queue and a socket's hold their answers.
-const TOGETHER: usize = 100;
+/// Requests per batch, few enough for the replies to fit the link and socket queues.
+const BATCH_SIZE: usize = 100;
 
-/// Answers to these are read before the next ones go out.
+/// The time spent reading replies between batches.
 const PAUSE: Duration = Duration::from_millis(4);
 
 /// How long answers are collected after the last request.
 const WINDOW: Duration = Duration::from_millis(30);
 
-/// Whether there are enough answers is looked at so often.
-const MOMENT: Duration = Duration::from_millis(1);
+/// How often to check whether all replies have arrived.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// What became of questions for many addresses.
+/// The result of an ARP sweep.
 pub struct Sweep {
     /// Every Ethernet address that answered, for each of the targets.
     pub owners: BTreeMap<Ipv4Addr, BTreeSet<Mac>>,
-    /// When the last of these was heard; when all had been asked, where there is none.
+    /// The time of the last reply, or the end of the sweep if there was none.
     pub heard: Instant,
 }
 
-/// Asks as `host` who has each of the targets. Panics if several hosts answer one request.
+/// Sends an ARP request for each target. Panics if several hosts answer one request.
 pub fn sweep(host: &Host, targets: &[Ipv4Addr]) -> Result<Sweep> {
     ask(host, targets, false)
 }
 
-/// The same, and listens no longer than until somebody has answered for each.
+/// Like `sweep`, but returns as soon as every target has a reply.
 pub fn first_answers(host: &Host, targets: &[Ipv4Addr]) -> Result<Sweep> {
     ask(host, targets, true)
 }
@@ -58,7 +58,7 @@ fn ask(host: &Host, targets: &[Ipv4Addr], first_is_enough: bool) -> Result<Sweep
         let mut listen = |time: Duration, asked: usize| -> Result<()> {
             let end = Instant::now() + time;
             while Instant::now() < end && !(first_is_enough && answered == asked) {
-                listen_until(&socket, end.min(Instant::now() + MOMENT), |seen| {
+                listen_until(&socket, end.min(Instant::now() + POLL_INTERVAL), |seen| {
                     let What::Arp { sender, at, target, .. } = seen.what else { return };
                     if seen.from == host.mac() {
                         repeated.insert(target);
@@ -77,7 +77,7 @@ fn ask(host: &Host, targets: &[Ipv4Addr], first_is_enough: bool) -> Result<Sweep
             }
             Ok(())
         };
-        for some in targets.chunks(TOGETHER) {
+        for some in targets.chunks(BATCH_SIZE) {
             for target in some {
                 let request = arp_request(host.mac(), host.v4(), *target);
                 (&socket).write_all(&request).context("sending a request")?;

@@ -11,11 +11,11 @@ use std::process::Command;
 
 use socket2::Socket;
 
-/// What `ETHTOOL_STXCSUM` of linux/ethtool.h is: checksum offload of what is sent.
+/// `ETHTOOL_STXCSUM` (linux/ethtool.h): transmit checksum offload.
 pub(crate) const TX_CHECKSUM: u32 = 0x17;
-/// `ETHTOOL_SRXCSUM`: checksum offload of what is received.
+/// `ETHTOOL_SRXCSUM`: receive checksum offload.
 pub(crate) const RX_CHECKSUM: u32 = 0x15;
-/// What `ETHTOOL_SGRO` of linux/ethtool.h is: generic receive offload.
+/// `ETHTOOL_SGRO`: generic receive offload.
 pub(crate) const GRO: u32 = 0x2c;
 
 #[repr(C)]
@@ -36,11 +36,10 @@ pub(crate) fn before_exec(
     unsafe { command.pre_exec(step) };
 }
 
-/// Has the next program get no more than standard input, output and error: whoever started the tests may have left
-/// them others, which count against limits.
+/// Sets close-on-exec on all descriptors above 2. Those leaked by the test runner would count against limits.
 pub(crate) fn inherit_nothing() -> io::Result<()> {
     const FLAGS: libc::c_uint = libc::CLOSE_RANGE_CLOEXEC;
-    // SAFETY: numbers only; descriptors that are in use here stay open until the next program begins.
+    // SAFETY: no pointers are passed, and descriptors in use stay open until exec.
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, FLAGS) };
     let error = (result < 0).then(io::Error::last_os_error);
     // The flag needs Linux 5.11: close_range(2).
@@ -49,7 +48,7 @@ pub(crate) fn inherit_nothing() -> io::Result<()> {
 
 /// Loads a module into the running kernel.
 pub(crate) fn insert_module(file: &File) -> io::Result<()> {
-    // SAFETY: a descriptor, a text without options that lives as long as the program, and no flags.
+    // SAFETY: the descriptor is valid, and the options are a static, empty C string.
     let result =
         unsafe { libc::syscall(libc::SYS_finit_module, file.as_raw_fd(), c"".as_ptr(), 0) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -157,7 +156,7 @@ pub(crate) fn attach_xdp(index: u32, instructions: &[u64]) -> io::Result<OwnedFd
     const PROG_TYPE_XDP: u32 = 6;
     const ATTACH_TYPE_XDP: u64 = 37;
     const HAS_FRAGS: u64 = 1 << 5;
-    // For frames in several buffers: else the device could not have a large MTU. Minimum kernel: 5.18.
+    // Multi-buffer support (Linux 5.18) is needed for large MTUs.
     let program = load(PROG_TYPE_XDP, HAS_FRAGS, instructions)
         .or_else(|_| load(PROG_TYPE_XDP, 0, instructions))?;
     link(&program, index, ATTACH_TYPE_XDP)
@@ -191,7 +190,7 @@ fn link(program: &OwnedFd, index: u32, type_and_flags: u64) -> io::Result<OwnedF
     bpf(LINK_CREATE, &attributes)
 }
 
-/// Keeps what a descriptor stands for under a path in a bpffs, for as long as that is mounted.
+/// Pins a BPF object at a bpffs path.
 pub(crate) fn pin(fd: &OwnedFd, path: &CStr) -> io::Result<()> {
     const OBJ_PIN: u32 = 6;
     let mut attributes = [0_u64; 16];
@@ -200,18 +199,17 @@ pub(crate) fn pin(fd: &OwnedFd, path: &CStr) -> io::Result<()> {
     bpf_call(OBJ_PIN, &attributes).map(drop)
 }
 
-/// The commands that return a descriptor, which is all but the pin.
+/// Runs a `bpf(2)` command that returns a descriptor.
 fn bpf(command: u32, attributes: &[u64; 16]) -> io::Result<OwnedFd> {
     let fd = bpf_call(command, attributes)?;
     // SAFETY: the kernel just returned this descriptor and nobody else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// One of the commands above. Fields are placed as on little-endian machines, the only ones we
-/// build for.
+/// Calls `bpf(2)`. The field layout is little-endian, like all supported targets.
 fn bpf_call(command: u32, attributes: &[u64; 16]) -> io::Result<i32> {
-    // SAFETY: the attributes are as long as said, and what they point to outlives the call: none
-    // of these commands keeps or writes to it.
+    // SAFETY: the size matches the attributes, and their pointers outlive the call. None of these commands retains or
+    // writes through them.
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes))
     };

@@ -1,4 +1,4 @@
-//! Which hosts a lab has and what joins them, before anything exists.
+//! Describes a lab's hosts and network segments.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,8 +9,8 @@ use crate::host::Addresses;
 
 /// Hosts and the segments (bridges) they are on.
 ///
-/// A host's name says what it is: `n1` is a node (forwards, as Kubernetes nodes do), `c1` a
-/// client, `x1` any other host. Its number makes its addresses: n1 is .11, c1 .201, x1 .151.
+/// A host's name sets its role: `n1` is a node (with IP forwarding), `c1` a client, and `x1` any other host. It also
+/// sets the addresses: n1 is .11, c1 .201 and x1 .151.
 #[derive(Clone, Debug)]
 pub struct Topology {
     pub(crate) segments: Vec<Vec<Spec>>,
@@ -25,11 +25,11 @@ pub(crate) enum Offloads {
     /// which those hosts verify: a path of default veths would accept any checksum.
     Mixed,
     Default,
-    /// Every link carries wire frames, and takes what native XDP sends.
+    /// Links carry fully checksummed, MTU-sized frames and accept frames from native XDP.
     Native,
 }
 
-/// One host to be made.
+/// The description of one host.
 #[derive(Clone, Debug)]
 pub(crate) struct Spec {
     pub(crate) name: String,
@@ -46,7 +46,7 @@ impl Topology {
         Ok(Self { segments: vec![segment], routed: false, offloads: Offloads::Mixed })
     }
 
-    /// One more host on the last segment.
+    /// Adds a host to the last segment.
     pub fn and(mut self, name: &str) -> Result<Self> {
         let number = if self.routed { self.segments.len() as u8 } else { 0 };
         let spec = Spec::new(name, number)?;
@@ -73,7 +73,7 @@ impl Topology {
         self.segments.iter().flatten().map(|spec| spec.addresses.mac).collect()
     }
 
-    /// With one host more on the first bridge.
+    /// Adds a host to the first segment.
     pub fn with(mut self, name: &str) -> Result<Self> {
         let number = u8::from(self.routed);
         let spec = Spec::new(name, number)?;
@@ -103,7 +103,7 @@ impl Spec {
         };
         let number = number.unwrap_or_default();
         if number > most {
-            bail!("{name}: the lab has room for {most} hosts of this kind");
+            bail!("{name}: the lab supports at most {most} hosts of this kind");
         }
         Ok(Self {
             name: name.to_owned(),

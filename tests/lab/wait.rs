@@ -1,4 +1,4 @@
-//! Waiting for something to become true, no longer than needed.
+//! Polling with a timeout.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use nix::sys::time::TimeValLike as _;
 use crate::brief::is_brief;
 
 /// The bounds of the pause between two tries.
-const SHORTEST: Duration = Duration::from_millis(20);
-const LONGEST: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Tries again and again until `probe` succeeds; its last error when `patience` ends.
+/// Retries `probe` until it succeeds. Returns its last error on timeout.
 pub fn eventually<T>(
     patience: Duration,
     what: &str,
@@ -31,7 +31,7 @@ pub fn eventually<T>(
     }
 }
 
-/// The pace of one wait.
+/// Paces the retries of one wait.
 pub(crate) struct Tries {
     began: Instant,
     patience: Duration,
@@ -44,24 +44,24 @@ impl Tries {
         Self { began: Instant::now(), patience, spent: processor_time() }
     }
 
-    /// Sleeps until the next try; false when there is no time for one.
+    /// Sleeps until the next attempt. Returns false on timeout.
     pub(crate) fn pause(&mut self) -> bool {
         let waited = self.began.elapsed();
         let Some(left) = self.patience.checked_sub(waited) else { return false };
         let cost = processor_time().saturating_sub(self.spent);
-        sleep(if is_brief() { pause(waited, cost) } else { SHORTEST }.min(left));
+        sleep(if is_brief() { pause(waited, cost) } else { MIN_PAUSE }.min(left));
         self.spent = processor_time();
         true
     }
 }
 
-/// A costly probe would take the processors from what it waits for. It gets an eleventh of one, but sees a change at
-/// most a fifth later than it happened.
+/// Backs off so that an expensive probe does not starve the system under test. It gets 1/11 of a CPU, unless that
+/// would lengthen the wait by more than 20%.
 fn pause(waited: Duration, cost: Duration) -> Duration {
-    (10 * cost).min(waited / 5).clamp(SHORTEST, LONGEST)
+    (10 * cost).min(waited / 5).clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
-/// Of this process, and of the programs that it has run to their end.
+/// The CPU time of this process and its reaped children.
 fn processor_time() -> Duration {
     let usages = [UsageWho::RUSAGE_SELF, UsageWho::RUSAGE_CHILDREN].map(getrusage);
     let times = usages.iter().flatten().map(|it| it.user_time() + it.system_time());

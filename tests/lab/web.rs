@@ -1,4 +1,4 @@
-//! HTTP and HTTPS servers whose answers a test chooses, and certificates for them.
+//! HTTP and HTTPS servers with a configurable response status, and a test CA.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl Web {
         Self::launch(Some(host), addresses, Some(&by.server(addresses)?))
     }
 
-    /// Where this process is, for a process that runs in a host already.
+    /// Listens in the current network namespace.
     pub fn here(addresses: &[SocketAddr]) -> Result<Self> {
         Self::launch(None, addresses, None)
     }
@@ -72,7 +72,7 @@ async fn accept(listener: TcpListener, status: Arc<AtomicU16>, tls: Option<TlsAc
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
         let (status, tls) = (Arc::clone(&status), tls.clone());
-        // Clients that do not like the certificate, or break off, are what tests are about.
+        // Tests expect some clients to reject the certificate or disconnect.
         tokio::spawn(async move {
             match tls {
                 None => answer(stream, &status).await,
@@ -97,29 +97,27 @@ async fn answer(
     stream.shutdown().await
 }
 
-/// A certificate authority of a test's own.
+/// A self-signed test CA.
 #[derive(Debug)]
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
-    /// One that nobody knows yet.
     pub fn new() -> Result<Self> {
         let mut parameters = CertificateParams::new(Vec::new())?;
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Ok(Self(CertifiedIssuer::self_signed(parameters, KeyPair::generate()?)?))
     }
 
-    /// Its own certificate, for those who are to believe it.
+    /// The CA certificate as PEM.
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    /// The same, for those who do not read.
+    /// The CA certificate as DER.
     pub(crate) fn der(&self) -> CertificateDer<'static> {
         self.0.der().clone()
     }
 
-    /// A certificate for that key.
     pub(crate) fn sign(
         &self,
         parameters: &CertificateParams,
@@ -128,7 +126,7 @@ impl Authority {
         Ok(parameters.signed_by(key, &self.0)?)
     }
 
-    /// What a server at these addresses shows.
+    /// A TLS acceptor with a certificate for these addresses.
     pub(crate) fn server(&self, addresses: &[SocketAddr]) -> Result<TlsAcceptor> {
         let names = addresses.iter().map(|address| address.ip().to_string()).collect::<Vec<_>>();
         let key = KeyPair::generate()?;

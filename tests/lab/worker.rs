@@ -1,4 +1,4 @@
-//! A test's own program as a process on a host: a process may have so many open files and no more.
+//! Runs the test binary as a helper process on a lab host, to get a separate open file limit.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::net::SocketAddr;
@@ -10,11 +10,11 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use crate::host::Host;
 use crate::server::Server;
 
-/// How such a process is told what to do.
+/// The environment variable with a worker's role.
 const ROLE: &str = "KUBE_VIP_TEST_ROLE";
 
-/// A process on a host that runs one ignored test, which does what its [`role`](Self::role) says.
-/// Lines that begin with "@" are for the one that started it.
+/// A process that runs one ignored test, controlled by its [`role`](Self::role). Output lines that start with "@" are
+/// messages to the parent.
 #[derive(Debug)]
 pub struct Worker {
     child: Child,
@@ -22,24 +22,23 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// What this process is to do; nothing where it is none of these.
+    /// Returns `None` if this process is not a worker.
     pub fn role() -> Option<String> {
         std::env::var(ROLE).ok()
     }
 
-    /// Tells the one that started this process.
+    /// Sends a message to the parent.
     pub fn say(line: &str) {
         println!("@{line}");
     }
 
-    /// Waits until the one that started this process says go.
+    /// Blocks until the parent calls `go`.
     pub fn wait() -> Result<()> {
         std::io::stdin().read_line(&mut String::new())?;
         Ok(())
     }
 
-    /// What the ignored test `servers` of a suite does: in a process that [`serve`](Self::serve) has
-    /// started it serves until it is ended.
+    /// The body of a suite's ignored `servers` test, which runs the backends for [`serve`](Self::serve).
     pub fn be_servers() -> Result<()> {
         let Some(role) = Self::role() else { return Ok(()) };
         let mut words = role.split(' ');
@@ -64,7 +63,7 @@ impl Worker {
     /// Lets this process open as many files as the system allows.
     pub fn allow_descriptors() -> Result<()> {
         let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        setrlimit(Resource::RLIMIT_NOFILE, most, most).context("room for descriptors")
+        setrlimit(Resource::RLIMIT_NOFILE, most, most).context("raising the open file limit")
     }
 
     /// Runs `test` of this program on a host, with that role.
@@ -76,12 +75,12 @@ impl Worker {
         Ok(Self { child, lines })
     }
 
-    /// Lets it go on.
+    /// Releases the worker from `wait`.
     pub fn go(&mut self) -> Result<()> {
         Ok(self.child.stdin.as_mut().context("its input")?.write_all(b"\n")?)
     }
 
-    /// The next line that is for us; it begins with that word.
+    /// Reads the worker's next message, which must start with `word`.
     pub fn says(&mut self, word: &str) -> Result<String> {
         for line in &mut self.lines {
             if let Some(said) = line?.strip_prefix('@').map(str::to_owned) {
@@ -89,7 +88,7 @@ impl Worker {
                 return Ok(said);
             }
         }
-        bail!("a process ended before it was {word}")
+        bail!("the worker exited before reporting {word}")
     }
 }
 

@@ -1,16 +1,16 @@
-//! A client that is a process of its host: `visitor KIND TARGET COUNT`.
+//! A client that runs as a process on a lab host: `visitor KIND TARGET COUNT`.
 //!
-//! The lab's other clients are threads of the test, which is in none of the hosts' cgroups. For
-//! each visit a line says `ok HOST PEER`, the host that answered and the peer the socket shows, or
-//! `error KIND`. KIND is `tcp`, `udp` (connected), `sendto` (not connected), `hold`: TCP, and the
-//! same lines again after each line that is read, or `stay`: one connected UDP socket, and a visit
-//! for each line that is read.
+//! The lab's other clients are test threads, which are outside the hosts' cgroups. Each request prints `ok HOST PEER`
+//! (the backend and the socket's peer address) or `error ERROR`.
+//!
+//! KIND is `tcp`, `udp` (connected), `sendto` (unconnected), `hold` (TCP, repeating the requests for each input line)
+//! or `stay` (one connected UDP socket, with a request for each input line).
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// How long a visit may take.
+/// The request timeout.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 fn main() -> io::Result<()> {
@@ -51,7 +51,7 @@ fn open(target: SocketAddr) -> io::Result<TcpStream> {
 fn ask(stream: &mut TcpStream) -> Answer {
     stream.write_all(b"who\n")?;
     let mut line = String::new();
-    // The server says one line and waits.
+    // The server sends only one line, so dropping the buffer loses nothing.
     BufReader::new(&*stream).read_line(&mut line)?;
     Ok((host(line.as_bytes())?, stream.peer_addr()?))
 }
@@ -95,7 +95,7 @@ fn receive(socket: &UdpSocket) -> Answer {
     Ok((host(&buffer[..length])?, peer))
 }
 
-/// Answers that must all be the same.
+/// Returns the common answer, or an error if they differ.
 fn same(answers: &[(String, SocketAddr)]) -> Answer {
     match answers {
         [first, rest @ ..] if rest.iter().all(|one| one == first) => Ok(first.clone()),
@@ -109,7 +109,7 @@ fn connected(target: SocketAddr) -> Answer {
     socket.send(b"who")?;
     let first = receive(&socket)?;
     let shown = (first.0.clone(), socket.peer_addr()?);
-    // The same peer by name: it must be the one the socket takes answers from.
+    // An explicit destination must map to the backend that the socket is connected to.
     socket.send_to(b"who", target)?;
     let second = receive(&socket)?;
     same(&[first, shown, second])

@@ -1,4 +1,4 @@
-//! What becomes of the address when something becomes of an agent.
+//! VIP availability when an agent is killed, frozen or upgraded.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use lab::eventually;
 
 use super::shared::{NODES, on_cluster};
 
-/// A busy machine, and the time that ARP and TCP take to try again.
-const HARDLY: Duration = Duration::from_secs(2);
+/// Allows for ARP and TCP retries on a busy machine.
+const MAX_OUTAGE: Duration = Duration::from_secs(2);
 
 #[test]
 fn a_killed_one_is_started_again_and_hardly_anybody_notices() -> Result<()> {
@@ -21,12 +21,12 @@ fn a_killed_one_is_started_again_and_hardly_anybody_notices() -> Result<()> {
         site.node(&owner).run(&["kill", "-KILL", &old.to_string()])?;
         eventually(Duration::from_secs(60), "its container runs again", || {
             let new = site.agent(&owner)?;
-            ensure!(new != old, "it is the old one");
+            ensure!(new != old, "the old agent is still running");
             Ok(())
         })?;
         site.wait_ready(&NODES)?;
         sleep(Duration::from_secs(2));
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }
 
@@ -42,7 +42,7 @@ fn another_image_comes_node_by_node() -> Result<()> {
             site.set_manifest(node, &manifest.replace(image, &format!("{image}-again")))?;
             site.wait_ready(&NODES)?;
         }
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }
 
@@ -54,17 +54,17 @@ fn a_frozen_one_is_replaced() -> Result<()> {
         let clients = site.watch()?;
         let old = site.agent(&owner)?;
         site.node(&owner).run(&["kill", "-STOP", &old.to_string()])?;
-        // Three questions without an answer, and the time that a Pod gets to end.
-        eventually(Duration::from_mins(3), "its container is another one", || {
-            ensure!(site.agent(&owner)? != old, "it is the old one");
+        // Three failed liveness probes plus the termination grace period.
+        eventually(Duration::from_mins(3), "a new container", || {
+            ensure!(site.agent(&owner)? != old, "the old agent is still running");
             Ok(())
         })?;
         site.wait_ready(&NODES)?;
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }
 
-/// A static Pod's object is only its picture: whoever deletes it ends nothing.
+/// Deleting a mirror Pod does not stop the static Pod.
 #[test]
 fn a_deleted_static_pod_is_there_again() -> Result<()> {
     on_cluster(|shared| {
@@ -73,6 +73,6 @@ fn a_deleted_static_pod_is_there_again() -> Result<()> {
         let clients = site.watch()?;
         site.kubectl("n1", &format!("-n kube-system delete pod kube-vip-{owner}"))?;
         site.wait_ready(&NODES)?;
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }

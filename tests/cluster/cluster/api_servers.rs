@@ -1,4 +1,4 @@
-//! What becomes of connections when something becomes of an API server.
+//! API availability when an API server stops.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use lab::eventually;
 
 use super::shared::{NODES, on_cluster};
 
-/// Where the kubelet finds the API server, and where it does not.
+/// Moving this manifest aside stops the API server.
 const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
-const ASIDE: &str = "/etc/kubernetes/kube-apiserver.yaml";
+const DISABLED_MANIFEST: &str = "/etc/kubernetes/kube-apiserver.yaml";
 
 const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Of ten visits a second, a third of which would lead there.
-const FEW: usize = 3;
+/// Clients send ten requests per second, a third of which would reach the stopped server.
+const MAX_FAILURES: usize = 3;
 
 #[test]
 fn one_that_ends_costs_few_of_them() -> Result<()> {
@@ -24,24 +24,24 @@ fn one_that_ends_costs_few_of_them() -> Result<()> {
         let other = NODES.into_iter().find(|node| *node != owner).expect("three nodes");
         let clients = site.watch()?;
         let node = site.node(other);
-        node.run(&["mv", MANIFEST, ASIDE])?;
+        node.run(&["mv", MANIFEST, DISABLED_MANIFEST])?;
         let answers = || node.shell("exec 3<>/dev/tcp/127.0.0.1/6443").is_ok();
-        let gone = eventually(PATIENCE, "it has ended", || {
-            ensure!(!answers(), "it listens");
+        let gone = eventually(PATIENCE, "the API server's exit", || {
+            ensure!(!answers(), "still listening");
             Ok(())
         });
-        // While it is away nobody is to be led there.
+        // No connection should be sent to the stopped server.
         std::thread::sleep(Duration::from_secs(10));
-        node.run(&["mv", ASIDE, MANIFEST])?;
+        node.run(&["mv", DISABLED_MANIFEST, MANIFEST])?;
         gone?;
-        eventually(PATIENCE, "it is back", || {
-            ensure!(answers(), "nobody listens");
+        eventually(PATIENCE, "the API server's restart", || {
+            ensure!(answers(), "not listening");
             Ok(())
         })?;
         site.wait_ready(&NODES)?;
         let seen = clients.finish()?;
         let (failed, all) = seen.failures();
-        ensure!(failed.len() <= FEW, "{} of {all} visits failed: {failed:?}", failed.len());
+        ensure!(failed.len() <= MAX_FAILURES, "{} of {all} visits failed: {failed:?}", failed.len());
         Ok(())
     })
 }

@@ -1,4 +1,4 @@
-//! Agents of a DaemonSet, in place of static Pods.
+//! Replacing static Pods with a DaemonSet.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use lab::eventually;
 
 use super::shared::{NODES, on_cluster};
 
-/// A kubelet waits longer each time before it starts a container again.
+/// Allows for the kubelet's restart backoff.
 const PATIENCE: Duration = Duration::from_mins(3);
 
-/// A busy machine, and the time that ARP and TCP take to try again.
-const HARDLY: Duration = Duration::from_secs(3);
+/// Allows for ARP and TCP retries on a busy machine.
+const MAX_OUTAGE: Duration = Duration::from_secs(3);
 
 #[test]
 fn its_pods_take_over_node_by_node_and_may_be_deleted() -> Result<()> {
@@ -21,9 +21,9 @@ fn its_pods_take_over_node_by_node_and_may_be_deleted() -> Result<()> {
         site.serve_by_daemon_set("n1")?;
         let follows = |node: &str, old: Option<u32>| {
             eventually(PATIENCE, "an agent of the DaemonSet is ready", || {
-                ensure!(Some(site.agent(node)?) != old, "{node} has the old one");
+                ensure!(Some(site.agent(node)?) != old, "{node} still runs the old agent");
                 let ready = site.ready_pods("n1", "kube-vip-ds")?;
-                ensure!(ready.contains(&node.to_owned()), "ready are those on {ready:?}");
+                ensure!(ready.contains(&node.to_owned()), "ready nodes: {ready:?}");
                 Ok(())
             })
         };
@@ -39,6 +39,6 @@ fn its_pods_take_over_node_by_node_and_may_be_deleted() -> Result<()> {
             site.kubectl("n1", &format!("{pods} {there}"))?;
             follows(node, old)?;
         }
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }

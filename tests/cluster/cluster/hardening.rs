@@ -1,4 +1,4 @@
-//! Pods that may use little.
+//! Agents under tight resource limits.
 
 use anyhow::{Result, ensure};
 
@@ -14,11 +14,11 @@ fn an_agent_runs_with_64_mib_of_memory() -> Result<()> {
         let limit = limit.expect("a manifest limits memory");
         site.set_manifest("n2", &manifest.replacen(limit, "memory: 64Mi", 1))?;
         site.wait_ready(&NODES)?;
-        // A loop of crashes looks ready now and then.
+        // A crash-looping Pod is intermittently ready.
         let path = "jsonpath={.status.containerStatuses[0].restartCount}";
         let asked = format!("-n kube-system get pod kube-vip-n2 -o '{path}'");
         let restarts = site.kubectl("n2", &asked)?;
-        ensure!(restarts == "0", "it was started again {restarts} times");
+        ensure!(restarts == "0", "the container restarted {restarts} times");
         Ok(())
     })
 }

@@ -15,8 +15,8 @@ use crate::rig::{Site, VIP};
 
 const PATIENCE: Duration = Duration::from_mins(3);
 
-/// An administrator's commands.
-struct Form {
+/// The commands of one installation method.
+struct InstallMethod {
     /// The Pods' `app.kubernetes.io/name`, one for each DaemonSet.
     agents: &'static [&'static str],
     install: &'static str,
@@ -26,7 +26,7 @@ struct Form {
     remove: &'static str,
 }
 
-const CHART: Form = Form {
+const CHART: InstallMethod = InstallMethod {
     agents: &["kube-vip"],
     install: "./helm install kube-vip kube-vip-$VERSION.tgz -n kube-system \
         --set env.cp_enable=true --set config.address=$VIP",
@@ -36,7 +36,7 @@ const CHART: Form = Form {
     remove: "./helm uninstall kube-vip -n kube-system",
 };
 
-const KUSTOMIZE: Form = Form {
+const KUSTOMIZE: InstallMethod = InstallMethod {
     agents: &["kube-vip-control-plane", "kube-vip-services"],
     install: r#"tar xf kube-vip-$VERSION-kustomize.tar.gz
         sed -i "s/192.168.0.40/$VIP/; /newName/d; s/newTag:.*/newTag: $VERSION/" kustomize/example/*
@@ -99,7 +99,7 @@ fn shell(site: &Site, commands: &str) -> Result<String> {
     site.node("n1").shell(&format!("cd /opt/release; VERSION={VERSION} VIP={VIP}\n{commands}"))
 }
 
-fn life_cycle(site: &Site, form: &Form) -> Result<()> {
+fn life_cycle(site: &Site, form: &InstallMethod) -> Result<()> {
     let found = shell(site, STATE)?;
     roll_out(site, form, form.install)?;
     let mut held = Connection::open(site.client(), (ADDRESS, 80).into())?;
@@ -119,7 +119,7 @@ fn life_cycle(site: &Site, form: &Form) -> Result<()> {
 }
 
 /// Runs `commands`, and waits until new agents serve both addresses.
-fn roll_out(site: &Site, form: &Form, commands: &str) -> Result<()> {
+fn roll_out(site: &Site, form: &InstallMethod, commands: &str) -> Result<()> {
     println!("{commands}");
     let agents = || shell(site, "pgrep -fx '/kube-vip manager' || true");
     let old = agents()?;

@@ -1,4 +1,4 @@
-//! What an agent leaves behind when it goes, and what others make of that.
+//! The effects of a data plane that outlives its agent.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use lab::eventually;
 use super::shared::{NODES, on_cluster};
 use crate::rig::Site;
 
-/// A busy machine, and the time that ARP and TCP take to try again.
-const HARDLY: Duration = Duration::from_secs(3);
+/// Allows for ARP and TCP retries on a busy machine.
+const MAX_OUTAGE: Duration = Duration::from_secs(3);
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Takes the agent off a node for good, as an administrator does who tries without it.
+/// Removes a node's static Pod and waits for the agent to exit.
 fn remove_agent(site: &Site, node: &str) -> Result<()> {
     site.remove_manifest(node)?;
     eventually(PATIENCE, "the agent has ended", || {
-        ensure!(site.agent(node).is_err(), "it runs");
+        ensure!(site.agent(node).is_err(), "the agent is still running");
         Ok(())
     })
 }
@@ -43,7 +43,7 @@ fn a_node_whose_agent_is_gone_still_reaches_the_address_when_the_owner_changes()
         })?;
         site.reaches_address(without)?;
         std::thread::sleep(Duration::from_secs(5));
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }
 
@@ -57,13 +57,13 @@ fn an_agent_without_kernel_programs_follows_one_that_had_them() -> Result<()> {
         for node in ["n1", "n2"] {
             remove_agent(site, node)?;
         }
-        eventually(PATIENCE, "it is the owner", || {
-            ensure!(site.holder("n3")? == "n3", "it is not");
+        eventually(PATIENCE, "n3 as the owner", || {
+            ensure!(site.holder("n3")? == "n3", "n3 does not hold the Lease");
             Ok(())
         })?;
         let clients = site.watch()?;
         std::thread::sleep(Duration::from_secs(5));
-        clients.finish()?.expect_outage_below(HARDLY)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }
 
@@ -73,11 +73,11 @@ fn cleaning_up_on_the_host_leaves_the_agent_in_its_container_alone() -> Result<(
         let site = &shared.site;
         let owner = site.holder("n1")?;
         let clients = site.watch()?;
-        // What it says and whether it calls that a failure is not the point here.
+        // The output and exit status do not matter here.
         let said = site.node(&owner).shell("kube-vip cleanup --all 2>&1 || true")?;
         std::thread::sleep(Duration::from_secs(20));
         let seen = clients.finish()?;
-        seen.expect_outage_below(HARDLY)?;
+        seen.expect_outage_below(MAX_OUTAGE)?;
         let pins = site.node(&owner).shell("ls /sys/fs/bpf/kube-vip/control-plane")?;
         ensure!(!pins.trim().is_empty(), "its data plane is gone; cleanup said: {said}");
         Ok(())

@@ -1,20 +1,20 @@
-//! Making a cluster.
+//! Cluster bootstrap with kubeadm.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use super::shared::{NODES, alone, on_cluster};
-use crate::rig::{Site, Way};
+use crate::rig::{Site, ElectionMethod};
 
-/// Each node that joins has etcd and its API server begin again.
-const WHILE_NODES_JOIN: Duration = Duration::from_secs(5);
+/// Allows for etcd and API server restarts as each node joins.
+const MAX_JOIN_OUTAGE: Duration = Duration::from_secs(5);
 
 #[test]
 fn begins_as_the_readme_says() -> Result<()> {
     alone(|| {
         let mut site = Site::new()?;
-        site.init(Way::Lease)?;
+        site.init(ElectionMethod::Lease)?;
         site.wait_ready(&NODES[..1])
     })
 }
@@ -22,7 +22,7 @@ fn begins_as_the_readme_says() -> Result<()> {
 #[test]
 fn grows_from_the_first_node_to_three_as_the_readme_says() -> Result<()> {
     on_cluster(|shared| {
-        shared.growth.expect_outage_below(WHILE_NODES_JOIN)?;
+        shared.growth.expect_outage_below(MAX_JOIN_OUTAGE)?;
         let path = "jsonpath={.items[*].metadata.name}";
         let nodes = shared.site.kubectl("n3", &format!("get nodes -o '{path}'"))?;
         ensure!(nodes == NODES.join(" "), "the cluster has {nodes:?}");
@@ -34,22 +34,23 @@ fn grows_from_the_first_node_to_three_as_the_readme_says() -> Result<()> {
 fn grows_by_election_among_the_nodes_as_documented() -> Result<()> {
     alone(|| {
         let mut site = Site::new()?;
-        site.init(Way::Raft)?;
+        site.init(ElectionMethod::Raft)?;
         let clients = site.watch()?;
         for name in &NODES[1..] {
-            site.join(name, Way::Raft)?;
+            site.join(name, ElectionMethod::Raft)?;
         }
         site.wait_ready(&NODES)?;
-        clients.finish()?.expect_outage_below(WHILE_NODES_JOIN)
+        clients.finish()?.expect_outage_below(MAX_JOIN_OUTAGE)
     })
 }
 
-/// Its kubeadm gives `admin.conf` its rights by way of the address that the agent is to hold with them.
+/// This kubeadm grants `admin.conf` its RBAC permissions through the VIP, but the agent needs those permissions to
+/// acquire the VIP.
 #[test]
 fn begins_with_the_kubeadm_of_the_oldest_release() -> Result<()> {
     alone(|| {
         let mut site = Site::earlier()?;
-        site.init(Way::Lease)?;
+        site.init(ElectionMethod::Lease)?;
         site.wait_ready(&NODES[..1])
     })
 }

@@ -1,4 +1,4 @@
-//! What is to hold there. The tests are in here so that `cargo xtask test cluster::` runs them.
+//! Tests on kubeadm clusters, grouped in this module so that `cargo xtask test cluster::` selects them.
 
 mod agents;
 mod api_servers;

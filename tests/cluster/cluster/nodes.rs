@@ -1,4 +1,4 @@
-//! What becomes of the address when something becomes of a node.
+//! VIP failover when a node reboots.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use anyhow::Result;
 
 use super::shared::{NODES, on_cluster};
 
-/// A Lease lasts for 15 s after its holder is gone, and others see its end late by one look.
-const LEASE: Duration = Duration::from_secs(20);
+/// The 15 s lease duration, plus the time for other nodes to notice the expiry.
+const MAX_OUTAGE: Duration = Duration::from_secs(20);
 
 #[test]
 fn another_one_takes_over_when_the_owner_is_switched_off_and_on() -> Result<()> {
@@ -17,6 +17,6 @@ fn another_one_takes_over_when_the_owner_is_switched_off_and_on() -> Result<()> 
         shared.site.node_mut(&owner).halt()?;
         shared.site.node_mut(&owner).boot()?;
         shared.site.wait_ready(&NODES)?;
-        clients.finish()?.expect_outage_below(LEASE)
+        clients.finish()?.expect_outage_below(MAX_OUTAGE)
     })
 }

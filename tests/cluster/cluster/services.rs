@@ -1,4 +1,4 @@
-//! Services, beside the control plane's address.
+//! Services alongside the control plane VIP.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -9,12 +9,12 @@ use lab::{Burst, Client, eventually};
 use super::shared::{NODES, on_cluster};
 use crate::rig::{POD_SERVER, Site};
 
-/// Where the Service is to be; not the control plane's address.
+/// The Service's VIP.
 pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A Pod on each node that says its name, and a Service for them.
+/// A DaemonSet of backends that report their node's name, and its Service.
 pub(super) fn web() -> String {
     format!(
         "apiVersion: apps/v1
@@ -78,7 +78,7 @@ fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
         eventually(PATIENCE, "the Service is answered", visits)
             .with_context(|| site.state("service/web", "kube-vip-ds"))?;
         NODES.iter().try_for_each(|node| expect_default_link(site, node))?;
-        // Nothing of it is left to the next test.
+        // Clean up for the next test.
         site.kubectl("n1", "delete daemonset,service web --wait=false")?;
         site.kubectl("n1", "-n kube-system delete daemonset kube-vip-ds")?;
         eventually(PATIENCE, "each node has one agent", || {

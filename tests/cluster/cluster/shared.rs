@@ -1,39 +1,37 @@
-//! One cluster for all these tests: making one takes a minute.
+//! A cluster shared by these tests, because creating one takes a minute.
 
 use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 
-use crate::rig::{Seen, Site, Way};
+use crate::rig::{Observations, Site, ElectionMethod};
 
-/// All its nodes.
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// The cluster, and what is known of how it was made.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) site: Site,
-    /// What clients saw from when the first node was up until all were.
-    pub(super) growth: Seen,
+    /// Client observations while the second and third nodes joined.
+    pub(super) growth: Observations,
 }
 
 enum State {
     None,
     There(Box<Shared>),
-    /// No test needs to try again for minutes what has failed.
+    /// Creation failed, so later tests fail immediately instead of retrying for minutes.
     Failed,
 }
 
 static STATE: Mutex<State> = Mutex::new(State::None);
 
-/// Runs a test on the cluster as it was made: with the Lease, and an agent on each node.
+/// Runs a test on the cluster in its initial state: Lease election, with an agent on each node.
 pub(super) fn on_cluster(test: impl FnOnce(&mut Shared) -> Result<()>) -> Result<()> {
     let mut state = STATE.lock().unwrap_or_else(PoisonError::into_inner);
     let there = match std::mem::replace(&mut *state, State::Failed) {
         State::None => None,
-        // A test that has failed may have left it in any way.
+        // A failed test may have left the cluster in any state.
         State::There(mut shared) => shared.site.restore().is_ok().then_some(shared),
-        State::Failed => bail!("there is no cluster; another test has tried to make it"),
+        State::Failed => bail!("cluster creation failed in another test"),
     };
     let mut shared = match there {
         Some(shared) => shared,
@@ -44,7 +42,7 @@ pub(super) fn on_cluster(test: impl FnOnce(&mut Shared) -> Result<()>) -> Result
     result
 }
 
-/// Runs a test that makes a cluster itself. This machine has room for one.
+/// Runs a test that creates its own cluster. The shared one is dropped first, to free its resources.
 pub(super) fn alone(test: impl FnOnce() -> Result<()>) -> Result<()> {
     let mut state = STATE.lock().unwrap_or_else(PoisonError::into_inner);
     *state = State::None;
@@ -53,10 +51,10 @@ pub(super) fn alone(test: impl FnOnce() -> Result<()>) -> Result<()> {
 
 fn made() -> Result<Shared> {
     let mut site = Site::new()?;
-    site.init(Way::Lease)?;
+    site.init(ElectionMethod::Lease)?;
     let clients = site.watch()?;
     for name in &NODES[1..] {
-        site.join(name, Way::Lease)?;
+        site.join(name, ElectionMethod::Lease)?;
     }
     site.wait_ready(&NODES)?;
     let growth = clients.finish()?;

@@ -1,4 +1,4 @@
-//! The images of agents: the one under test, and the Go program where there is one.
+//! Builds container images of the agent under test and, optionally, Go kube-vip.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,10 +8,10 @@ use lab::program;
 
 use super::images::{Content, Image, save};
 
-/// An archive to take instead, as `cargo xtask image` writes it.
+/// Names a prebuilt archive from `cargo xtask image`.
 const ARCHIVE: &str = "KUBE_VIP_IMAGE_ARCHIVE";
 
-/// Packs the agent by the name that its manifests have, and by a second one, or takes what is packed.
+/// Builds an archive with the manifests' image tag and a second tag, unless a prebuilt one is given.
 pub(super) fn pack(to: &Path) -> Result<PathBuf> {
     if let Some(archive) = std::env::var_os(ARCHIVE).filter(|path| !path.is_empty()) {
         return PathBuf::from(archive)
@@ -29,15 +29,14 @@ pub(super) fn pack(to: &Path) -> Result<PathBuf> {
     Ok(to.to_owned())
 }
 
-/// The Go program's, as `KUBE_VIP_GO` names it.
+/// The image name for Go kube-vip.
 pub(super) const GO: &str = "docker.io/library/kube-vip-go:tests";
 
-/// Where the Go program is, if somebody has said so.
+/// The Go kube-vip binary, if `KUBE_VIP_GO` is set.
 pub(super) fn go_program() -> Option<PathBuf> {
     std::env::var_os("KUBE_VIP_GO").filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// Packs the Go program.
 pub(super) fn pack_go(program: &Path, to: &Path) -> Result<PathBuf> {
     let layer = Content::default()
         .file("kube-vip", program)
@@ -47,7 +46,7 @@ pub(super) fn pack_go(program: &Path, to: &Path) -> Result<PathBuf> {
     Ok(to.to_owned())
 }
 
-/// The image that a manifest names.
+/// The image name in generated manifests.
 fn name(program: &Path) -> Result<String> {
     let words = "kubeadm init --interface eth0 --address 10.0.0.1 --controlplane --arp";
     let output = Command::new(program).args(words.split(' ')).output()?;

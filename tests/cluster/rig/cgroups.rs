@@ -1,4 +1,4 @@
-//! The cgroups of a node. Its runtime takes them for the machine's.
+//! A node's cgroups, which its container runtime sees as the root.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use lab::Host;
 
-/// What a kubelet counts and limits.
+/// The controllers that the kubelet needs.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 
-/// Waits for the end of its input, then removes the groups it is told of, as soon as they are empty.
+/// Waits for EOF on standard input, then removes the given cgroups once they are empty.
 const SWEEPER: &str = r#"
 while read -r _; do :; done
 n=0
@@ -27,24 +27,24 @@ while [ $n -lt 300 ]; do
 done
 exit 1"#;
 
-/// One group in each hierarchy of this machine, removed when this process has ended, of whatever.
+/// One cgroup in each hierarchy, removed even if this process crashes.
 #[derive(Debug)]
 pub(super) struct Cgroups {
     unified: PathBuf,
-    old: Vec<Old>,
+    old: Vec<CgroupV1>,
     sweeper: Child,
 }
 
-/// A group in a hierarchy of cgroup v1.
+/// A cgroup v1 group.
 #[derive(Debug)]
-struct Old {
+struct CgroupV1 {
     path: PathBuf,
-    /// Where it is mounted below `/sys/fs/cgroup`, and how: `cpu=cpu`.
+    /// The mount point below `/sys/fs/cgroup` and its options, such as `cpu=cpu`.
     mount: String,
 }
 
 impl Cgroups {
-    /// Beside the lab's group for this host, and so gone with the lab, whatever ends that.
+    /// Creates the v2 group next to the host's, so that it is removed with the lab.
     pub(super) fn make(host: &Host) -> Result<Self> {
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
@@ -63,7 +63,7 @@ impl Cgroups {
         let lab = own.parent().context("a host of the lab has a group in the lab's")?;
         let unified = root.join(lab).join(format!("{}-node", host.name()));
         let name = format!("{}-{}", lab.display(), host.name());
-        let old = hierarchies.iter().map(|(root, options)| Old::make(root, &name, options));
+        let old = hierarchies.iter().map(|(root, options)| CgroupV1::make(root, &name, options));
         let old = old.collect::<Result<Vec<_>>>()?;
         if old.is_empty() {
             enable(&root);
@@ -78,25 +78,25 @@ impl Cgroups {
         Ok(Self { unified, old, sweeper })
     }
 
-    /// Removes them now: a node that is switched on again makes some of the same names.
+    /// Removes the cgroups synchronously, because a rebooted node reuses their names.
     pub(super) fn remove(mut self) -> Result<()> {
         drop(self.sweeper.stdin.take());
         let ended = self.sweeper.wait()?;
-        ensure!(ended.success(), "somebody is in a group of {}", self.unified.display());
+        ensure!(ended.success(), "cgroup {} still has processes", self.unified.display());
         Ok(())
     }
 
-    /// Where PID 1 of the node begins, so that it sees nothing above.
+    /// The `cgroup.procs` files for the node's PID 1, at the root of its cgroup namespace.
     pub(super) fn first(&self) -> Vec<PathBuf> {
         self.procs(&self.unified)
     }
 
-    /// Where later processes of the node begin.
+    /// The `cgroup.procs` files for later processes.
     pub(super) fn later(&self) -> Vec<PathBuf> {
         self.procs(&self.unified.join("init"))
     }
 
-    /// What to mount in the node; nothing where all controllers are in the one hierarchy of v2.
+    /// The v1 hierarchies to mount in the node. Empty on a pure cgroup v2 machine.
     pub(super) fn hierarchies(&self) -> String {
         self.old.iter().map(|old| old.mount.as_str()).collect::<Vec<_>>().join(" ")
     }
@@ -107,18 +107,18 @@ impl Cgroups {
     }
 }
 
-impl Old {
+impl CgroupV1 {
     fn make(root: &Path, name: &str, options: &str) -> Result<Self> {
         let path = root.join(name);
         make(&path)?;
-        // Nobody may enter before it has these.
+        // A cpuset accepts no process until these are set.
         for file in ["cpuset.cpus", "cpuset.mems"] {
             if let Ok(value) = fs::read(root.join(file)) {
                 fs::write(path.join(file), value)
                     .with_context(|| format!("writing {file} of {}", path.display()))?;
             }
         }
-        // A group counts as one process otherwise, and a node has dozens.
+        // By default a group has the weight of one process, but a node runs dozens.
         if root.join("cpu.shares").exists() {
             fs::write(path.join("cpu.shares"), "4096")?;
         }
@@ -131,12 +131,12 @@ impl Old {
     }
 }
 
-/// Its input is open for as long as this process has it.
+/// Spawns the cleanup shell, whose standard input closes when this process exits.
 fn sweeper<'a>(groups: impl Iterator<Item = &'a PathBuf>) -> Result<Child> {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", SWEEPER, "sweeper of a node's cgroups"]);
     command.args(groups);
-    // In no group of signals with a terminal.
+    // A separate process group shields it from terminal signals.
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     command.spawn().context("starting a shell")
 }
@@ -145,7 +145,7 @@ fn make(path: &Path) -> Result<()> {
     fs::create_dir_all(path).with_context(|| format!("making {}", path.display()))
 }
 
-/// Hands controllers on to the groups below. One that the machine does not have the kubelet names.
+/// Enables the controllers for child groups. The kubelet reports any that are missing.
 fn enable(group: &Path) {
     for controller in CONTROLLERS {
         let _ = fs::write(group.join("cgroup.subtree_control"), format!("+{controller}"));

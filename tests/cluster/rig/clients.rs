@@ -1,4 +1,4 @@
-//! Those who watch all the time: one uses the address, one asks the whole network whose it is.
+//! Background monitors of the VIP: an API client and an ARP prober.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -10,10 +10,10 @@ use lab::{Host, Question, Questions, expect_one_answer, outage};
 
 use super::visits::{Visit, Visits};
 
-/// Where API servers listen.
+/// The API server port.
 const PORT: u16 = 6443;
 
-/// Both, from a host that is no node.
+/// Both monitors, running on a host outside the cluster.
 #[derive(Debug)]
 pub(crate) struct Clients {
     began: Instant,
@@ -21,9 +21,9 @@ pub(crate) struct Clients {
     visits: Visits,
 }
 
-/// What they saw.
+/// The monitors' results.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct Observations {
     began: Instant,
     ended: Instant,
     questions: Vec<Question>,
@@ -39,30 +39,30 @@ impl Clients {
         })
     }
 
-    /// Ends them. Two owners at once are an error whatever else was to be seen.
-    pub(crate) fn finish(self) -> Result<Seen> {
+    /// Stops the monitors. Two simultaneous owners always fail the test.
+    pub(crate) fn finish(self) -> Result<Observations> {
         let ended = Instant::now();
-        // An answer after the end shows that there was no silence at it.
+        // A reply after `ended` is needed to measure the last gap.
         thread::sleep(Duration::from_millis(500));
         let (questions, visits) = (self.questions.finish()?, self.visits.finish()?);
         expect_one_answer(&questions)?;
-        Ok(Seen { began: self.began, ended, questions, visits })
+        Ok(Observations { began: self.began, ended, questions, visits })
     }
 }
 
-impl Seen {
-    /// For how long nobody answered for the address.
+impl Observations {
+    /// The longest gap in ARP replies.
     pub(crate) fn silence(&self) -> Result<Duration> {
         outage(&self.questions, self.began, self.ended)
     }
 
-    /// Visits that failed, of how many.
+    /// The failed API requests and the total count.
     pub(crate) fn failures(&self) -> (Vec<&Visit>, usize) {
         let failed = self.visits.iter().filter(|visit| visit.server.is_err()).collect();
         (failed, self.visits.len())
     }
 
-    /// The longest time from one visit that succeeded to the next.
+    /// The longest gap between successful API requests.
     pub(crate) fn unserved(&self) -> Result<Duration> {
         let served = self.visits.iter().filter(|visit| visit.server.is_ok()).map(|visit| visit.at);
         let times = [self.began].into_iter().chain(served).chain([self.ended]).collect::<Vec<_>>();
@@ -70,22 +70,22 @@ impl Seen {
         longest.context("no visits")
     }
 
-    /// An error if nobody answered for longer than that, or nobody served.
+    /// Checks that both the ARP gap and the API gap are below `most`.
     pub(crate) fn expect_outage_below(&self, most: Duration) -> Result<()> {
         let (silence, unserved) = (self.silence()?, self.unserved()?);
         let (failed, all) = self.failures();
         println!("ARP gap {silence:.1?}, API gap {unserved:.1?}, {} of {all} failed", failed.len());
         ensure!(
             silence < most && unserved < most,
-            "nobody answered for {silence:.1?}, nobody served for {unserved:.1?}, which is to be below \
-             {most:?}; {} of {all} visits failed:{}",
+            "ARP gap {silence:.1?}, API gap {unserved:.1?}, expected below {most:?}; {} of \
+             {all} requests failed:{}",
             failed.len(),
             self.story()
         );
         Ok(())
     }
 
-    /// From when on who answered, and which node served or why none did, a line each.
+    /// A timeline of changes in ARP responders and API results.
     fn story(&self) -> String {
         let answers = self.questions.iter().map(|it| (it.at, format!("{:?} answer", it.answered)));
         let visits = self.visits.iter().map(|it| {
@@ -102,7 +102,7 @@ impl Seen {
     }
 }
 
-/// Those that differ from the one before.
+/// Drops consecutive duplicates.
 fn changes(all: impl Iterator<Item = (Instant, String)>) -> Vec<(Instant, String)> {
     let mut changes: Vec<_> = all.collect();
     changes.dedup_by(|next, last| next.1 == last.1);

@@ -1,4 +1,4 @@
-//! Container images for the nodes, made of programs of this machine: nothing is pulled.
+//! Builds container images from local binaries, so that nodes pull nothing.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,24 +11,23 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
 
-/// Where programs are in an image; a container's `PATH` has it.
+/// The binary directory in images, which is in `PATH`.
 const PROGRAMS: &str = "usr/local/bin";
 
-/// Files of an image that others may have too.
+/// A layer, which several images may share.
 #[derive(Debug)]
 pub(super) struct Layer {
     tar: PathBuf,
     digest: String,
 }
 
-/// What is in a layer: files of this machine by their place in the image, and links.
+/// A layer's files and symlinks, keyed by their path in the image.
 #[derive(Debug, Default)]
 pub(super) struct Content {
     files: BTreeMap<PathBuf, PathBuf>,
     links: BTreeMap<PathBuf, String>,
 }
 
-/// An image: its name, how a container of it begins, and what it is made of.
 #[derive(Debug)]
 pub(super) struct Image<'a> {
     pub(super) name: String,
@@ -37,13 +36,13 @@ pub(super) struct Image<'a> {
 }
 
 impl Content {
-    /// One file, by another name.
+    /// Adds `file` at the path `place`.
     pub(super) fn file(mut self, place: &str, file: &Path) -> Self {
         self.files.insert(place.into(), file.to_owned());
         self
     }
 
-    /// A program under each of these names.
+    /// Adds a program, with a symlink for each other name.
     pub(super) fn program(mut self, file: &Path, names: &[&str]) -> Self {
         let own = file.file_name().unwrap_or_default();
         self.files.insert(Path::new(PROGRAMS).join(own), file.to_owned());
@@ -54,12 +53,12 @@ impl Content {
         self
     }
 
-    /// The libraries that a program needs, where it looks for them.
+    /// Adds a program's shared libraries at their original paths.
     pub(super) fn libraries(mut self, program: &Path) -> Result<Self> {
         let listed = Command::new("ldd").arg(program).output().context("running ldd")?;
         let listed = String::from_utf8_lossy(&listed.stdout);
         for path in listed.split_whitespace().filter(|word| word.starts_with('/')) {
-            // A heading names the program itself.
+            // Skip the header line, which names the program itself.
             let path = Path::new(path.trim_end_matches(':'));
             if path != program {
                 self.files.insert(path.strip_prefix("/")?.to_owned(), path.canonicalize()?);
@@ -68,7 +67,7 @@ impl Content {
         Ok(self)
     }
 
-    /// All files of a directory, without those below.
+    /// Adds a directory's files, non-recursively.
     pub(super) fn directory(mut self, path: &Path) -> Result<Self> {
         for entry in path.read_dir().with_context(|| format!("reading {}", path.display()))? {
             let path = entry?.path();
@@ -79,7 +78,6 @@ impl Content {
         Ok(self)
     }
 
-    /// Packs it.
     pub(super) fn pack(&self, tar: &Path) -> Result<Layer> {
         let file = File::create(tar).with_context(|| format!("writing {}", tar.display()))?;
         let mut hashed = Hashed { inner: BufWriter::new(file), sum: Sha256::new() };
@@ -101,7 +99,7 @@ impl Content {
     }
 }
 
-/// Writes images into one file as `docker save` does, which `ctr images import` takes.
+/// Writes an archive in `docker save` format, for `ctr images import`.
 pub(super) fn save(images: &[Image], to: &Path) -> Result<()> {
     let mut archive = Builder::new(BufWriter::new(File::create(to)?));
     let mut list: Vec<Value> = Vec::new();
@@ -135,7 +133,7 @@ pub(super) fn save(images: &[Image], to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A program of this machine, wherever links lead.
+/// Finds a system binary, resolving symlinks.
 pub(super) fn machine_program(name: &str) -> Result<PathBuf> {
     let places =
         ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(|place| Path::new(place).join(name));
@@ -148,7 +146,7 @@ fn architecture() -> Result<&'static str> {
     let known = [("x86_64", "amd64"), ("aarch64", "arm64")];
     let here = std::env::consts::ARCH;
     let found = known.iter().find(|(name, _)| *name == here).map(|(_, name)| *name);
-    ensure!(found.is_some(), "images have no name for {here}");
+    ensure!(found.is_some(), "unsupported architecture {here}");
     Ok(found.unwrap_or_default())
 }
 
@@ -159,7 +157,7 @@ fn header(size: u64, mode: u32) -> Header {
     header
 }
 
-/// Counts what is written.
+/// A writer that hashes its data.
 struct Hashed<W> {
     inner: W,
     sum: Sha256,

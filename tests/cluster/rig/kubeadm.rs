@@ -1,5 +1,4 @@
-//! kubeadm, as it is called on the nodes: what is typed is not changed, what this machine needs besides
-//! is added.
+//! A kubeadm wrapper that adds the flags needed in the lab, so that documented commands run unchanged.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -9,8 +8,8 @@ use anyhow::{Context, Result};
 
 use super::release::Release;
 
-/// What nodes of the tests need besides: there is no registry to ask for versions and images, no DNS
-/// for Pods, and kubeadm refuses cgroup v1 and kernels that say nothing of themselves.
+/// The lab has no registry and no cluster DNS, and kubeadm's system verification rejects cgroup v1 and kernels
+/// without a readable configuration.
 const WRAPPER: &str = r#"#!/bin/sh
 case "$1" in
     init) set -- "$@" --kubernetes-version VERSION --skip-phases addon/coredns ;;
@@ -34,10 +33,10 @@ pub(super) fn install(release: &Release, directory: &Path) -> Result<()> {
     Ok(fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?)
 }
 
-/// The command for further nodes of the control plane that `kubeadm init` prints at its end.
+/// Extracts the control plane join command from the output of `kubeadm init`.
 pub(super) fn join_command(output: &str) -> Result<String> {
     let commands = output.split("\n\n").map(str::trim);
     let mut joins = commands.filter(|text| text.starts_with("kubeadm join"));
     let found = joins.find(|text| text.contains("--control-plane"));
-    Ok(found.with_context(|| format!("kubeadm init names no way to join:\n{output}"))?.to_owned())
+    Ok(found.with_context(|| format!("kubeadm init printed no join command:\n{output}"))?.to_owned())
 }

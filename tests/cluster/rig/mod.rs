@@ -1,4 +1,4 @@
-//! Nodes as kubeadm wants them, on one bridge of the lab, and what is typed on them.
+//! Test fixtures for kubeadm clusters on a lab bridge.
 
 mod agent;
 mod cgroups;
@@ -14,9 +14,9 @@ mod visits;
 
 use std::net::Ipv4Addr;
 
-pub(crate) use clients::Seen;
+pub(crate) use clients::Observations;
 pub(crate) use server::{POD_SERVER, serve};
-pub(crate) use site::{Site, VIP, Way};
+pub(crate) use site::{Site, VIP, ElectionMethod};
 
-/// Where nodes send what is for elsewhere; nothing answers there but the machine itself.
+/// The nodes' default gateway, which has no upstream.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);

@@ -1,5 +1,5 @@
-//! A machine with a container runtime and a kubelet, as namespaces: its processes are its own, and a
-//! reboot ends them all.
+//! A simulated node with a container runtime and a kubelet. It has its own PID namespace, so a reboot kills all its
+//! processes.
 
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
@@ -16,20 +16,20 @@ use super::cgroups::Cgroups;
 const BOOT: &str = include_str!("boot.sh");
 const SYSTEMCTL: &str = include_str!("systemctl.sh");
 
-/// Puts the shell into the groups that `$JOINED` names and goes on as another program.
+/// Joins the cgroups in `$JOINED`, then execs its arguments.
 const JOIN: &str = r#"for it in $JOINED; do echo 0 >"$it"; done; unset JOINED; exec "$@""#;
 
-/// How long a node may take to be up.
+/// The boot timeout.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A node. It is where the lab has a host, and has that one's addresses; its namespaces are its own.
+/// A node that takes over a lab host's bridge port and addresses, in separate namespaces.
 #[derive(Debug)]
 pub(crate) struct Node {
     host: Host,
     wire: Host,
-    /// What stays when it is switched off.
+    /// Storage that persists across reboots.
     disk: PathBuf,
-    /// What is called by name on it beside the machine's own programs.
+    /// A directory prepended to `PATH`.
     programs: PathBuf,
     pause: String,
     running: Option<Running>,
@@ -43,8 +43,7 @@ struct Running {
 }
 
 impl Node {
-    /// A node that is switched off. `programs` are links to what is called by name on it, `pause` is
-    /// the image that each Pod begins with.
+    /// Creates a powered-off node. `programs` is added to its `PATH`, and `pause` is the sandbox image.
     pub(super) fn new(lab: &Lab, name: &str, programs: &Path, pause: &str) -> Result<Self> {
         let host = lab.host(name).clone();
         let disk = host.directory().join("disk");
@@ -72,12 +71,12 @@ impl Node {
         self.host.v4()
     }
 
-    /// Which of the nodes it is: 1 for n1.
+    /// The node's number: 1 for n1.
     fn number(&self) -> u8 {
         self.host.v4().octets()[3] - 10
     }
 
-    /// Switches it on and waits for its container runtime.
+    /// Boots the node and waits for its container runtime.
     pub(crate) fn boot(&mut self) -> Result<()> {
         let cgroups = Cgroups::make(&self.host)?;
         let console = File::options().create(true).append(true).open(self.disk.join("console"))?;
@@ -115,7 +114,7 @@ impl Node {
         })
     }
 
-    /// A new cable: the old one went with the network that it ended in.
+    /// Creates a new veth, since the old one was destroyed with the node's network namespace.
     fn plug(&self, init: u32) -> Result<()> {
         let (name, mac) = (self.name(), self.host.mac());
         self.wire.shell(&format!(
@@ -126,26 +125,25 @@ impl Node {
         Ok(())
     }
 
-    /// Switches it off without warning.
+    /// Simulates a power failure.
     pub(crate) fn halt(&mut self) -> Result<()> {
         let Some(mut running) = self.running.take() else { return Ok(()) };
-        // The end of its first process is the end of all.
+        // Killing PID 1 kills the whole PID namespace.
         running.outer.kill()?;
         running.outer.wait()?;
         let gone = || match Path::new(&format!("/proc/{}", running.init)).exists() {
-            true => bail!("its first process is there"),
+            true => bail!("PID 1 is still running"),
             false => Ok(()),
         };
         eventually(PATIENCE, &format!("{} is off", self.name()), gone)?;
         running.cgroups.remove()
     }
 
-    /// Whether it is switched on.
     pub(crate) fn is_up(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Runs a program on it; an error when that fails.
+    /// Runs a program on the node and returns its standard output.
     pub(crate) fn run(&self, line: &[&str]) -> Result<String> {
         let mut command = self.command()?;
         let output = command.args(line).stdin(Stdio::null()).output()?;
@@ -163,17 +161,17 @@ impl Node {
         Ok(text(&output.stdout))
     }
 
-    /// What somebody types there.
+    /// Runs a Bash script on the node.
     pub(crate) fn shell(&self, lines: &str) -> Result<String> {
         self.run(&["/bin/bash", "-euo", "pipefail", "-c", lines])
     }
 
-    /// Where a file of its own is for everybody.
+    /// The path of a node's file as seen from outside.
     pub(crate) fn file(&self, path: &str) -> PathBuf {
         self.disk.join(path.trim_start_matches('/'))
     }
 
-    /// A command to which a line is added that is to run on it.
+    /// A command that runs its further arguments on the node.
     fn command(&self) -> Result<Command> {
         let running = self.running.as_ref();
         let running = running.with_context(|| format!("{} is switched off", self.name()))?;
@@ -199,7 +197,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The lab ends what is left.
+        // The lab's reaper kills any remaining processes.
         let _ = self.halt();
     }
 }

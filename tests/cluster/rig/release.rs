@@ -1,4 +1,4 @@
-//! A release of Kubernetes: its programs, and the images that kubeadm wants.
+//! The binaries of a Kubernetes release, and the images that kubeadm needs.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,11 +10,11 @@ use lab::kubernetes_program;
 
 use super::images::{Content, Image, machine_program, save};
 
-/// What is in one image here, by the name that it is called by.
+/// The binaries that share one image layer.
 const IN_PODS: [&str; 5] =
     ["etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler"];
 
-/// What kube-proxy calls.
+/// The iptables commands that kube-proxy runs.
 const FILTERS: [&str; 6] = [
     "iptables",
     "iptables-restore",
@@ -24,7 +24,6 @@ const FILTERS: [&str; 6] = [
     "ip6tables-save",
 ];
 
-/// Its programs are in one directory.
 #[derive(Debug)]
 pub(super) struct Release {
     program: PathBuf,
@@ -35,14 +34,14 @@ pub(super) struct Release {
 }
 
 impl Release {
-    /// The one that `cargo xtask test` provides.
+    /// The release that `cargo xtask test` provides.
     pub(super) fn find() -> Result<Self> {
         let program = kubernetes_program("kubeadm")?;
         Self::with(program.clone(), program)
     }
 
-    /// The same under the names that an older kubeadm has for its own release: what is different is in
-    /// which order and through which address that one makes a cluster.
+    /// The same binaries with an older kubeadm and its image names. That kubeadm bootstraps in a different order and
+    /// through a different address.
     pub(super) fn earlier() -> Result<Self> {
         Self::with(kubernetes_program("kubeadm")?, kubernetes_program("kubeadm-earlier")?)
     }
@@ -60,18 +59,17 @@ impl Release {
         Ok(Self { program, kubeadm, version, images })
     }
 
-    /// One of its programs.
     pub(super) fn program(&self, name: &str) -> PathBuf {
         self.program.with_file_name(name)
     }
 
-    /// What the image is called that a Pod begins with.
+    /// The sandbox image name.
     pub(super) fn pause(&self) -> Result<&str> {
         let found = self.images.iter().find(|name| name.contains("/pause:"));
         found.map(String::as_str).context("kubeadm names no image for pause")
     }
 
-    /// The programs that Pods run; a file with many names is there once.
+    /// The binaries that run in Pods. Hard-linked files are stored once.
     fn in_pods(&self) -> Result<Content> {
         let mut files = BTreeMap::<u64, Vec<&str>>::new();
         for name in IN_PODS {
@@ -84,7 +82,7 @@ impl Release {
         })
     }
 
-    /// Packs all its images into one file.
+    /// Writes all images to one archive.
     pub(super) fn pack(&self, to: &Path) -> Result<()> {
         let programs = self.in_pods()?.pack(&to.with_extension("programs"))?;
         let (nft, conntrack) = (machine_program("nft")?, machine_program("conntrack")?);
@@ -121,7 +119,7 @@ impl Release {
     }
 }
 
-/// Where the distribution has what iptables loads for each kind of rule.
+/// The directory of the iptables extensions.
 fn extensions() -> Result<PathBuf> {
     let places = ["x86_64-linux-gnu", "aarch64-linux-gnu", "."];
     let places = places.map(|place| Path::new("/usr/lib").join(place).join("xtables"));

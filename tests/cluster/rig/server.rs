@@ -1,4 +1,4 @@
-//! A Pod that says its name: this program itself, in an image.
+//! A backend Pod image that runs this test binary.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ pub(crate) const POD_SERVER: &str = "docker.io/library/pod-server:tests";
 
 const PORT: u16 = 8080;
 
-/// What the program does in a Pod: it answers at port 8080, by TCP and UDP.
+/// The Pod's main function: serves TCP and UDP on port 8080.
 pub(crate) fn serve() -> Result<()> {
     let Some(name) = Worker::role() else { return Ok(()) };
     let addresses = [(Ipv4Addr::UNSPECIFIED, PORT).into(), (Ipv6Addr::UNSPECIFIED, PORT).into()];

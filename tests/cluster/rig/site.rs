@@ -1,4 +1,4 @@
-//! A cluster and everything around it.
+//! Creates and administers a kubeadm cluster in the lab.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,31 +15,29 @@ use super::node::Node;
 use super::release::Release;
 use super::{GATEWAY, agent, kubeadm, server, typed};
 
-/// An earlier kubeadm looks for a kubelet of its own release and for crictl, and does without both.
-const LENIENT: &str = "kubeadm() { command kubeadm \"$@\" --skip-phases preflight; }\n";
+/// An older kubeadm's preflight checks require crictl and a matching kubelet, though it works without them.
+const SKIP_PREFLIGHT: &str = "kubeadm() { command kubeadm \"$@\" --skip-phases preflight; }\n";
 
 /// The control plane's address.
 pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 100));
 
-/// Where the kubelet finds the agent.
+/// The agent's static Pod manifest.
 const MANIFEST: &str = "/etc/kubernetes/manifests/kube-vip.yaml";
 
-/// What the agents of a control plane elect with.
+/// The control plane's election Lease.
 const LEASE: &str = "plndr-cp-lock";
 
 /// How long agents may take until they are ready.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Where the documentation says how a cluster is made, and by which flag that way is known.
+/// The election method, which selects the documented bootstrap commands.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Way {
-    /// The owner has the Lease.
+pub(crate) enum ElectionMethod {
     Lease,
-    /// The nodes agree among themselves.
     Raft,
 }
 
-impl Way {
+impl ElectionMethod {
     fn commands(self) -> Result<String> {
         let (document, flag) = match self {
             Self::Lease => ("README.md", "--leaderElection "),
@@ -55,21 +53,21 @@ pub(crate) struct Site {
     nodes: Vec<Node>,
     client: Host,
     images: Vec<PathBuf>,
-    /// kubeadm is of another release than all else.
+    /// Whether kubeadm is older than the other components.
     is_earlier: bool,
     join: Option<String>,
     manifests: Vec<String>,
-    // Last, so that all else has ended before.
+    // Declared last, so that it is dropped last.
     lab: Lab,
 }
 
 impl Site {
-    /// Wires it, and packs what runs on it.
+    /// Builds the network and the images.
     pub(crate) fn new() -> Result<Self> {
         Self::with(&Release::find()?)
     }
 
-    /// The same with kubeadm of the oldest release that is supported.
+    /// Like `new`, with the oldest supported kubeadm.
     pub(crate) fn earlier() -> Result<Self> {
         Ok(Self { is_earlier: true, ..Self::with(&Release::earlier()?)? })
     }
@@ -108,22 +106,20 @@ impl Site {
         })
     }
 
-    /// A node; a panic when there is none of that name, for that is a slip in the test.
+    /// Panics if there is no such node.
     #[track_caller]
     pub(crate) fn node(&self, name: &str) -> &Node {
         let found = self.nodes.iter().find(|node| node.name() == name);
         found.unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
-    /// The same, to be switched on and off.
     #[track_caller]
     pub(crate) fn node_mut(&mut self, name: &str) -> &mut Node {
         let found = self.nodes.iter_mut().find(|node| node.name() == name);
         found.unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
-    /// Switches on a node that has never been, and gives it what Kubernetes' packages and its registry
-    /// would.
+    /// Boots a new node, imports the images and configures its kubelet.
     pub(crate) fn install(&mut self, name: &str) -> Result<()> {
         self.node_mut(name).boot()?;
         let node = self.node(name);
@@ -140,11 +136,11 @@ impl Site {
         Ok(())
     }
 
-    /// Makes n1 the first node of a cluster, by what people are told to type there.
-    pub(crate) fn init(&mut self, way: Way) -> Result<()> {
+    /// Bootstraps n1 with the documented commands.
+    pub(crate) fn init(&mut self, way: ElectionMethod) -> Result<()> {
         let mut commands = way.commands()?;
         if self.is_earlier {
-            commands.insert_str(0, LENIENT);
+            commands.insert_str(0, SKIP_PREFLIGHT);
         }
         self.init_by(&commands)
     }
@@ -163,7 +159,7 @@ impl Site {
         self.install("n1")?;
         let output = self.node("n1").shell(commands)?;
         self.join = Some(kubeadm::join_command(&output)?);
-        // The table of connections is the machine's: in a node kube-proxy may not change its size, and ends.
+        // The conntrack limit is machine-wide, and kube-proxy exits if it fails to change it.
         self.node("n1").shell(
             "kubectl -n kube-system get configmap kube-proxy -o yaml |
                  sed 's/maxPerCore: null/maxPerCore: 0/' | kubectl replace -f -
@@ -172,11 +168,11 @@ impl Site {
         self.let_pods_in()
     }
 
-    /// Adds a node to the control plane, by what people and `kubeadm init` are told to type there.
-    pub(crate) fn join(&mut self, name: &str, way: Way) -> Result<()> {
+    /// Joins a control plane node with the commands from the documentation and `kubeadm init`.
+    pub(crate) fn join(&mut self, name: &str, way: ElectionMethod) -> Result<()> {
         self.install(name)?;
         let node = self.node(name);
-        if matches!(way, Way::Raft) {
+        if matches!(way, ElectionMethod::Raft) {
             let secret = self.node("n1").run(&["cat", "/var/lib/kube-vip/secret"])?;
             node.shell(&format!("umask 077; echo '{}' >/var/lib/kube-vip/secret", secret.trim()))?;
         }
@@ -185,36 +181,34 @@ impl Site {
         self.let_pods_in()
     }
 
-    /// There are no other nodes for them.
+    /// Removes the control plane taint, since there are no worker nodes.
     fn let_pods_in(&self) -> Result<()> {
         let taint = "node-role.kubernetes.io/control-plane:NoSchedule-";
         self.kubectl("n1", &format!("taint nodes --all --overwrite {taint} || true")).map(drop)
     }
 
-    /// Asks a node's own API server, as an administrator.
+    /// Runs `kubectl` as admin against a node's local API server.
     pub(crate) fn kubectl(&self, node: &str, words: &str) -> Result<String> {
         let node = self.node(node);
         let server = format!("https://{}:6443", node.address());
         node.shell(&format!("kubectl --request-timeout 5s --server {server} {words}"))
     }
 
-    /// Gives it objects.
     pub(crate) fn apply(&self, node: &str, objects: &str) -> Result<String> {
         self.kubectl(node, &format!("apply -f - <<'END'\n{objects}\nEND"))
     }
 
-    /// Has Services served, and the one called `web` at this address, as the documentation says.
+    /// Deploys agents for Services and assigns `address` to `web`, with the documented commands.
     pub(crate) fn serve_services(&self, node: &str, address: Ipv4Addr) -> Result<()> {
         self.node(node).shell(&typed::services(&address.to_string())?).map(drop)
     }
 
-    /// Has a DaemonSet hold the control plane's address, as the documentation says.
+    /// Deploys the control plane DaemonSet with the documented commands.
     pub(crate) fn serve_by_daemon_set(&self, node: &str) -> Result<()> {
         self.node(node).shell(&typed::daemon_set(&VIP.to_string())?).map(drop)
     }
 
-    /// What an administrator looks at when an object does not do what it should: all Pods, that object, and what a
-    /// DaemonSet's Pods have said last.
+    /// Collects diagnostics: all Pods, a description of `object`, and a DaemonSet's recent logs.
     pub(crate) fn state(&self, object: &str, daemon_set: &str) -> String {
         let questions = [
             "get pods -A -o wide".to_owned(),
@@ -230,7 +224,7 @@ impl Site {
         answers.join("\n")
     }
 
-    /// On which nodes a DaemonSet's Pods are ready.
+    /// The nodes on which a DaemonSet's Pod is ready.
     pub(crate) fn ready_pods(&self, node: &str, daemon_set: &str) -> Result<Vec<String>> {
         let path = "jsonpath={range .items[?(@.status.containerStatuses[0].ready==true)]}\
                     {.spec.nodeName} {end}";
@@ -239,55 +233,55 @@ impl Site {
         Ok(self.kubectl(node, &ask)?.split_whitespace().map(str::to_owned).collect())
     }
 
-    /// A host that is no node.
+    /// A host outside the cluster.
     pub(crate) fn client(&self) -> &Host {
         &self.client
     }
 
-    /// Who has the Lease, as a node's API server has it. Between two holders there may be nobody.
+    /// Waits until a node's API server reports a Lease holder, and returns it.
     pub(crate) fn holder(&self, node: &str) -> Result<String> {
         let path = "jsonpath={.spec.holderIdentity}";
         let ask = format!("-n kube-system get lease {LEASE} -o {path}");
-        eventually(PATIENCE, "somebody has the Lease", || {
+        eventually(PATIENCE, "a Lease holder", || {
             let holder = self.kubectl(node, &ask)?;
-            ensure!(!holder.is_empty(), "nobody has it");
+            ensure!(!holder.is_empty(), "the Lease is free");
             Ok(holder)
         })
     }
 
-    /// What a node's kubelet is to run as the agent.
+    /// The agent's static Pod manifest on a node.
     pub(crate) fn manifest(&self, node: &str) -> Result<String> {
         self.node(node).run(&["cat", MANIFEST])
     }
 
-    /// Gives it another one, as an editor would, and waits until that agent runs.
+    /// Replaces the manifest atomically and waits for the new agent.
     pub(crate) fn set_manifest(&self, node: &str, text: &str) -> Result<()> {
         let old = self.agent(node).ok();
-        // The kubelet leaves files alone whose names begin with a dot, until this one is whole.
+        // The kubelet ignores dotfiles, so it never reads a partial manifest.
         let new = "/etc/kubernetes/manifests/.new";
         let write = format!("cat >{new} <<'END'\n{text}\nEND\nmv {new} {MANIFEST}");
         self.node(node).shell(&write)?;
         eventually(PATIENCE, "the kubelet starts the changed Pod", || {
             let now = self.agent(node)?;
-            ensure!(Some(now) != old, "the old one runs");
+            ensure!(Some(now) != old, "the old agent is still running");
             Ok(())
         })
     }
 
-    /// The process that is a node's agent, by its number there.
+    /// The agent's PID in the node's namespace.
     pub(crate) fn agent(&self, node: &str) -> Result<u32> {
         let found = self.node(node).run(&["pgrep", "-fx", "/kube-vip manager"])?;
         found.trim().parse().with_context(|| format!("{node} runs these agents: {found:?}"))
     }
 
-    /// Keeps what the nodes are like now.
+    /// Saves the current manifests for `restore`.
     pub(crate) fn remember(&mut self) -> Result<()> {
         let names = self.nodes.iter().map(Node::name);
         self.manifests = names.map(|name| self.manifest(name)).collect::<Result<_>>()?;
         Ok(())
     }
 
-    /// Makes them like that again.
+    /// Boots halted nodes, removes the DaemonSet and restores the saved manifests.
     pub(crate) fn restore(&mut self) -> Result<()> {
         for node in self.nodes.iter_mut().filter(|node| !node.is_up()) {
             node.boot()?;
@@ -304,19 +298,18 @@ impl Site {
         self.wait_ready(&names)
     }
 
-    /// Takes it away.
     pub(crate) fn remove_manifest(&self, node: &str) -> Result<()> {
         self.node(node).run(&["rm", MANIFEST]).map(drop)
     }
 
-    /// What `kube-vip kubeadm join` prints there for the documented flags and some more.
+    /// The output of `kube-vip kubeadm join` with the documented flags plus `more`.
     pub(crate) fn other_manifest(&self, node: &str, more: &str) -> Result<String> {
-        let command = typed::other_manifest(&Way::Lease.commands()?)?;
+        let command = typed::other_manifest(&ElectionMethod::Lease.commands()?)?;
         let (command, _) = command.split_once(" >").context("it writes no file")?;
         self.node(node).shell(&format!("{command} {more}"))
     }
 
-    /// What the Go program prints for the same purpose, and the image that has it there.
+    /// Go kube-vip's static Pod manifest and its image name.
     pub(crate) fn go_manifest(&self) -> Result<(String, &'static str)> {
         let go = agent::go_program().context("KUBE_VIP_GO names no program")?;
         let words = "manifest pod --interface eth0 --controlplane --arp --leaderElection --address";
@@ -330,7 +323,7 @@ impl Site {
         Ok((manifest.replace(line, &format!("{indent}image: {}", agent::GO)), agent::GO))
     }
 
-    /// An error where a node's own programs do not get an answer at the address.
+    /// Waits until the node reaches the API through the VIP.
     pub(crate) fn reaches_address(&self, node: &str) -> Result<()> {
         let ask =
             format!("kubectl --request-timeout 3s --server https://{VIP}:6443 get --raw /livez");
@@ -344,7 +337,7 @@ impl Site {
         let path =
             "jsonpath={range .items[*]}{.metadata.name}={.status.containerStatuses[0].ready} {end}";
         eventually(PATIENCE, "agents are ready", || {
-            // What the API says of a node that was just switched on is old news.
+            // The Pod status of a freshly booted node is stale.
             nodes.iter().try_for_each(|node| self.agent(node).map(drop))?;
             let ready = self.kubectl(nodes[0], &format!("-n kube-system get pods -o '{path}'"))?;
             let missing =
@@ -355,7 +348,7 @@ impl Site {
         self.reaches_address(nodes[0])
     }
 
-    /// Begins to use the address from the client, and to ask whose it is.
+    /// Starts monitoring the VIP from the client.
     pub(crate) fn watch(&self) -> Result<Clients> {
         Clients::start(&self.client, VIP, &self.node("n1").file("/etc/kubernetes/pki/ca.crt"))
     }

@@ -1,18 +1,18 @@
-//! The commands that the documentation tells people to type.
+//! Extracts the cluster setup commands from the documentation.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-/// The commands of a block in a document that has this in it, with another address.
+/// The code block that contains all of `with`, with the example address replaced.
 fn block(document: &str, with: &[&str], (example, address): (&str, &str)) -> Result<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(document);
     let text = fs::read_to_string(&path).with_context(|| format!("reading {document}"))?;
     let mut blocks = text.split("\n```").skip(1).step_by(2);
     let found = blocks.find(|block| with.iter().all(|part| block.contains(part)));
     let found = found.with_context(|| format!("{document} has no commands with {with:?}"))?;
-    let commands = found.strip_prefix("sh\n").context("commands that are no shell's")?;
+    let commands = found.strip_prefix("sh\n").context("not an sh code block")?;
     ensure!(commands.contains(example), "{document} has another address than {example}");
     Ok(commands.replace(example, address))
 }
@@ -22,12 +22,12 @@ pub(super) fn first_node(document: &str, with: &str, address: &str) -> Result<St
     block(document, &["\nkubeadm init ", with], ("192.168.0.40", address))
 }
 
-/// The commands that have Services served, and give one called `web` its address.
+/// The commands that enable Services and assign an address to `web`.
 pub(super) fn services(address: &str) -> Result<String> {
-    block("docs/kubernetes.md", &["kubectl annotate service web"], ("192.168.0.50", address))
+    block("docs/services.md", &["kubectl annotate service web"], ("192.168.0.50", address))
 }
 
-/// The commands that have a DaemonSet hold the control plane's address.
+/// The commands that deploy the control plane DaemonSet.
 pub(super) fn daemon_set(address: &str) -> Result<String> {
     block(
         "README.md",

@@ -1,5 +1,4 @@
-//! Somebody who uses the API at its virtual address all the time: each visit is a connection of its
-//! own with one question.
+//! Polls the Kubernetes API through its VIP, with a new connection for each request.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -16,21 +15,20 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// From one visit to the next.
+/// The interval between requests.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// One that takes longer has failed.
-const SOON: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What became of one visit.
+/// The result of one request.
 #[derive(Clone, Debug)]
 pub(crate) struct Visit {
     pub(crate) at: Instant,
-    /// On which node the server was that answered, or why none did.
+    /// The node of the server that answered, or the error.
     pub(crate) server: Result<String, String>,
 }
 
-/// Visits until they are finished.
+/// Sends requests in the background until finished.
 #[derive(Debug)]
 pub(crate) struct Visits {
     stop: Arc<AtomicBool>,
@@ -38,7 +36,7 @@ pub(crate) struct Visits {
 }
 
 impl Visits {
-    /// Begins to visit `address` from `host`, trusting the authority in that file.
+    /// Starts polling `address` from `host`. `authority` is the CA certificate file.
     pub(super) fn start(host: &Host, address: SocketAddr, authority: &Path) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(authority)?)?;
@@ -62,7 +60,6 @@ impl Visits {
         Ok(Self { stop, thread: thread::spawn(move || host.in_net(work)) })
     }
 
-    /// Ends them and returns them all, in order.
     pub(super) fn finish(self) -> Result<Vec<Visit>> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -70,23 +67,23 @@ impl Visits {
 }
 
 fn visit(address: SocketAddr, tls: &Arc<ClientConfig>) -> Result<String> {
-    let stream = TcpStream::connect_timeout(&address, SOON).context("connecting")?;
-    stream.set_read_timeout(Some(SOON))?;
-    stream.set_write_timeout(Some(SOON))?;
+    let stream = TcpStream::connect_timeout(&address, REQUEST_TIMEOUT).context("connecting")?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     let session = ClientConnection::new(Arc::clone(tls), ServerName::from(address.ip()))?;
     let mut stream = StreamOwned::new(session, stream);
-    stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").context("asking")?;
+    stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").context("sending the request")?;
     let mut answer = [0; "HTTP/1.0 200 ".len()];
-    stream.read_exact(&mut answer).context("listening")?;
+    stream.read_exact(&mut answer).context("reading the response")?;
     let answer = String::from_utf8_lossy(&answer);
-    ensure!(answer.ends_with(" 200 "), "it says {answer:?}");
+    ensure!(answer.ends_with(" 200 "), "unexpected response {answer:?}");
     let shown = stream.conn.peer_certificates().and_then(<[_]>::first);
-    node_of(shown.context("no certificate")?).context("the certificate of no node")
+    node_of(shown.context("no certificate")?).context("the certificate names no node")
 }
 
-/// The names in a certificate of kubeadm's are those of every API server, and its node's own.
+/// Finds the node name among the SANs of a kubeadm API server certificate.
 fn node_of(certificate: &[u8]) -> Option<String> {
-    /// The tag of a DNS name in the list of alternative ones.
+    /// The DER tag of a DNS name in `subjectAltName`.
     const DNS_NAME: u8 = 0x82;
     ["n1", "n2", "n3"].map(str::to_owned).into_iter().find(|name| {
         let mut entry = vec![DNS_NAME, name.len() as u8];

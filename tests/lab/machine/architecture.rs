@@ -1,32 +1,31 @@
-//! What differs where a machine's processor is of another kind than this one's.
+//! Architecture-specific qemu settings.
 
 use anyhow::{Result, bail};
 
-/// A kind of processor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Architecture {
-    /// This machine's.
+    /// The host's architecture.
     Amd64,
     Arm64,
     Armv7,
 }
 
 impl Architecture {
-    /// A kernel's name says it after its version: `6.12-arm64`.
+    /// Parses the suffix of a kernel name such as `6.12-arm64`.
     pub(super) fn of(kernel: &str) -> Result<Self> {
         match kernel.split('-').nth(1) {
             None => Ok(Self::Amd64),
             Some("arm64") => Ok(Self::Arm64),
             Some("armv7") => Ok(Self::Armv7),
-            Some(other) => bail!("there are no machines of the architecture {other}"),
+            Some(other) => bail!("unsupported architecture {other}"),
         }
     }
 
-    /// The virtual machine that is of this kind, in qemu's words.
+    /// The qemu binary and its machine options.
     pub(super) fn qemu(self) -> &'static [&'static str] {
         match self {
             Self::Amd64 => &["qemu-system-x86_64", "-cpu", "max"],
-            // Of those that know pages of every size the simplest to imitate.
+            // The cheapest CPU to emulate that supports all page sizes.
             Self::Arm64 => &["qemu-system-aarch64", "-machine", "virt", "-cpu", "cortex-a76"],
             // A kernel without LPAE cannot reach PCI devices above 4 GiB.
             Self::Armv7 => {
@@ -35,7 +34,7 @@ impl Architecture {
         }
     }
 
-    /// Its serial line.
+    /// The serial console device.
     pub(super) fn console(self) -> &'static str {
         match self {
             Self::Amd64 => "ttyS0",

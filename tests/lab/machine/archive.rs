@@ -1,5 +1,4 @@
-//! The files of a virtual machine, as the kernel unpacks them at its start: a cpio archive in its "newc"
-//! form (Linux Documentation/driver-api/early-userspace/buffer-format.rst).
+//! Writes an initramfs as a "newc" cpio archive (Linux Documentation/driver-api/early-userspace/buffer-format.rst).
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -7,7 +6,6 @@ use std::path::{Component, Path, PathBuf};
 const DIRECTORY: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
 
-/// An archive that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Archive {
     bytes: Vec<u8>,
@@ -15,7 +13,7 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// Adds a directory with those above it.
+    /// Adds a directory and its parents.
     pub(super) fn directory(&mut self, path: &Path) {
         if let Some(above) = path.parent().filter(|above| *above != Path::new("/")) {
             self.directory(above);
@@ -23,20 +21,18 @@ impl Archive {
         self.entry(path, DIRECTORY, &[]);
     }
 
-    /// Adds a file that can be run.
+    /// Adds an executable file.
     pub(super) fn file(&mut self, path: &Path, content: &[u8]) {
         self.above(path);
         self.entry(path, PROGRAM, content);
     }
 
-    /// The whole archive.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.there.clear();
         self.entry(Path::new("TRAILER!!!"), 0, &[]);
         self.bytes
     }
 
-    /// Whether there is something of that name.
     pub(super) fn has(&self, path: &Path) -> bool {
         self.there.contains(path)
     }
@@ -56,8 +52,7 @@ impl Archive {
         let number = self.there.len() as u32;
         let links = if mode == DIRECTORY { 2 } else { 1 };
         let (size, length) = (content.len() as u32, name.len() as u32 + 1);
-        // Number, mode, owner and group, links, time, size, four numbers of devices, length of the name,
-        // and a sum that this form does not have.
+        // Inode, mode, UID, GID, link count, mtime, size, four device numbers, name length and an unused checksum.
         let fields = [number, mode, 0, 0, links, 0, size, 0, 0, 0, 0, length, 0];
         self.bytes.extend(b"070701");
         for field in fields {

@@ -1,4 +1,4 @@
-//! virtio cards on one hub of qemu's, which lab hosts inside the machine get in place of their veths.
+//! Replaces the veths of lab hosts inside a VM with virtio cards on a qemu hub.
 
 use std::process::Command;
 
@@ -23,8 +23,8 @@ pub fn plug_cards(hosts: &[&Host]) -> Result<()> {
     for host in hosts {
         host.shell("ip link del eth0")?;
         give_card(host, host.mac(), "eth0")?;
-        // qemu's hub keeps back for good what a card sends while no other one listens, and with it all that
-        // follows: nobody is to speak before all are up.
+        // qemu's hub stalls a card permanently if it sends while no other card is up, so keep all of them quiet until
+        // then.
         host.sysctl(&[("net.ipv6.conf.eth0.disable_ipv6", "1")])?;
         host.shell("ip link set eth0 up")?;
     }
@@ -44,7 +44,7 @@ pub fn give_card(host: &Host, mac: Mac, name: &str) -> Result<()> {
     let pid = host.holder().to_string();
     let mut give = Command::new("ip");
     let given = give.args(["link", "set", old, "netns", &pid, "name", name]).status()?;
-    ensure!(given.success(), "{old} stays where it is");
+    ensure!(given.success(), "failed to move {old} into the host");
     Ok(())
 }
 

@@ -10,10 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 /// qemu's packets hold 4096 characters, two for each byte.
 const CHUNK: usize = 2000;
 
-/// The longest wait for an answer.
 const PATIENCE: Duration = Duration::from_mins(5);
 
-/// The processor's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registers {
     /// `rip`.
@@ -41,7 +39,7 @@ impl Debugger {
         Ok(debugger)
     }
 
-    /// Lets the machine run on.
+    /// Resumes the VM.
     pub fn detach(mut self) -> Result<()> {
         self.order("D")
     }

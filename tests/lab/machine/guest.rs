@@ -16,7 +16,7 @@ use crate::{Host, Lab};
 
 const INIT: &str = include_str!("guest.sh");
 
-/// The longest silence of the console.
+/// The timeout for each line of console output.
 const PATIENCE: Duration = Duration::from_mins(5);
 
 /// A running machine.

@@ -1,4 +1,4 @@
-//! What the first process of a virtual machine has to do before others can work.
+//! The duties of PID 1 in a test VM.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,12 +11,12 @@ use nix::sys::wait::{WaitStatus, wait};
 use super::{MACHINE, MODULES};
 use crate::sys;
 
-/// Whether this process runs in such a machine.
+/// Whether this process runs in a test VM.
 pub fn is_here() -> bool {
     Path::new(MODULES).join("order").exists()
 }
 
-/// Mounts what programs expect and loads the machine's modules.
+/// Mounts the standard file systems and loads the kernel modules.
 pub fn first_process() -> Result<()> {
     let is_first = std::process::id() == 1 && is_here();
     ensure!(is_first, "this is for the first process of a virtual machine");
@@ -40,7 +40,7 @@ pub fn first_process() -> Result<()> {
     Ok(())
 }
 
-/// Runs a program to its end, and takes leave of all whose parents have ended, as a first process has to.
+/// Runs a command to completion while reaping orphans. Returns whether it succeeded.
 pub fn run_to_end(command: &mut Command) -> Result<bool> {
     let child = command.spawn().with_context(|| format!("starting {command:?}"))?;
     loop {
@@ -51,11 +51,11 @@ pub fn run_to_end(command: &mut Command) -> Result<bool> {
     }
 }
 
-/// Switches the machine off; a panic anywhere else.
+/// Powers off the VM. Panics outside a test VM.
 pub fn end() -> ! {
     let line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
-    assert!(line.split_whitespace().any(|word| word == MACHINE), "this is no virtual machine");
-    // `b`: at once (Linux Documentation/admin-guide/sysrq.rst). What is written has left by then.
+    assert!(line.split_whitespace().any(|word| word == MACHINE), "not in a test VM");
+    // `b` resets immediately (Linux Documentation/admin-guide/sysrq.rst). Console output has been sent by then.
     let result = fs::write("/proc/sysrq-trigger", "b");
-    panic!("the machine stays on: {result:?}")
+    panic!("failed to power off: {result:?}")
 }

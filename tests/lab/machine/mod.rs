@@ -1,8 +1,7 @@
-//! Virtual machines: other kernels than this machine's, for as long as one program runs in them.
+//! Runs a program on another kernel, in a qemu VM.
 //!
-//! A machine has no disk. Its files are what it is given, in memory, and its first process is a program
-//! of the host's, which calls [`first_process`] before anything else. What that writes is what
-//! [`Machine::run`] shows and returns. A [`Guest`] runs a shell instead, and is tested from outside.
+//! A VM has only an initramfs. Its PID 1 is a host binary that must call [`first_process`] first. [`Machine::run`]
+//! prints and returns its output. A [`Guest`] runs a shell instead, and is tested from outside.
 
 mod architecture;
 mod archive;
@@ -31,16 +30,16 @@ pub use self::guest::Guest;
 pub use self::inside::{end, first_process, is_here, run_to_end};
 use self::modules::Modules;
 
-/// Where `cargo xtask test` has put the kernels.
+/// Names the directory with the kernels that `cargo xtask test` fetched.
 const KERNELS: &str = "KUBE_VIP_KERNELS";
 
-/// Where a machine keeps its modules, and the order to load them in.
+/// The guest directory with the kernel modules and their load order.
 const MODULES: &str = "/machine";
 
-/// What only the kernel of a machine is told. It takes a word with a dot for a module's and ignores it.
+/// Marks a test VM on the kernel command line. Because of the dot, the kernel ignores it as a module parameter.
 const MACHINE: &str = "kube_vip.machine";
 
-/// The name of the program inside, which the kernel starts.
+/// The path of the guest's init program.
 pub const PROGRAM: &str = "/init";
 
 /// The directory of a kernel or root file system that `cargo xtask test` has fetched from Debian.
@@ -51,10 +50,9 @@ pub fn fetched(name: &str) -> Result<PathBuf> {
     Ok(Path::new(&all).join(name))
 }
 
-/// A kernel that machines run.
 #[derive(Clone, Debug)]
 pub struct Kernel {
-    /// What it is called: `6.1`, or `6.12-arm64` where it is for another processor than this machine's.
+    /// For example `6.1`, or `6.12-arm64` for a foreign architecture.
     pub name: String,
     architecture: Architecture,
     image: PathBuf,
@@ -62,7 +60,7 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// The one of that name among those that are there.
+    /// Finds a fetched kernel by name.
     pub fn named(name: &str) -> Result<Self> {
         let directory = fetched(name)?;
         let only = |below: &str, start: &str| {
@@ -81,7 +79,7 @@ impl Kernel {
     }
 }
 
-/// A machine that is being put together.
+/// A VM builder.
 #[derive(Debug)]
 pub struct Machine {
     kernel: Kernel,
@@ -93,15 +91,14 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// One with that kernel and these modules, if they are not part of it, whose first process is
-    /// `program`.
+    /// A VM with `program` as init. Built-in modules are skipped.
     pub fn new(kernel: &Kernel, modules: &[&str], program: &Path) -> Result<Self> {
         let mut machine = Self::without_program(kernel, modules)?;
         machine.program(program, Path::new(PROGRAM))?;
         Ok(machine)
     }
 
-    /// The same without a first process, for [`Guest::boot`].
+    /// A VM without an init program, for [`Guest::boot`].
     pub fn without_program(kernel: &Kernel, modules: &[&str]) -> Result<Self> {
         let mut files = Archive::default();
         for directory in ["/dev", "/proc", "/sys", "/run", "/tmp"] {
@@ -125,18 +122,17 @@ impl Machine {
         })
     }
 
-    /// Gives it a file.
+    /// Adds a file to the initramfs.
     pub fn file(&mut self, path: &str, content: &[u8]) {
         self.files.file(Path::new(path), content);
     }
 
-    /// Gives it a program under another name, without what only a debugger reads, and the libraries that it
-    /// needs.
+    /// Adds a stripped copy of `program` at `path`, with its shared libraries.
     pub fn program(&mut self, program: &Path, path: &Path) -> Result<()> {
         let stripped = env::temp_dir().join(format!("stripped-{}-{:p}", std::process::id(), self));
         let output = Command::new("strip").arg("-o").arg(&stripped).arg(program).output();
         let output = output.context("running strip (Debian: binutils)")?;
-        // A script stays as it is.
+        // Scripts cannot be stripped.
         let content = fs::read(if output.status.success() { &stripped } else { program });
         let _ = fs::remove_file(&stripped);
         self.files.file(path, &content.with_context(|| program.display().to_string())?);
@@ -149,7 +145,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Gives it this machine's programs by their names.
+    /// Copies these host programs to the guest's `/bin`.
     pub fn tools(&mut self, names: &[&str]) -> Result<()> {
         let path = env::var_os("PATH").unwrap_or_default();
         let places: Vec<_> =
@@ -163,17 +159,17 @@ impl Machine {
         Ok(())
     }
 
-    /// So much memory instead of 768 MiB.
+    /// Sets the memory size (default: 768 MiB).
     pub fn memory(&mut self, mebibytes: u32) {
         self.memory = mebibytes;
     }
 
-    /// Adds hardware, in qemu's words.
+    /// Adds qemu device arguments.
     pub fn hardware(&mut self, words: &[&str]) {
         self.devices.extend(words.iter().map(|word| (*word).to_owned()));
     }
 
-    /// Adds a variable to the environment of its first process.
+    /// Sets an environment variable for init.
     pub fn variable(&mut self, name: &str, value: &str) {
         self.environment.push(format!("{name}={value}"));
     }
@@ -183,15 +179,15 @@ impl Machine {
         let Self { kernel, files, memory, devices, environment } = self;
         let archive = directory.join("files");
         fs::write(&archive, files.finish()).context("writing the machine's files")?;
-        // The kernel hands on what it does not know: variables, and what follows the two dashes. Where the
-        // machine has to wait for the processor, its timer seems not to work (`no_timer_check`).
+        // The kernel passes unknown variables and everything after `--` to init. `no_timer_check` is needed because
+        // the timer appears broken when the VM is starved of CPU.
         let line = format!(
             "console={} quiet no_timer_check panic=-1 mitigations=off {MACHINE} {} -- {}",
             kernel.architecture.console(),
             environment.join(" "),
             arguments.join(" ")
         );
-        // Where others need the processor they come first: this takes what is left.
+        // Run at the lowest priority so that other tests are not starved.
         command
             .args(["-n", "19"])
             .args(kernel.architecture.qemu())
@@ -208,11 +204,11 @@ impl Machine {
         Ok(command)
     }
 
-    /// Starts it and waits for its end; what it has written. Its first process gets these arguments.
+    /// Runs the VM to completion, passing `arguments` to init. Returns the console output.
     pub fn run(self, arguments: &[impl AsRef<str>], patience: Duration) -> Result<String> {
         let mut all = String::new();
         self.watch(arguments, patience, |line| {
-            // Shown as it comes: a machine takes its time.
+            // Stream the output, because VMs are slow.
             eprintln!("{line}");
             all.extend([line, "\n"]);
             Ok(())
@@ -220,7 +216,7 @@ impl Machine {
         Ok(all)
     }
 
-    /// The same, with each line of its console handed to `read`. An error of that ends the machine.
+    /// Like `run`, but passes each console line to `read`. An error from `read` kills the VM.
     pub fn watch(
         self,
         arguments: &[impl AsRef<str>],
@@ -261,7 +257,7 @@ impl Machine {
     }
 }
 
-/// Its exit status; nothing where it had to be killed.
+/// Returns `None` if the child had to be killed.
 fn wait_or_kill(child: &mut Child, is_over: impl Fn() -> bool) -> Result<Option<ExitStatus>> {
     while !is_over() {
         if let Some(status) = child.try_wait()? {

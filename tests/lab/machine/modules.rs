@@ -1,4 +1,4 @@
-//! Which modules of a kernel a machine gets, and in which order they are loaded.
+//! Resolves kernel module dependencies into a load order.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,11 +7,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The modules of a kernel by their names, as they are in its package.
+/// Module paths by name.
 #[derive(Debug)]
 pub(super) struct Modules(BTreeMap<String, PathBuf>);
 
-/// A module as the kernel takes it.
+/// A decompressed module.
 #[derive(Debug)]
 pub(super) struct Module {
     pub(super) name: String,
@@ -19,7 +19,7 @@ pub(super) struct Module {
 }
 
 impl Modules {
-    /// All below that directory.
+    /// Indexes `directory` recursively.
     pub(super) fn of(directory: &Path) -> Result<Self> {
         let mut modules = BTreeMap::new();
         collect(directory, &mut modules)?;
@@ -31,8 +31,7 @@ impl Modules {
         Ok(Self(modules))
     }
 
-    /// These, each after those that it needs. What is part of the kernel itself has no file and is left
-    /// out.
+    /// Returns the modules and their dependencies in load order, skipping built-in ones.
     pub(super) fn in_order(&self, wanted: &[&str]) -> Result<Vec<Module>> {
         let mut order = Vec::new();
         wanted.iter().try_for_each(|name| self.add(name, &mut order))?;
@@ -68,7 +67,7 @@ fn collect(directory: &Path, modules: &mut BTreeMap<String, PathBuf>) -> Result<
     Ok(())
 }
 
-/// Newer packages have them compressed.
+/// Reads a module, decompressing it if needed.
 fn read(path: &Path) -> Result<Vec<u8>> {
     if path.extension().is_none_or(|end| end != "xz") {
         return fs::read(path).with_context(|| path.display().to_string());
@@ -79,7 +78,7 @@ fn read(path: &Path) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-/// Names of the modules that it needs, from what it says of itself: texts that end with a zero.
+/// The NUL-terminated `depends=` field of a module's modinfo.
 fn needs(module: &[u8]) -> String {
     const WORD: &[u8] = b"\0depends=";
     let found = module.windows(WORD.len()).position(|bytes| bytes == WORD);

@@ -1,5 +1,4 @@
-//! How much stack a program may need at once, as the kernel counts it: the frames of all functions that
-//! can be under way together.
+//! Computes a program's maximum stack depth from its call graph, as the kernel does.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +11,31 @@ const ADDRESS: u8 = 0x18;
 /// `BPF_PSEUDO_CALL` and `BPF_PSEUDO_FUNC`, in the source register.
 const OWN_FUNCTION: u8 = 1;
 const FUNCTION_ADDRESS: u8 = 4;
-/// The number of the helper that ends in another program.
+/// The helper ID of `bpf_tail_call`.
 const TAIL_CALL: i32 = 12;
 
 /// The functions of a program, in the order in which the kernel numbers them.
 #[derive(Debug)]
 pub(super) struct Calls(Vec<Function>);
 
-/// One function.
 #[derive(Debug)]
 struct Function {
-    /// Numbers of those that it calls.
+    /// The indices of the callees.
     calls: Vec<usize>,
-    /// It may end in another program.
     has_tail_call: bool,
 }
 
-/// Functions that can be under way at once, and what they need.
+/// A call chain and its stack usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Chain {
     /// Bytes of stack.
     pub(super) bytes: u32,
-    /// Their numbers, outermost first.
+    /// Function indices, outermost first.
     pub(super) functions: Vec<usize>,
 }
 
 impl Calls {
-    /// Of a program whose calls are relative, as the kernel gets it.
+    /// Builds the call graph of a relocated program.
     pub(super) fn of(program: &[bpf_insn]) -> Self {
         let is_function = |insn: &bpf_insn| {
             let source = insn.src_reg();
@@ -64,13 +61,12 @@ impl Calls {
         Self(functions.collect())
     }
 
-    /// The chain that needs most, given what each function's frame counts for.
+    /// The chain with the highest stack usage, given each function's frame size.
     pub(super) fn deepest(&self, frames: &[u32]) -> Chain {
         self.from(0, frames, &|_| true, &mut BTreeMap::new()).unwrap_or_default()
     }
 
-    /// The frames that are there when a function ends in another program, where most: all but that
-    /// function's own.
+    /// The maximum stack usage at a tail call, excluding the frame of the function that makes it.
     pub(super) fn before_tail_call(&self, frames: &[u32]) -> u32 {
         let ends = |number: usize| number != 0 && self.0[number].has_tail_call;
         let without_last = |number: usize| if ends(number) { 0 } else { frames[number] };
@@ -123,7 +119,7 @@ mod tests {
         (0x95, 0, 0)
     }
 
-    /// 0 calls 1 and 2, 2 calls 1, 1 ends in another program.
+    /// 0 calls 1 and 2, 2 calls 1, and 1 makes a tail call.
     fn program() -> Vec<bpf_insn> {
         let words = [
             (CALL, OWN_FUNCTION, 2),

@@ -1,5 +1,4 @@
-//! The same on kernels that this machine does not run: in a virtual machine, whose first process is the
-//! program that asks.
+//! Collects verifier statistics on other kernels, by running the current binary as init in a VM.
 
 use std::env;
 use std::fs;
@@ -10,22 +9,20 @@ use anyhow::{Context as _, Result, ensure};
 use super::{Figures, look};
 use crate::machine::{self, Kernel, Machine};
 
-/// The object inside.
+/// The path of the eBPF object in the guest.
 const OBJECT: &str = "/programs.o";
-/// What a line with figures begins with; a kernel's messages come the same way.
+/// The prefix that separates result lines from kernel messages on the console.
 const MARK: &str = "figures of ";
-/// An idle core needs half a minute. This is only for a machine that hangs: others come first, and may keep the
-/// core for long.
+/// Only guards against hangs. A run takes 30 s on an idle core, but the VM has the lowest priority.
 const PATIENCE: Duration = Duration::from_mins(40);
 
-/// What that kernel says of each program of an object. With these arguments this program is to call
-/// [`first_process`].
+/// Verifies each program on `kernel`. `arguments` must make the current binary call [`first_process`].
 pub fn look_elsewhere(
     kernel: &Kernel,
     object: &[u8],
     arguments: &[impl AsRef<str>],
 ) -> Result<Vec<Figures>> {
-    let program = env::current_exe().context("where is this program?")?;
+    let program = env::current_exe().context("failed to locate the current executable")?;
     let mut machine = Machine::new(kernel, &[], &program)?;
     machine.file(OBJECT, object);
     let said = machine.run(arguments, PATIENCE)?;
@@ -35,12 +32,12 @@ pub fn look_elsewhere(
     Ok(figures)
 }
 
-/// What is said when all programs have been looked at.
+/// Printed after the last program.
 const DONE: &str = "all figures were given";
 
-/// The other side: the first process of such a machine.
+/// The entry point in the guest.
 pub fn first_process() -> ! {
-    // The test runner has begun a line.
+    // Terminate the test runner's partial line.
     println!();
     let looked = machine::first_process().and_then(|()| {
         let object = fs::read(OBJECT).context(OBJECT)?;

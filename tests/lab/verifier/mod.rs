@@ -1,5 +1,4 @@
-//! What the running kernel's verifier says of each program of an object, and how far each is from its
-//! limits.
+//! Runs each program of an eBPF object through the kernel's verifier, and reports its complexity and stack usage.
 
 mod calls;
 mod elsewhere;
@@ -20,12 +19,12 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use self::calls::Calls;
 pub use self::elsewhere::{first_process, look_elsewhere};
 
-/// Instructions that a verifier walks at most.
+/// The verifier's limit on processed instructions.
 pub const MOST_WALKED: u32 = 1_000_000;
-/// Bytes of stack that all functions under way may have.
+/// The stack limit of a call chain, in bytes.
 pub const MOST_STACK: u32 = 512;
-/// Bytes of it that may be in use where a function ends in another program; fewer, to be exact.
-pub const MOST_BEFORE_TAIL_CALL: u32 = 256;
+/// The exclusive limit on stack bytes in use at a tail call.
+pub const MAX_TAIL_CALL_STACK: u32 = 256;
 
 /// `BPF_F_XDP_HAS_FRAGS`. Minimum kernel: 5.18.
 const HAS_FRAGS: u32 = 1 << 5;
@@ -34,32 +33,31 @@ const READ_ONLY: u32 = 1 << 7;
 /// More elements than this make no difference to the verifier, and cost memory.
 const ELEMENTS: u32 = 1024;
 
-/// How the agent has them loaded: what each way is called, and the values of the object's constants.
+/// The agent's load-time configurations: a name and the values of the object's constants.
 const VARIANTS: [(&str, &[(&str, u8)]); 2] = [
     ("IPv4+IPv6", &[("HAS_IPV6", 1), ("HAS_TAIL_CALLS", 1)]),
     ("IPv4", &[("HAS_IPV6", 0), ("HAS_TAIL_CALLS", 1)]),
 ];
 
-/// What a verifier says of one program.
+/// The verifier statistics of one program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Figures {
-    /// The program, in the object's words.
     pub program: String,
-    /// How it was loaded, in one word: with IPv6 or without.
+    /// `IPv4` or `IPv4+IPv6`.
     pub variant: String,
-    /// Instructions walked to prove it safe.
+    /// The number of instructions processed.
     pub walked: u32,
     /// Bytes of stack that its deepest chain of calls takes, as this kernel counts them.
     pub stack: u32,
-    /// Bytes in use where a function of its ends in another program; 0 where none does.
+    /// Stack bytes in use at a tail call from a subprogram, or 0 if there is none.
     pub before_tail_call: u32,
-    /// The functions of that chain, with what each takes.
+    /// The functions of the deepest chain, with their frame sizes.
     pub chain: String,
-    /// Why it was refused.
+    /// The verifier's error, if it rejected the program.
     pub refused: Option<String>,
 }
 
-/// One line, for the way out of a virtual machine.
+/// A single line, for transfer over a VM's console.
 impl fmt::Display for Figures {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { program, variant, walked, stack, before_tail_call, chain, refused } = self;
@@ -74,7 +72,7 @@ impl FromStr for Figures {
     fn from_str(line: &str) -> Result<Self> {
         let words: Vec<&str> = line.splitn(7, ' ').collect();
         let [program, variant, walked, stack, before, chain, refused] = words[..] else {
-            bail!("these are no figures of a program: {line}")
+            bail!("invalid statistics line: {line}")
         };
         let number = |word: &str| word.parse().with_context(|| format!("{word} in {line}"));
         Ok(Self {
@@ -89,12 +87,11 @@ impl FromStr for Figures {
     }
 }
 
-/// Shows the programs of an object to this kernel's verifier in each way, in the order of their names;
-/// `tell` gets the figures of each as they come.
-pub fn look(object: &[u8], tell: &mut dyn FnMut(Figures)) -> Result<()> {
+/// Verifies every variant of each program in name order, passing each result to the callback.
+pub fn look(object: &[u8], report: &mut dyn FnMut(Figures)) -> Result<()> {
     // Before Linux 5.11 maps count as locked memory.
     let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
-    VARIANTS.iter().try_for_each(|(variant, constants)| look_as(object, variant, constants, tell))
+    VARIANTS.iter().try_for_each(|(variant, constants)| look_as(object, variant, constants, report))
 }
 
 /// The names of an object's programs.
@@ -107,14 +104,14 @@ fn look_as(
     object: &[u8],
     variant: &str,
     constants: &[(&str, u8)],
-    tell: &mut dyn FnMut(Figures),
+    report: &mut dyn FnMut(Figures),
 ) -> Result<()> {
     let mut object = Object::parse(object).context("the object cannot be read")?;
     let constants =
         constants.iter().map(|(name, value)| (*name, (std::slice::from_ref(value), false)));
     object.patch_map_data(constants.collect())?;
     let features = aya::features();
-    let btf = features.btf().context("this kernel takes no types (BTF)")?;
+    let btf = features.btf().context("this kernel does not support BTF")?;
     let btf = object.fixup_and_sanitize_btf(btf)?.context("the object has no types (BTF)")?;
     let bytes = btf.to_bytes();
     let types = system::load_types(&bytes).context("the kernel refused the object's types")?;
@@ -127,7 +124,7 @@ fn look_as(
     let text: HashSet<usize> = object.functions.keys().map(|(section, _)| *section).collect();
     let known = maps.iter().map(|(name, fd, map)| (name.as_str(), fd.as_raw_fd(), map));
     object.relocate_maps(known, &text)?;
-    // What a function is among the types; where it is changes when it is linked.
+    // Identify functions by BTF type ID, because linking changes their offsets.
     let names = object.functions.values().filter_map(|function| {
         let id = function.func_info.func_info.first()?.type_id;
         Some((id, short(&function.name).to_owned()))
@@ -163,7 +160,7 @@ fn look_as(
         let (left, refused) = match result {
             Ok(program) => (system::functions(program.as_fd(), all.len())?, None),
             Err(error) => {
-                // Once more, for the way to the mistake.
+                // Verify again to get the trace that leads to the error.
                 let (_, trace) = system::verify(&program, 1);
                 eprintln!("the verifier on {name}, {variant}:\n{}", tail(&trace, 60));
                 (all.clone(), Some(format!("{error}: {}", conclusion(&log))))
@@ -180,7 +177,7 @@ fn look_as(
             format!("{name}:{}", frames[at])
         });
         let chain: Vec<String> = chain.collect();
-        tell(Figures {
+        report(Figures {
             program: name.clone(),
             variant: variant.to_owned(),
             walked: walked(&log).unwrap_or(0),
@@ -200,15 +197,15 @@ pub fn release() -> Result<String> {
     Ok(release.trim().to_owned())
 }
 
-/// What frames are rounded up to.
+/// The multiple that stack frame sizes are rounded up to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Granularity(u32);
 
-/// The interpreter's, until Linux 6.8 took the compiler's where there is one.
+/// The interpreter's 32 bytes before Linux 6.8, and the JIT's 16 bytes since.
 fn granularity(release: &str) -> Result<Granularity> {
     let mut numbers = release.split(['.', '-', '+']).map(str::parse::<u32>);
     let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
-        bail!("{release} is no release of Linux")
+        bail!("invalid kernel release {release}")
     };
     Ok(Granularity(if (major, minor) < (6, 8) { 32 } else { 16 }))
 }
@@ -245,7 +242,7 @@ fn behind<'a>(log: &'a str, words: &str) -> Option<&'a str> {
     line.split_whitespace().next()
 }
 
-/// The last part of a mangled path; what is not mangled stays.
+/// The last component of a mangled name. Other names are returned unchanged.
 fn short(name: &str) -> &str {
     let Some(mut rest) = name.strip_prefix("_ZN") else { return name };
     let mut last = name;
@@ -261,12 +258,12 @@ fn short(name: &str) -> &str {
     }
 }
 
-/// The last line that is no statistics.
+/// The last log line, ignoring statistics.
 fn conclusion(log: &str) -> &str {
     let statistics = ["verification time", "stack depth", "subprog ", "processed "];
     let said = log.lines().filter(|line| !line.trim().is_empty());
     let mut said = said.filter(|line| !statistics.iter().any(|start| line.starts_with(start)));
-    said.next_back().unwrap_or("the verifier said nothing")
+    said.next_back().unwrap_or("empty verifier log")
 }
 
 fn tail(text: &str, lines: usize) -> String {
@@ -301,7 +298,7 @@ fn make_map(map: &aya_obj::Map) -> Result<OwnedFd> {
     Ok(made)
 }
 
-/// Its type, where it will be attached, and flags, in the kernel's numbers.
+/// The kernel's program type, attach type and flags for a section.
 fn kind(section: &ProgramSection) -> Result<(u32, u32, u32)> {
     Ok(match section {
         ProgramSection::Xdp { frags, .. } => {
@@ -313,6 +310,6 @@ fn kind(section: &ProgramSection) -> Result<(u32, u32, u32)> {
             let attach_type = bpf_attach_type::from(*attach_type) as u32;
             (bpf_prog_type::BPF_PROG_TYPE_CGROUP_SOCK_ADDR as u32, attach_type, 0)
         }
-        other => bail!("programs of the kind {other:?} are new here"),
+        other => bail!("unsupported program type {other:?}"),
     })
 }

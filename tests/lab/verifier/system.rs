@@ -1,5 +1,5 @@
-//! The calls that programs are shown to the verifier with. aya's own have it look at a program twice and
-//! keep its log where nothing is wrong.
+//! Raw `bpf(2)` calls for loading programs. aya's loader verifies a program twice, and does not return the log on
+//! success.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
@@ -24,7 +24,7 @@ pub(super) struct Map {
     pub(super) inner: u32,
 }
 
-/// A program, as the kernel gets it.
+/// The inputs of `BPF_PROG_LOAD`.
 #[derive(Debug)]
 pub(super) struct Program<'a> {
     pub(super) kind: u32,
@@ -34,12 +34,12 @@ pub(super) struct Program<'a> {
     /// 8 bytes each.
     pub(super) instructions: &'a [aya_obj::generated::bpf_insn],
     pub(super) types: BorrowedFd<'a>,
-    /// Records, and how long one is.
+    /// The records and the record size.
     pub(super) functions: (&'a [u8], usize),
     pub(super) lines: (&'a [u8], usize),
 }
 
-/// … for `BPF_PROG_LOAD`.
+/// `union bpf_attr` for `BPF_PROG_LOAD`.
 #[repr(C)]
 #[derive(Default)]
 struct ProgLoad {
@@ -65,7 +65,7 @@ struct ProgLoad {
     attach_btf_id: u32,
 }
 
-/// … for `BPF_BTF_LOAD`.
+/// `union bpf_attr` for `BPF_BTF_LOAD`.
 #[repr(C)]
 #[derive(Default)]
 struct BtfLoad {
@@ -78,7 +78,7 @@ struct BtfLoad {
     log_needed: u32,
 }
 
-/// … for `BPF_MAP_UPDATE_ELEM`; `BPF_MAP_FREEZE` reads the first field alone.
+/// `union bpf_attr` for `BPF_MAP_UPDATE_ELEM`; `BPF_MAP_FREEZE` reads the first field alone.
 #[repr(C)]
 #[derive(Default)]
 struct MapElement {
@@ -90,10 +90,10 @@ struct MapElement {
 
 /// `struct bpf_prog_info` in words of eight bytes, up to the functions' records.
 type ProgInfo = [u64; 19];
-/// Where it has their size (the upper half), where they go, and how many there are (the lower half).
+/// Word indices of `func_info_rec_size` (upper half), `func_info` and `nr_func_info` (lower half).
 const FUNCTIONS: [usize; 3] = [16, 17, 18];
 
-/// … for `BPF_OBJ_GET_INFO_BY_FD`.
+/// `union bpf_attr` for `BPF_OBJ_GET_INFO_BY_FD`.
 #[repr(C)]
 struct GetInfo {
     object: u32,
@@ -101,12 +101,11 @@ struct GetInfo {
     info: u64,
 }
 
-/// Makes a map.
 pub(super) fn make_map(map: &Map) -> io::Result<OwnedFd> {
     descriptor(MAP_CREATE, map)
 }
 
-/// Fills the only element of a map, for good if it is to be `frozen`: then the verifier reads it.
+/// Writes a map's only element. The verifier treats the content of a `frozen` map as constant.
 pub(super) fn fill(map: BorrowedFd<'_>, value: &[u8], frozen: bool) -> io::Result<()> {
     let number = map.as_raw_fd() as u32;
     let key = 0_u32;
@@ -118,14 +117,14 @@ pub(super) fn fill(map: BorrowedFd<'_>, value: &[u8], frozen: bool) -> io::Resul
     Ok(())
 }
 
-/// Hands over the types of an object.
+/// Loads BTF.
 pub(super) fn load_types(types: &[u8]) -> io::Result<OwnedFd> {
     let (size, types) = (types.len() as u32, types.as_ptr() as u64);
     descriptor(BTF_LOAD, &BtfLoad { types, size, ..BtfLoad::default() })
 }
 
-/// Has the verifier look at a program, and returns what it wrote in either case. `level` is made of 1, the
-/// way to a mistake, 2, all ways, and 4, statistics.
+/// Loads a program and always returns the verifier log. `level` is a bit mask: 1 for the failing path, 2 for all
+/// paths, and 4 for statistics.
 pub(super) fn verify(program: &Program<'_>, level: u32) -> (io::Result<OwnedFd>, String) {
     let mut log = vec![0_u8; if level == 4 { 1 << 16 } else { 1 << 26 }];
     let (functions, function_size) = program.functions;
@@ -154,10 +153,9 @@ pub(super) fn verify(program: &Program<'_>, level: u32) -> (io::Result<OwnedFd>,
     (result, String::from_utf8_lossy(&log[..end]).into_owned())
 }
 
-/// The functions that are left of a loaded program, by their numbers among the object's types. What it
-/// never calls is gone.
+/// The BTF type IDs of the functions that remain after dead code elimination.
 pub(super) fn functions(program: BorrowedFd<'_>, most: usize) -> io::Result<Vec<u32>> {
-    // `struct bpf_func_info`: where it begins, and its number.
+    // `struct bpf_func_info`: instruction offset and type ID.
     let mut records = vec![[0_u32; 2]; most];
     let mut info: ProgInfo = [0; 19];
     let [size, place, count] = FUNCTIONS;
@@ -178,8 +176,8 @@ fn descriptor<T>(command: i32, attributes: &T) -> io::Result<OwnedFd> {
 }
 
 fn call<T>(command: i32, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the attributes are as long as said. What they point to outlives the call and is as long as
-    // they say; what is written to, a log and a program's description, is ours.
+    // SAFETY: the size matches the attributes. Their buffers outlive the call and have the stated lengths, and the
+    // caller owns those that the kernel writes (the log and the program info).
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>())
     };
