@@ -1,4 +1,4 @@
-//! What an agent needs while nothing happens.
+//! Measures an idle agent's memory and CPU usage.
 
 use std::fs;
 use std::thread;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use lab::{Agents, Lab, web};
 use nix::unistd::{SysconfVar, sysconf};
 
-/// The dearest of the lab's agents.
+/// The highest usage among the lab's agents.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AtRest {
     /// Mebibytes resident.
@@ -17,12 +17,11 @@ pub(crate) struct AtRest {
     pub(crate) cpu: f64,
 }
 
-/// Runs three hosts that share a service, leaves them alone for so long, and looks what their
-/// agents used.
+/// Runs three idle agents that share a service, and measures them for `watched`.
 pub(crate) fn at_rest(watched: Duration) -> Result<AtRest> {
     let lab = Lab::bridge(3, 1)?;
     let mut agents = Agents::start(&lab, &web(&lab))?;
-    // What belongs to the start is over by then.
+    // Wait for startup work to finish.
     thread::sleep(Duration::from_secs(2));
     let pids: Vec<u32> = agents.all().iter_mut().map(|agent| agent.process().pid()).collect();
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! How soon packets follow an EndpointSlice, among many Services.
+//! Measures the latency from an EndpointSlice update to the data plane, among many Services.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -15,18 +15,18 @@ use crate::services::object;
 const PATIENCE: Duration = Duration::from_secs(120);
 const ADDRESS: &str = "10.77.0.110";
 
-/// Milliseconds from the API server's answer to the first one of a new Pod.
-const FOLLOWED: f64 = 10.0;
+/// Target in milliseconds, from the API server's response to the new Pod's first reply.
+const LATENCY_TARGET: f64 = 10.0;
 
-/// One Service's Pod is replaced again and again, while so many others stay as they are. The old one ends as Pods
-/// do: it serves on for a while, and the slice says so.
+/// Repeatedly replaces one Service's Pod beside `services` unchanged Services. The old Pod is marked as terminating
+/// but still serving.
 pub(crate) fn measure(services: usize, changes: usize) -> Result<Vec<Row>> {
     let mut cluster = Services::start(&[])?;
     let pods = [cluster.run_pod("n1", "a")?, cluster.run_pod("n2", "b")?];
     progress(&format!("making {services} Services"));
     let others: Vec<String> = (0..services).flat_map(object).collect();
     cluster.admin.apply(&others.join("\n---\n"))?;
-    // Its slice is nobody's but ours: it selects no Pods.
+    // The Service has no selector, so no controller touches its EndpointSlice.
     cluster.admin.apply(&format!(
         "{{apiVersion: v1, kind: Service, metadata: {{name: web, namespace: default, annotations: \
          {{kube-vip.io/loadbalancerIPs: {ADDRESS}}}}}, spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}"
@@ -72,7 +72,7 @@ pub(crate) fn measure(services: usize, changes: usize) -> Result<Vec<Row>> {
         let from = Instant::now();
         let mut asked = from;
         while !is_there(name)? {
-            ensure!(from.elapsed() < PATIENCE, "nothing leads to {name}");
+            ensure!(from.elapsed() < PATIENCE, "timed out waiting for traffic to reach {name}");
             asked = Instant::now();
         }
         followed.add(milliseconds(from.elapsed()));
@@ -82,7 +82,7 @@ pub(crate) fn measure(services: usize, changes: usize) -> Result<Vec<Row>> {
     let what = format!("{services} Services: an EndpointSlice is followed");
     Ok(vec![
         quantile(&what, &followed, 0.5, None),
-        quantile(&what, &followed, 0.99, Some(FOLLOWED)),
+        quantile(&what, &followed, 0.99, Some(LATENCY_TARGET)),
         quantile("of that, the connection that got there", &connects, 0.5, None),
     ])
 }

@@ -1,4 +1,4 @@
-//! The processor time that one changed Service costs all agents together, among many that stay.
+//! Measures the total agent CPU time per Service change, among many unchanged Services.
 
 use std::time::{Duration, Instant};
 
@@ -11,22 +11,22 @@ use crate::progress;
 use crate::report::Row;
 use crate::services::object;
 
-/// A multiple of the agents' own periods, so that each window has the same share of what they do at rest.
+/// A multiple of the agents' timer periods, so that each window includes the same idle work.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Changes in a window, one after the other.
+/// Sequential changes per window.
 const CHANGES: u32 = 50;
 
-/// Milliseconds for each.
+/// CPU milliseconds per change.
 const TARGET: f64 = 10.0;
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
-/// Makes the change with that number.
+/// Applies the nth change.
 type Change<'a> = &'a dyn Fn(usize) -> Result<()>;
 
-/// There are so many `services` before and after; `name` is the round's.
+/// The number of `services` is the same before and after. `name` prefixes the row labels.
 pub(crate) fn measure(
     name: &str,
     admin: &Admin,
@@ -61,7 +61,7 @@ pub(crate) fn measure(
     Ok(spent.into_iter().map(row).chain([at_rest]).collect())
 }
 
-/// The agents' milliseconds while the changes are made, and the seconds that took.
+/// Applies the changes. Returns the agents' CPU milliseconds and the elapsed seconds.
 fn window(agents: &mut [Agent], change: Change<'_>) -> Result<(f64, f64)> {
     let mut spent =
         || agents.iter_mut().map(|it| it.process().cpu_time()).sum::<Result<Duration>>();

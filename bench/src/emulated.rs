@@ -12,7 +12,7 @@ use lab::machine::{self, Kernel, Machine, PROGRAM};
 use crate::kernel::object_bytes;
 use crate::{profile, streams};
 
-/// Tells the first process of a machine what it is there for.
+/// Environment variable that selects the task of the guest's init process.
 const ROLE: &str = "BENCH_ROLE";
 const SECTION: &str = "section";
 
@@ -40,7 +40,7 @@ const TOOLS: [&str; 11] =
 const REPORT: &str = "report ";
 const DONE: &str = "the guest is done";
 
-/// For a machine that hangs.
+/// Timeout for a hung VM.
 const PATIENCE: Duration = Duration::from_mins(60);
 
 /// Runs a section on that kernel, and prints its report.
@@ -70,7 +70,7 @@ pub(crate) fn machine(kernel: &str, modules: &[&str], role: &str) -> Result<Mach
     Ok(machine)
 }
 
-/// Runs a machine to its end. Lines that `handle` does not take go to standard error.
+/// Runs a VM until it exits. Lines for which `handle` returns `None` go to standard error.
 pub(crate) fn run(
     machine: Machine,
     arguments: &[String],
@@ -91,7 +91,7 @@ pub(crate) fn run(
     Ok(())
 }
 
-/// The first process of any machine that the benchmark starts.
+/// The init process of the benchmark's VMs.
 pub(crate) fn first_process() -> ! {
     let Ok(role) = env::var(ROLE) else { lab::verifier::first_process() };
     let arguments: Vec<String> = env::args().skip(1).collect();

@@ -1,5 +1,5 @@
-//! How long nobody answers for a VIP: after its owner's host is lost, also when that host led, and when
-//! it hands over. keepalived does the first on the same lab in the same run.
+//! Measures VIP downtime after loss of the owner (Raft leader or not) and during graceful handover. For comparison,
+//! host loss is also measured with keepalived.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::measure::Samples;
 use crate::progress;
 use crate::report::Row;
 
-/// A change has settled by then: in the measured lab, and in keepalived's.
+/// Convergence timeout, for both kube-vip and keepalived.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Targets in milliseconds.
@@ -22,7 +22,7 @@ const LOSS_MEDIAN: f64 = 350.0;
 const LOSS_P99: f64 = 500.0;
 const HANDOVER_P99: f64 = 50.0;
 
-/// How often.
+/// Sample counts.
 pub(crate) struct Plan {
     pub(crate) losses: usize,
     pub(crate) handovers: usize,
@@ -34,11 +34,11 @@ impl Plan {
     }
 }
 
-/// Of this program.
+/// kube-vip's downtime samples, in milliseconds.
 #[derive(Default)]
 struct Outages {
     lost: Samples,
-    /// The same where the owner led, too.
+    /// Loss of an owner that was also the Raft leader.
     lost_leader: Samples,
     ended: Samples,
     moved: Samples,
@@ -134,8 +134,7 @@ pub(crate) fn quantile(what: &str, samples: &Samples, part: f64, target: Option<
     }
 }
 
-/// How long nobody answered while that happened. One question is asked every ten milliseconds, so
-/// that long it is without a change, too.
+/// Returns the VIP's downtime during `happen`. Probes are 10 ms apart, so that is the minimum.
 fn during(host: &Host, vip: IpAddr, happen: impl FnOnce() -> Result<()>) -> Result<Duration> {
     let questions = Questions::start(host, vip)?;
     std::thread::sleep(Duration::from_millis(200));
@@ -156,13 +155,13 @@ fn other_owner(lab: &Lab, vip: IpAddr, than: &str) -> Result<()> {
     })
 }
 
-/// Has the VIP owned by the host that leads, or by one that does not; the owner's name.
+/// Moves the VIP to the leader if `leads`, otherwise to a follower. Returns the new owner's name.
 fn place(cluster: &mut Cluster, vip: IpAddr, leads: bool) -> Result<String> {
     let status = cluster.agents.on("n1").status()?;
     let leader = status["quorum"]["leader"].as_str().context("nobody leads")?.to_owned();
     let names = ["n1", "n2", "n3"];
     let to = names.into_iter().find(|name| (*name == leader) == leads).context("three hosts")?;
-    // A host that is back may hold VIPs once its agent has seen its link.
+    // A reconnected host is eligible only once its agent has seen the link come up.
     eventually(PATIENCE, "a move", || {
         cluster.agents.on("n1").cli(&["move", &vip.to_string(), to]).map(drop)
     })?;
@@ -174,7 +173,7 @@ fn place(cluster: &mut Cluster, vip: IpAddr, leads: bool) -> Result<String> {
     Ok(to.to_owned())
 }
 
-/// Waits until all hosts vote and hear each other.
+/// Waits until all hosts are voters and can reach each other.
 fn whole(cluster: &mut Cluster) -> Result<()> {
     for agent in cluster.agents.all() {
         agent.wait_until("all hosts are there", |status| {
@@ -191,7 +190,7 @@ fn whole(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The same with keepalived on three hosts.
+/// Measures downtime after host loss with keepalived on three hosts.
 fn keepalived(losses: usize) -> Result<Samples> {
     let vip = VIPS[0];
     let lab = Lab::bridge(3, 1)?;
@@ -232,7 +231,7 @@ fn keepalived(losses: usize) -> Result<Samples> {
         })?;
         samples.add(milliseconds(outage));
         lab.plug_in(&owner)?;
-        // Until it has heard the new owner.
+        // Let the reconnected host receive the new owner's adverts.
         std::thread::sleep(Duration::from_secs(2));
     }
     Ok(samples)

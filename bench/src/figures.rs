@@ -1,29 +1,12 @@
-//! The table of figures in the documentation, out of what `cargo xtask bench --json` wrote.
+//! Formats the output of `cargo xtask bench --json` as Markdown.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use anyhow::{Context as _, Result};
 use serde_json::Value;
 
-/// Where they are shown.
-pub(crate) const PAGE: &str = "docs/performance.md";
-
-/// Where the table begins and ends.
-const BEGIN: &str =
-    "<!-- figures: written by `cargo xtask bench --figures docs/figures.json` -->\n";
-const END: &str = "<!-- end of figures -->\n";
-
-/// The text with the table in it made anew.
-pub(crate) fn with_table(page: &str, figures: &Value) -> Result<String> {
-    let lacks = || format!("{PAGE} has no line {:?}", BEGIN.trim_end());
-    let (before, rest) = page.split_once(BEGIN).with_context(lacks)?;
-    let (_, after) = rest.split_once(END).context("the table of figures has no end")?;
-    Ok(format!("{before}{BEGIN}\n{}\n{END}{after}", table(figures)))
-}
-
-/// Two tables: ways of a packet as multiples of the floor, and what was measured otherwise.
-fn table(figures: &Value) -> String {
+/// Renders two tables: packet paths relative to a no-op program, and the other measurements.
+pub(crate) fn table(figures: &Value) -> String {
     const OTHERS: [&str; 6] = ["live", "tcp", "streams", "swaps", "updates", "atRest"];
     let rows = |key: &str| figures[key].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut text = String::from(
@@ -72,31 +55,24 @@ fn table(figures: &Value) -> String {
     text
 }
 
-/// What a figure should be.
 fn target(row: &Value) -> String {
     let Some(target) = row["target"].as_f64() else { return String::new() };
     format!("{} {target}", row["targetIs"].as_str().unwrap_or_default())
 }
 
-/// Says so where it is not what it should be.
+/// The suffix that marks a missed target.
 fn missed(row: &Value) -> &'static str {
     if row["ok"] == Value::Bool(false) { " (missed)" } else { "" }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-    use std::path::Path;
-
-    use super::*;
-
     #[test]
-    fn the_page_shows_the_figures_of_the_last_measurement() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let read = |name: &str| fs::read_to_string(root.join(name)).expect(name);
-        let figures = serde_json::from_str(&read("docs/figures.json")).expect("JSON");
-        let page = read(PAGE);
-        let written = with_table(&page, &figures).expect("a table");
-        assert!(written == page, "run `cargo xtask bench --figures docs/figures.json`");
+    fn the_table_marks_missed_targets() {
+        let row = serde_json::json!({
+            "what": "one stream", "unit": "×", "median": 0.9, "target": 0.95, "targetIs": "≥", "ok": false,
+        });
+        let table = super::table(&serde_json::json!({ "tcp": [row] }));
+        assert!(table.contains("| one stream | 0.90 × (missed) | ≥ 0.95 |"), "{table}");
     }
 }

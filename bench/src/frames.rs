@@ -1,4 +1,4 @@
-//! Frames to be judged. No stage verifies a checksum, they only follow changes; so none is computed.
+//! Builds input frames. The programs only update checksums incrementally, so most are left invalid.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -7,8 +7,8 @@ use kube_vip::view::Mac;
 pub(crate) const SYN: u8 = 2;
 pub(crate) const ACK: u8 = 16;
 
-/// Shortest frame that counts as one, without its check sequence as programs see it.
-const SHORTEST: usize = 64;
+/// Minimum length of a built frame, excluding the FCS.
+const MIN_FRAME_LEN: usize = 64;
 
 /// A TCP segment between two sockets, headers only.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ impl Segment {
         };
         frame.extend(self.from.1.to_be_bytes());
         frame.extend(self.to.1.to_be_bytes());
-        // What acknowledges something acknowledges the first number.
+        // The acknowledgment number is 1 if ACK is set.
         frame.extend([0, 0, 0, 0, 0, 0, 0, u8::from(self.flags & ACK != 0)]);
         frame.extend([5 << 4, self.flags, 0x20, 0, 0x12, 0x34, 0, 0]);
         padded(frame)
@@ -50,7 +50,7 @@ impl Segment {
 
 /// An IPv4 datagram of the shortest frame's length, without a checksum.
 pub(crate) fn datagram(link: (Mac, Mac), from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> Vec<u8> {
-    const LENGTH: u16 = (SHORTEST - 14) as u16;
+    const LENGTH: u16 = (MIN_FRAME_LEN - 14) as u16;
     let mut frame = ethernet(link, 0x0800);
     let mut header = vec![0x45, 0];
     header.extend(LENGTH.to_be_bytes());
@@ -94,15 +94,14 @@ fn ethernet((from, to): (Mac, Mac), kind: u16) -> Vec<u8> {
 }
 
 fn padded(mut frame: Vec<u8>) -> Vec<u8> {
-    frame.resize(frame.len().max(SHORTEST), 0);
+    frame.resize(frame.len().max(MIN_FRAME_LEN), 0);
     frame
 }
 
-/// `Original` of the measuring programs: what they make the frame again.
+/// The benchmark programs' `Original`: the template from which they restore the frame.
 pub(crate) type Original = [u8; 200];
 
-/// The parts of a frame at the places where `Original` has them, and how many bytes the program
-/// takes off its head.
+/// Lays out a frame's headers as an `Original`. `missing` is the number of leading bytes that the program strips.
 pub(crate) fn original(frame: &[u8], flows: u32, missing: i32) -> Original {
     const ETHERNET: usize = 8;
     const V4: usize = ETHERNET + 14;
@@ -145,11 +144,11 @@ pub(crate) fn original(frame: &[u8], flows: u32, missing: i32) -> Original {
     original
 }
 
-/// Protocol numbers of packets inside others (RFC 2003 §3.1, RFC 2473 §3).
+/// IP-in-IP protocol numbers (RFC 2003 §3.1, RFC 2473 §3).
 const IPIP: u8 = 4;
 const IP6IP6: u8 = 41;
 
-/// A frame with its packet inside another one, between two hosts of the packet's family.
+/// Encapsulates the frame's packet in an outer header of the same IP family.
 pub(crate) fn tunnelled(frame: &[u8], from: IpAddr, to: IpAddr) -> Vec<u8> {
     let inner = (frame.len() - 14) as u16;
     let mut outer = frame[..14].to_vec();

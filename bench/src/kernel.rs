@@ -1,4 +1,4 @@
-//! The programs under measurement, loaded, with a configuration of some size in their maps.
+//! Loads and runs the benchmark's eBPF programs, with a realistic configuration in their maps.
 
 use std::path::PathBuf;
 
@@ -13,23 +13,22 @@ use crate::frames::{Original, original};
 use crate::measure::cpu_time;
 use crate::setup::{HOST, IFINDEX, LIMITS, configuration};
 
-/// Which program is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Hook {
     Xdp,
     Egress,
 }
 
-/// What of it.
+/// The benchmark variant of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Variant {
-    /// Nothing.
+    /// A no-op program.
     Floor,
-    /// Only what makes the frame what it was.
+    /// Only the wrapper that restores the frame.
     Null,
-    /// The program, then that.
+    /// The program, followed by the wrapper.
     Run,
-    /// The same, where the program makes the frame longer or shorter.
+    /// Like `Run`, for paths that change the frame's length.
     Resized,
     /// The program as the agent loads it.
     Plain,
@@ -49,10 +48,9 @@ pub(crate) fn program(hook: Hook, variant: Variant) -> &'static str {
     }
 }
 
-/// What became of a frame.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    /// By the kernel's number.
+    /// The `XDP_*` or `TC_ACT_*` return code.
     pub(crate) verdict: u32,
     pub(crate) frame: Vec<u8>,
 }
@@ -84,8 +82,8 @@ impl Kernel {
         Ok(Self { object, original: original.try_into()? })
     }
 
-    /// Has these programs make their frame this one again, for so many flows, after the program has
-    /// taken so many bytes off its head.
+    /// Sets the frame that the wrapper restores, the number of flows, and the number of leading bytes that the
+    /// program strips.
     pub(crate) fn set(&mut self, frame: &[u8], flows: u32, missing: i32) -> Result<()> {
         ensure!(flows.is_power_of_two(), "{flows} flows are no power of two");
         Ok(self.original.set(0, original(frame, flows, missing), 0)?)
@@ -110,7 +108,7 @@ impl Kernel {
 
     /// Runs a program once.
     pub(crate) fn once(&mut self, hook: Hook, variant: Variant, frame: &[u8]) -> Result<Outcome> {
-        // A tunnel's header more at most.
+        // Leave space for a tunnel header.
         let mut out = vec![0; frame.len() + 40];
         let (verdict, length) = self.test(
             hook,
@@ -140,12 +138,11 @@ impl Kernel {
     }
 }
 
-/// The measuring programs, as they were compiled.
 pub(crate) fn object_bytes() -> Result<Vec<u8>> {
     object_named("bench.o")
 }
 
-/// An object, as it was compiled.
+/// Reads a compiled eBPF object.
 pub(crate) fn object_named(name: &str) -> Result<Vec<u8>> {
     let directory = std::env::var_os("KUBE_VIP_BPF_DIR").map_or_else(
         || PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/bpf")),

@@ -1,5 +1,4 @@
-//! A Service of three Pods by way of the agents, and the same one by way of kube-proxy alone: at its
-//! cluster address, which the client has a route to.
+//! Compares a three-Pod Service through its VIP and through kube-proxy (its cluster IP, routed from the client).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +12,7 @@ use crate::tcp::{Line, Plan, compare};
 
 const ADDRESS: &str = "10.77.0.110";
 
-/// The programs that a packet may meet.
+/// The eBPF programs on the packet path.
 const PROGRAMS: [&str; 2] = ["kube_vip_tc", "kube_vip_egress"];
 
 pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
@@ -53,10 +52,10 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Nanoseconds that all programs of this name have run for, and how often.
+/// Total run time in nanoseconds, and run count, of all programs with this name.
 fn run_time(name: &str) -> (f64, f64) {
     let all = loaded_programs().filter_map(Result::ok);
-    // The kernel keeps fifteen letters.
+    // The kernel truncates names to 15 characters.
     let ours = all.filter(|it| it.name_as_str().is_some_and(|it| name.starts_with(it)));
     ours.fold((0.0, 0.0), |(time, count), it| {
         (time + it.run_time().as_nanos() as f64, count + it.run_count() as f64)

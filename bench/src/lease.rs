@@ -1,5 +1,4 @@
-//! How long nobody answers for the virtual IP of a control plane whose nodes elect by a Lease, and what
-//! an agent needs there.
+//! Measures control-plane VIP downtime and agent memory with Lease-based election.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -16,27 +15,27 @@ use crate::measure::Samples;
 use crate::progress;
 use crate::report::Row;
 
-/// The API server has this host to itself: it is not lost with an owner.
+/// A dedicated host, so that the API server survives the loss of an owner.
 const SERVER: &str = "n4";
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Targets in milliseconds; the one for a loss is on top of what the Lease's times allow.
+/// Targets in milliseconds. `LOSS` is added to the lease duration and retry period.
 const LOSS: f64 = 100.0;
 const HANDOVER: f64 = 150.0;
 const START: f64 = 500.0;
-/// In mebibytes, and in megabytes.
+/// Size targets: `RESIDENT` in MiB, `BINARY` in MB.
 const RESIDENT: f64 = 16.0;
 const BINARY: f64 = 15.0;
 
-/// The times of a Lease, and how often each change is measured with them.
+/// Lease timings and their sample counts.
 struct Round {
     timing: Timing,
     losses: usize,
     handovers: usize,
 }
 
-/// Shorter times first: what people have from before, and what the manifests have now.
+/// The short timings of older installations, then those of current manifests.
 fn rounds(quick: bool) -> [Round; 2] {
     let timing = |lease, renew, retry| {
         let [lease, renew, retry] = [lease, renew, retry].map(Duration::from_secs);
@@ -118,17 +117,17 @@ impl Cluster {
         self.agents.iter_mut().find(|agent| agent.host().name() == name).context("no agent")
     }
 
-    /// Waits until all agents are ready and one answers; its host.
+    /// Waits until all agents are ready and the VIP has an owner. Returns the owner's name.
     fn settle(&mut self) -> Result<String> {
         for agent in &mut self.agents {
             agent.wait_ready()?;
         }
-        // Those that are back have heard of the Lease by then.
+        // Let restarted agents observe the Lease.
         std::thread::sleep(Duration::from_secs(1));
         eventually(PATIENCE, "an owner", || self.lab.owner_of(VIPS[0]))
     }
 
-    /// How long nobody answered, in milliseconds, while the owner went and another one came.
+    /// Returns the VIP's downtime in milliseconds during the failover that `happen` causes.
     fn during(&mut self, owner: &str, happen: impl FnOnce(&mut Self) -> Result<()>) -> Result<f64> {
         let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(200));
@@ -163,7 +162,7 @@ impl Cluster {
         Ok(milliseconds(answered.context("nobody answered")?.at - from))
     }
 
-    /// Of the largest agent, in mebibytes.
+    /// The highest RSS among the agents, in MiB.
     fn resident(&mut self) -> Result<f64> {
         std::thread::sleep(Duration::from_secs(5));
         let mut most = 0;

@@ -1,9 +1,8 @@
 //! Real frames through real interfaces, on one core.
 //!
-//! A program makes frames at one end of a veth (`BPF_F_TEST_XDP_LIVE_FRAMES`, Linux 5.18), what is
-//! measured sends them back from the other end, and they end where they began. All of it runs on one
-//! CPU, so a rate is one over the time of making, sending on and receiving together: ratios between
-//! rates are smaller than those between the programs alone.
+//! A generator sends frames from one end of a veth (`BPF_F_TEST_XDP_LIVE_FRAMES`, Linux 5.18), and the device under
+//! test sends them back. Everything runs on one CPU, so rates include generating and receiving, and their ratios
+//! understate the differences between the programs.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -26,22 +25,22 @@ use crate::progress;
 use crate::report::Row;
 use crate::setup::{CLIENT, HOST, LIMITS, client, configuration_on, forwarded, port, vip};
 
-/// Frames made before they are handed on: a quarter of what a veth has room for.
+/// Frames per batch: a quarter of a veth's ring.
 const BATCH: u32 = 64;
-/// Fewest and most frames of one call.
+/// Minimum and maximum frames per system call.
 const CALL: u32 = 64 * BATCH;
-const MOST_AT_ONCE: u32 = 1 << 24;
+const MAX_PER_CALL: u32 = 1 << 24;
 
-/// Where frames are made and end, and where they are sent on.
+/// The generator's host, and the forwarding hosts.
 const GENERATOR: &str = "n1";
 const XDP_HOST: &str = "n2";
 const NFT_HOST: &str = "n3";
 
 const FEW: u32 = 1;
 const MANY: u32 = 65_536;
-const MOST: u32 = 1_048_576;
+const MAX_FLOWS: u32 = 1_048_576;
 
-/// What sends frames on.
+/// The device under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Device {
     /// `XDP_TX` and nothing else.
@@ -78,7 +77,7 @@ struct Line {
     rates: Vec<f64>,
 }
 
-/// How often and how long.
+/// Number and duration of samples.
 pub(crate) struct Plan {
     pub(crate) samples: u32,
     pub(crate) each: Duration,
@@ -127,7 +126,7 @@ fn lines() -> Vec<Line> {
         line("bare XDP_TX", Device::Bounce, MANY),
         line("forward to a peer", Device::Native, FEW),
         line("forward to a peer, 65536 flows", Device::Native, MANY),
-        line("forward to a peer, 1048576 flows", Device::Native, MOST),
+        line("forward to a peer, 1048576 flows", Device::Native, MAX_FLOWS),
         line("forward to a peer in generic mode, 65536 flows", Device::Generic, MANY),
         line("nftables DNAT to 10 backends, 65536 flows", Device::Nftables, MANY),
     ]
@@ -135,7 +134,7 @@ fn lines() -> Vec<Line> {
 
 fn rows(lines: &[Line]) -> Vec<Row> {
     let [bare, few, many, most, generic, nftables] = lines else { return Vec::new() };
-    // Each round's figures by each other: a machine that is slow for a while is slow for all.
+    // Per-round ratios cancel out drift in the machine's speed.
     let ratio = |what: &str, one: &Line, other: &Line| {
         let rounds = one.rates.iter().zip(&other.rates).map(|(one, other)| one / other);
         Row::of(what, "×", &rounds.collect())
@@ -151,7 +150,7 @@ fn rows(lines: &[Line]) -> Vec<Row> {
     rows
 }
 
-/// A program where frames are sent on; detached with its object.
+/// An attached forwarding program; detached on drop.
 struct Program(#[expect(dead_code, reason = "dropping it detaches the program")] Object);
 
 impl Program {
@@ -164,7 +163,7 @@ impl Program {
     }
 }
 
-/// The measuring programs, one of them attached to that interface, all hosts being behind it.
+/// Loads the benchmark object and attaches program `name` to `ifindex`, which all next hops use.
 pub(crate) fn attached(name: &str, ifindex: u32, mode: XdpMode) -> Result<Object> {
     let mut object =
         Object::load_from(&object_bytes()?, &LIMITS, None).context("loading bench.o")?;
@@ -187,8 +186,7 @@ pub(crate) struct Generator {
 }
 
 impl Generator {
-    /// With a program that receives at each of these interfaces, in the network of the calling
-    /// thread.
+    /// Attaches the `sink` program to `interfaces` in the calling thread's network namespace.
     pub(crate) fn new(sink: &str, interfaces: &[&str]) -> Result<Self> {
         let Object { mut programs, .. } = Object::load_from(&object_bytes()?, &LIMITS, None)?;
         let program: &mut Xdp = programs.program_mut(sink).context("no sink")?.try_into()?;
@@ -204,12 +202,12 @@ impl Generator {
         Ok(Self { programs, original, live })
     }
 
-    /// Says of what the frames are made.
+    /// Sets the frame template and the number of flows.
     pub(crate) fn set(&mut self, frame: &[u8], flows: u32) -> Result<()> {
         Ok(self.original.set(0, original(frame, flows, 0), 0)?)
     }
 
-    /// Sends so many frames out of an interface of the calling thread's network.
+    /// Sends `count` frames from an interface in the calling thread's network namespace.
     pub(crate) fn send(&mut self, ifindex: u32, frame: &[u8], count: u32) -> Result<()> {
         let program: &mut Xdp =
             self.programs.program_mut("generate_xdp").context("none")?.try_into()?;
@@ -235,8 +233,7 @@ impl Generator {
         let frame = forwarded_frame()?;
         self.set(&frame, flows)?;
         let ifindex = if_nametoindex(interface)?;
-        // A call has a cost of its own, so one that takes long enough is what counts; those before
-        // it warm flow tables and caches.
+        // Only a call long enough to amortize its overhead counts; earlier ones warm flow tables and caches.
         let mut count = CALL.max(flows.min(MANY));
         let (arrived, seconds) = loop {
             let (before, start) = (self.arrived()?, Instant::now());
@@ -250,7 +247,7 @@ impl Generator {
             if time >= each {
                 break (arrived, time.as_secs_f64());
             }
-            count = count.saturating_mul(2).min(MOST_AT_ONCE);
+            count = count.saturating_mul(2).min(MAX_PER_CALL);
         };
         Ok(arrived as f64 / seconds / 1e6)
     }
@@ -273,7 +270,7 @@ pub(crate) fn forwarded_frame() -> Result<Vec<u8>> {
     Ok(datagram((CLIENT, HOST), (client, 40_000), (vip, port::FORWARD)))
 }
 
-/// What balances where there is no kube-vip: the same backends, by connection tracking.
+/// Sets up the baseline: nftables DNAT to the same backends.
 fn prepare_nftables(lab: &Lab) -> Result<()> {
     let host = lab.host(NFT_HOST);
     let (_, link) = Device::Nftables.ends();

@@ -1,4 +1,4 @@
-//! What `cargo xtask bench` measures: how fast, as ratios against a floor of the same run.
+//! `cargo xtask bench`: measures performance relative to baselines from the same run.
 
 mod agent;
 mod changes;
@@ -38,13 +38,12 @@ use anyhow::{Context as _, Result, anyhow};
 use clap::Parser;
 use report::{Report, Row, Section};
 
-/// Measures the kernel programs and the agent
+/// Benchmark the eBPF programs and the agent
 ///
-/// Programs run over and over on one frame (`BPF_PROG_TEST_RUN`), and a program that does nothing
-/// runs in between: its time is the floor. A program that changes its frame runs inside a wrapper
-/// that makes the frame what it was; `÷ floor` is the time of both, and what targets are for,
-/// `alone` is without what the wrapper costs. Ratios are medians like the times, each against the
-/// floor measured around its sample.
+/// Each program runs repeatedly on one frame (`BPF_PROG_TEST_RUN`), interleaved with a no-op program whose time is
+/// the floor. A program that modifies its frame runs in a wrapper that restores it. `÷ floor` includes the wrapper
+/// and is compared with the target; `alone` excludes it. Times and ratios are medians, and each ratio uses the floor
+/// measured around its sample.
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench")]
 struct Arguments {
@@ -54,28 +53,28 @@ struct Arguments {
     /// Fewer and shorter samples
     #[arg(long)]
     quick: bool,
-    /// Only this section; failover takes a quarter of an hour and is left out unless it is named
+    /// Run only this section; slow ones, such as failover (15 minutes), run only when named
     #[arg(value_name = "SECTION", value_parser = SECTIONS)]
     section: Option<String>,
-    /// Only the ways whose name contains this, and nothing else
+    /// Run only the cases whose name contains this text
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
-    /// With `services` or `routers`: the same for another program that takes kube-vip's settings
+    /// With `services` or `routers`: also measure this kube-vip-compatible program
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
     /// With `packets`, `profile`, `live`, `swaps` or `streams`: in a virtual machine with this kernel, where an instruction
     /// takes a nanosecond
     #[arg(long, value_name = "VERSION", requires = "section", value_parser = ["5.10", "6.1", "6.12"])]
     kernel: Option<String>,
-    /// With `failover`: nodes of a Kubernetes control plane, which elect by a Lease
+    /// With `failover`: measure a Kubernetes control plane with Lease-based election
     #[arg(long)]
     kubernetes: bool,
-    /// Nothing is measured: the figures that `--json` wrote into this file become those of docs/performance.md
+    /// Print a saved `--json` result as Markdown, without measuring
     #[arg(long, value_name = "FILE")]
     figures: Option<PathBuf>,
 }
 
-/// Their names, in the order in which they are measured.
+/// Section names, in execution order.
 const SECTIONS: [&str; 15] = [
     "packets",
     "profile",
@@ -94,7 +93,7 @@ const SECTIONS: [&str; 15] = [
     "routers",
 ];
 
-/// What takes long, and is left out unless it is named.
+/// Slow sections, which run only when named.
 const LONG: [&str; 6] = ["egress", "failover", "services", "changes", "kubeProxy", "routers"];
 
 fn main() -> ExitCode {
@@ -190,16 +189,16 @@ fn measure(arguments: &Arguments) {
     }
 }
 
-/// Writes the figures of an earlier measurement into the page for them, from the repository's root.
+/// Prints a saved result.
 fn show_in_page(file: &Path) -> Result<()> {
     let text = fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))?;
     let figures = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
-    let page = fs::read_to_string(figures::PAGE).context(figures::PAGE)?;
-    fs::write(figures::PAGE, figures::with_table(&page, &figures)?).context(figures::PAGE)
+    print!("{}", figures::table(&figures));
+    Ok(())
 }
 
 fn ways(plan: &ways::Plan, only: Option<&str>, profile: &[Row]) -> Section {
-    // A thread of its own, because what it is pinned to its children would be pinned to as well.
+    // Use a separate thread, because child processes would inherit its CPU affinity.
     let measured = thread::scope(|scope| scope.spawn(|| ways::measure(plan, only)).join());
     let measured = measured.unwrap_or_else(|_| Err(anyhow!("a panic, see above")));
     Section {
@@ -297,7 +296,7 @@ fn at_rest(quick: bool) -> Section {
     progress(&format!("three agents at rest for {} s", watched.as_secs()));
     Section {
         key: "atRest",
-        title: format!("The agent at rest, the dearest of three over {} s", watched.as_secs()),
+        title: format!("Idle agent, highest usage of three over {} s", watched.as_secs()),
         rows: reason(agent::at_rest(watched).map(|used| report::at_rest(&used))),
     }
 }
@@ -307,7 +306,7 @@ fn failover(quick: bool) -> Section {
     Section {
         key: "failover",
         title: format!(
-            "How long nobody answers for a VIP, asked every 10 ms: {} losses, {} handovers",
+            "VIP downtime, probed every 10 ms: {} losses, {} handovers",
             plan.losses,
             2 * plan.handovers
         ),
@@ -318,7 +317,7 @@ fn failover(quick: bool) -> Section {
 fn by_lease(quick: bool) -> Section {
     Section {
         key: "failoverByLease",
-        title: "How long nobody answers for the VIP of a control plane, by the times of its Lease"
+        title: "Control-plane VIP downtime, by Lease timings"
             .to_owned(),
         rows: reason(lease::measure(quick)),
     }
@@ -366,7 +365,6 @@ fn reason<T>(result: Result<T>) -> Result<T, String> {
     result.map_err(|error| format!("{error:#}"))
 }
 
-/// Tells somebody who waits what for.
 fn progress(what: &str) {
     eprintln!("    {what} …");
 }

@@ -1,4 +1,4 @@
-//! Time, and what many samples of it say.
+//! CPU pinning, timing and sample statistics.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ pub(crate) fn pin() -> Result<usize> {
     Ok(cpu)
 }
 
-/// What this thread has used of its CPU: others on the same CPU do not count.
+/// This thread's CPU time.
 pub(crate) fn cpu_time() -> Result<Duration> {
     Ok(ClockId::CLOCK_THREAD_CPUTIME_ID.now()?.into())
 }
 
-/// Samples of one thing, in its own unit.
+/// Sorted samples of one quantity.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Samples(Vec<f64>);
 

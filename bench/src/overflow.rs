@@ -1,4 +1,4 @@
-//! More Services than an agent has room for: it serves as many as it may, and names the limit for the rest.
+//! Measures an agent with more Services than its capacity: it must serve up to the limit and report the rest.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,8 +26,8 @@ const BATCH: usize = 64;
 
 const PATIENCE: Duration = Duration::from_secs(240);
 
-/// So long after the start the peak of memory is read: statuses and events are being written by then.
-const AGED: Duration = Duration::from_secs(40);
+/// Delay from startup to reading peak memory; statuses and events are being written by then.
+const WARM_UP: Duration = Duration::from_secs(40);
 
 pub(crate) fn measure() -> Result<Vec<Row>> {
     let lab = Lab::bridge(1, 1)?;
@@ -60,7 +60,7 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     let launch = managing(node, &server.kubeconfig(), &[("cp_enable", "false")]);
     let from = Instant::now();
     let mut agent = Agent::start_as(node, "", &launch)?;
-    // They are equally old, and the first by name are served.
+    // The Services have the same creation time, so they are admitted in name order.
     let mut numbers: Vec<usize> = (0..count).collect();
     numbers.sort_by_key(ToString::to_string);
     let all: Vec<Ipv4Addr> = numbers.into_iter().map(address).collect();
@@ -81,7 +81,7 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     })?;
     let settled = from.elapsed();
     ensure!(status.contains(&LEASES.to_string()), "the limit is not named:\n{status}");
-    std::thread::sleep(AGED.saturating_sub(from.elapsed()));
+    std::thread::sleep(WARM_UP.saturating_sub(from.elapsed()));
     let peak = agent.process().peak()? as f64 / f64::from(1 << 20);
     agent.process().terminate(PATIENCE)?;
     let row =
@@ -98,7 +98,7 @@ fn address(number: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, (number / 250) as u8, (number % 250 + 1) as u8)
 }
 
-/// Writes into etcd, where the API server finds them: through the API they would take a quarter of an hour.
+/// Writes Services directly to etcd; creating them through the API would take 15 minutes.
 fn store(host: &Host, numbers: &[usize]) -> Result<()> {
     let put = |(key, object): (String, Value)| {
         let [key, value] = [key, object.to_string()].map(|it| BASE64_STANDARD.encode(it));

@@ -1,4 +1,4 @@
-//! How long it takes to plan what follows from a change of one Service among thousands.
+//! Measures incremental planning of one Service change among thousands.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,12 +13,11 @@ use kube_vip_kubernetes::services::Name;
 
 use crate::measure::Samples;
 
-/// What is measured.
 pub(crate) const NAME: &str = "10000 Services: to plan a change of one, p99";
 
 const SERVICES: u16 = 10_000;
 
-/// So many Services come, become this host's, and go.
+/// Number of Services that are added, acquired and removed.
 const CHANGES: u16 = 200;
 
 const FILE: &str = "
@@ -53,13 +52,13 @@ pub(crate) fn measure() -> Result<Samples> {
             desired = new;
         }
     }
-    ensure!(desired == plan(&view), "changes come to something else than a plan of everything");
+    ensure!(desired == plan(&view), "the incremental plan differs from a full plan");
     Ok(times)
 }
 
 fn beginning() -> Result<View> {
     let mut config = Config::parse(FILE, "bench", "n1")?;
-    // What the file has is not on the Services' addresses.
+    // Keep the file's load balancer off the Services' VIPs.
     config.load_balancers[0].vips = Some(config.vips.addresses().copied().collect());
     let mac = |host| Mac([2, 0, 0, 0, 0, host]);
     let link =

@@ -1,4 +1,4 @@
-//! What was measured, for people and for programs.
+//! Formats results as text and JSON.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use crate::measure::Samples;
 use crate::updates::Latency;
 use crate::verifier::Figures;
 
-/// A figure with what it should be.
+/// A measurement and its target.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub(crate) what: String,
@@ -17,17 +17,16 @@ pub(crate) struct Row {
     pub(crate) median: f64,
     pub(crate) low: f64,
     pub(crate) high: f64,
-    /// As a multiple of the floor of the same hook; this is what a target is for, where there is one.
+    /// The time relative to the same hook's no-op program.
     pub(crate) ratio: Option<f64>,
-    /// The same without what the wrapper costs beyond the floor.
+    /// `ratio` without the wrapper's overhead.
     pub(crate) alone: Option<f64>,
-    /// Instructions and calls of one packet on this way, where it has been profiled.
+    /// Instructions and calls per packet, if this path was profiled.
     pub(crate) counts: Option<[f64; 2]>,
-    /// What the ratio should be, or the median where there is no ratio.
+    /// Applies to `ratio` if set, otherwise to `median`.
     pub(crate) target: Option<Target>,
 }
 
-/// What a figure should be.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     AtMost(f64),
@@ -73,7 +72,7 @@ impl Row {
         self
     }
 
-    /// With the counts that a profile has of the same way.
+    /// Adds this path's instruction and call counts from `profile`.
     pub(crate) fn counted(mut self, profile: &[Self]) -> Self {
         let count = |what| {
             let name = format!("{}: {what}", self.what);
@@ -150,7 +149,6 @@ pub(crate) struct Section {
     pub(crate) rows: Result<Vec<Row>, String>,
 }
 
-/// Everything.
 #[derive(Default)]
 pub(crate) struct Report(Vec<Section>);
 
@@ -207,7 +205,7 @@ impl Report {
     }
 }
 
-/// What the verifier says. Of a function: its own part of the program's figures.
+/// Rows of verifier statistics. A function's row shows its share of the program's total.
 pub(crate) fn verifier(figures: &[Figures]) -> Vec<Row> {
     let rows = figures.iter().flat_map(|figures| {
         let Figures { program, is_function, walked, stack, deepest } = figures;
@@ -225,7 +223,6 @@ pub(crate) fn verifier(figures: &[Figures]) -> Vec<Row> {
     rows.collect()
 }
 
-/// How soon packets follow a change.
 pub(crate) fn latency(latency: &Latency) -> Vec<Row> {
     let at = |what: &str, samples: &Samples, part| {
         let mut row = Row::of(what, "ms", samples);
@@ -241,7 +238,6 @@ pub(crate) fn latency(latency: &Latency) -> Vec<Row> {
     ]
 }
 
-/// What an agent needs.
 pub(crate) fn at_rest(used: &AtRest) -> Vec<Row> {
     vec![
         Row::single("resident memory", "MiB", used.resident).at_most(12.0),

@@ -1,4 +1,4 @@
-//! BGP: how soon routers follow the nodes, and what a reshuffle costs open connections.
+//! Measures BGP convergence, and connection survival across ECMP rehashing.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -71,7 +71,7 @@ fn reshuffle(
     ])
 }
 
-/// Until the router's kernel has one path less.
+/// Measures the time until the router's kernel removes the withdrawn path.
 fn withdrawal(daemon: &str, mut routed: Routed, samples: usize) -> Result<Vec<Row>> {
     let vip = ROUTED_VIPS[0];
     routed.cluster.run_pod("n1", "web")?;
@@ -109,7 +109,7 @@ fn withdrawal(daemon: &str, mut routed: Routed, samples: usize) -> Result<Vec<Ro
     Ok(rows)
 }
 
-/// From the end of a drain of all nodes until the router has every path, and the memory beside that of ARP.
+/// Measures the time from undraining all nodes until the router has every path, and memory relative to ARP mode.
 fn many_services(count: u32) -> Result<Vec<Row>> {
     let serve = |cluster: &mut Services| -> Result<()> {
         cluster.run_pod("n1", "web")?;
@@ -126,7 +126,7 @@ fn many_services(count: u32) -> Result<Vec<Row>> {
         }
         Ok(())
     };
-    // Of a fresh agent, once it has given back what its start needed.
+    // RSS of a restarted agent, after it has released its startup allocations.
     let memory = |cluster: &mut Services| -> Result<f64> {
         let agent = cluster.agent("n4");
         agent.stop()?;

@@ -1,4 +1,4 @@
-//! What Services cost: how soon their addresses are answered for, and what agents and the API server bear.
+//! Measures Services at scale: time until their VIPs answer, and load on the agents and the API server.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,54 +17,54 @@ use crate::{churn, overflow, plan, progress};
 
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// So long the API server has after all objects are made.
-const SETTLES: Duration = Duration::from_secs(3);
+/// Time for the API server to settle after all objects are created.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// What has been answered for once is so for good: of thousands of answers some are lost, but not for so long.
-const STEADY: Duration = Duration::from_secs(2);
+/// Timeout for re-probing VIPs that have answered before; a few of thousands of replies get lost.
+const REPROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An agent's start is over after a minute: it has let go of what only that needed.
-const AGED: Duration = Duration::from_secs(65);
+/// An agent releases its startup allocations after a minute.
+const WARM_UP: Duration = Duration::from_secs(65);
 
-/// Requests are counted for so long.
+/// Window for counting API requests.
 const REST: Duration = Duration::from_secs(10);
 
 /// Seconds that a Lease holds without being renewed.
 const LEASE: u32 = 15;
 
-/// Pods of each Service; there is nobody at their addresses.
+/// Endpoints per Service; no real Pods back them.
 const PODS: usize = 10;
 
-/// So many write objects at once.
+/// Threads that create objects concurrently.
 const WRITERS: usize = 8;
 
 /// In seconds.
 const DAY: f64 = 24.0 * 3600.0;
 
-/// Who owns the Services' addresses, and what is to come of it.
+/// An election configuration and its targets.
 struct Round {
     name: &'static str,
     election: &'static str,
     leases: &'static str,
     nodes: usize,
     services: usize,
-    /// Milliseconds until all are held after the start, where so much can be asked of agents that share two cores with
-    /// each other and the API server …
+    /// Milliseconds from startup until all VIPs are held. `None` if too many agents share two cores with the API
+    /// server for a target to be meaningful.
     started: Option<f64>,
-    /// … after the owner has ended …
+    /// Milliseconds until all VIPs are held after the owner's graceful shutdown.
     moved: f64,
-    /// … and after the Leases have expired of one that was killed.
+    /// Milliseconds until all VIPs are held after a killed owner's Leases expire.
     lost: f64,
     /// Mebibytes of the largest agent.
     resident: f64,
     /// Writes to the API by one node in a second.
     writes: Option<f64>,
-    /// Milliseconds from the lists' arrival until tables for all are in place, on a node with nothing else to do, and
-    /// mebibytes that those take in its kernel.
+    /// Milliseconds from the initial list until all tables are installed on an otherwise idle node, and their kernel
+    /// memory in MiB.
     synced: Option<(f64, f64)>,
 }
 
-/// The Go program needed 2.8 s and 151 MiB for the first, and more than two minutes and 92 MiB for the last,
+/// Go kube-vip needed 2.8 s and 151 MiB for the first, and more than two minutes and 92 MiB for the last,
 /// with 42.5 writes per second and node.
 const ROUNDS: [Round; 4] = [
     Round {
@@ -129,14 +129,14 @@ struct Cluster {
     addresses: Vec<Ipv4Addr>,
 }
 
-/// `only`: those whose name contains this. A `peer` goes through the same.
+/// Runs the rounds whose name contains `only`, and repeats each with the `peer` program.
 pub(crate) fn measure(only: Option<&str>, peer: Option<&Path>) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     if only.is_none_or(|only| plan::NAME.contains(only)) {
         progress(plan::NAME);
         rows.push(Row::single(plan::NAME, "ms", plan::measure()?.quantile(0.99)).at_most(2.0));
     }
-    // To make ten thousand takes minutes, so they have to be asked for.
+    // Creating 10,000 Services takes minutes, so that round runs only when named.
     let is_wanted = |round: &&Round| match only {
         Some(only) => round.name.contains(only),
         None => round.services < 10_000,
@@ -168,7 +168,7 @@ impl Round {
         let admin = Admin::new(&server, lab.host("n1"))?;
         progress(&format!("{name}: making them"));
         let objects: Vec<String> = (0..self.services).flat_map(object).collect();
-        // It has no addresses for Services in its first moments.
+        // The API server cannot allocate cluster IPs right after startup.
         eventually(PATIENCE, "a first Service", || admin.apply(&objects[0]))?;
         std::thread::scope(|scope| {
             let some = objects.chunks(objects.len().div_ceil(WRITERS));
@@ -185,8 +185,8 @@ impl Round {
             ("vip_renewdeadline", "10"),
             ("vip_retryperiod", "2"),
         ];
-        // It is still busy with what was written, and agents share its cores.
-        std::thread::sleep(SETTLES);
+        // The API server is still processing the writes, and shares its cores with the agents.
+        std::thread::sleep(SETTLE_TIME);
         let mut alone = Vec::new();
         if let (None, Some((longest, most))) = (peer, self.synced) {
             progress(&format!("{name}: one agent starts"));
@@ -221,8 +221,8 @@ impl Round {
         let started = cluster.held(from, None)?;
 
         progress(&format!("{name}: at rest"));
-        // Statuses are written by then, and each node has its share. Between two rounds of statuses an owner of
-        // thousands may be busy for seconds.
+        // Wait until statuses are written and each node has its share. An owner of thousands of VIPs may pause for
+        // seconds between batches of status updates.
         let each = if self.election == "true" { self.services as f64 + 3.0 } else { 4.0 };
         eventually(PATIENCE, "quiet", || {
             let before = cluster.admin.writes()?;
@@ -236,7 +236,7 @@ impl Round {
         std::thread::sleep(REST);
         let time = began.elapsed().as_secs_f64();
         let written = (cluster.admin.writes()? - before) / time / self.nodes as f64;
-        std::thread::sleep(AGED.saturating_sub(from.elapsed()));
+        std::thread::sleep(WARM_UP.saturating_sub(from.elapsed()));
         let resident = cluster.resident()?;
         let has_one_owner = (self.election, self.leases) == ("false", "1");
         let churn = match has_one_owner {
@@ -249,7 +249,7 @@ impl Round {
         let from = Instant::now();
         let mut ending = cluster.agents.remove(busiest);
         let mac = ending.host().mac();
-        // It has much to clear away after it has given everything back.
+        // Stop in the background: cleanup continues long after the VIPs are released.
         let ending = std::thread::spawn(move || ending.stop());
         let moved = cluster.held(from, Some(mac));
         ending.join().map_err(|_| anyhow::anyhow!("a panic, see above"))??;
@@ -260,7 +260,7 @@ impl Round {
                 let what = format!("{name}: all held after {when}");
                 Ok(Some(Row::single(what, "ms", milliseconds(took)).at_most(most)))
             }
-            // Of another program everything else is told all the same.
+            // If the peer program fails here, still report its other results.
             (Err(error), Some(_)) => {
                 progress(&format!("{name}: after {when}: {error:#}"));
                 Ok(None)
@@ -292,12 +292,12 @@ impl Round {
 }
 
 impl Cluster {
-    /// Waits until all addresses are answered for by others than `ending`, each by one. Says how long that took.
+    /// Waits until each VIP has exactly one owner other than `ending`. Returns the time since `from`.
     fn held(&self, from: Instant, ending: Option<Mac>) -> Result<Duration> {
         let client = self.lab.host("c1");
         let mut missing = self.addresses.clone();
         let took = eventually(PATIENCE, "answers for all", || {
-            // Thousands of questions that nobody can answer yet would keep the agents from their work.
+            // Probe one VIP at first: thousands of early ARP requests would slow the agents down.
             let is_first = missing.len() == self.addresses.len();
             let asked = if is_first { &missing[..1] } else { &missing };
             let Sweep { owners, heard } = first_answers(client, asked)?;
@@ -310,7 +310,7 @@ impl Cluster {
         let is_silent = |owners: &BTreeSet<Mac>| owners.is_empty();
         let silent = owners.iter().filter(|(_, owners)| is_silent(owners));
         let mut silent: Vec<Ipv4Addr> = silent.map(|(address, _)| *address).collect();
-        eventually(STEADY, "answers for all once more", || {
+        eventually(REPROBE_TIMEOUT, "answers for all once more", || {
             let Sweep { owners, .. } = first_answers(client, &silent)?;
             silent.retain(|address| is_silent(&owners[address]));
             ensure!(silent.is_empty(), "{} have no owner any more", silent.len());
@@ -336,7 +336,7 @@ impl Cluster {
         Ok(most.context("no agents")?.0)
     }
 
-    /// Kills the agent that owns most. Says how long after its last Lease has expired others answer for everything.
+    /// Kills the agent with the most VIPs. Returns the time from its last Lease's expiry until all VIPs answer.
     fn lose_owner(&mut self) -> Result<Duration> {
         let busiest = self.busiest()?;
         let mut lost = self.agents.remove(busiest);
@@ -346,7 +346,7 @@ impl Cluster {
         let leases = self.admin.get("/apis/coordination.k8s.io/v1/leases")?;
         let leases = leases["items"].as_array().context("no Leases")?.iter();
         let its = leases.filter(|it| it["spec"]["holderIdentity"] == lost.host().name());
-        // Those by which nodes say that they are there are others.
+        // Skip node heartbeat Leases.
         let its = its.filter(|it| it["metadata"]["namespace"] != "kube-node-lease");
         let renewed = its.filter_map(|it| it["spec"]["renewTime"].as_str()).map(second_of_day);
         let last = renewed.collect::<Result<Vec<_>>>()?.into_iter().reduce(f64::max);
@@ -355,7 +355,7 @@ impl Cluster {
         Ok(took.saturating_sub(Duration::from_secs_f64(expires.rem_euclid(DAY))))
     }
 
-    /// Of the largest agent, in mebibytes.
+    /// The highest RSS among the agents, in MiB.
     fn resident(&mut self) -> Result<f64> {
         let mut most = 0;
         for agent in &mut self.agents {
@@ -365,7 +365,7 @@ impl Cluster {
     }
 }
 
-/// How long an agent takes from the API server's lists to tables for all that is in them, by its own log.
+/// Reads from the agent's log the time from listing Services to installing their tables.
 fn synced(agent: &mut Agent) -> Result<Duration> {
     let at = |log: &str, what: &str| {
         second_of_day(log.lines().find(|line| line.contains(what)).context("not yet")?)
@@ -377,14 +377,14 @@ fn synced(agent: &mut Agent) -> Result<Duration> {
     Ok(Duration::from_secs_f64(seconds.rem_euclid(DAY)))
 }
 
-/// Of a time like `2026-12-21T18:15:12.16Z` at the beginning of a text.
+/// Parses the time of day from a leading timestamp such as `2026-12-21T18:15:12.16Z`.
 fn second_of_day(text: &str) -> Result<f64> {
     let time = text.split(['T', 'Z']).nth(1).context("no time")?;
     let parts = time.split(':').map(str::parse::<f64>).collect::<Result<Vec<_>, _>>()?;
     Ok(parts.iter().fold(0.0, |sum, part| sum * 60.0 + part))
 }
 
-/// What all tables take, in mebibytes, as the kernel counts it for whoever made them.
+/// Total memlock size of the backend tables, in MiB.
 fn tables(host: &Host) -> Result<f64> {
     let maps: Vec<serde_json::Value> =
         serde_json::from_str(&host.run(&["bpftool", "-j", "map", "show"])?)?;
@@ -393,7 +393,7 @@ fn tables(host: &Host) -> Result<f64> {
     Ok(bytes.sum::<Result<u64>>()? as f64 / f64::from(1 << 20))
 }
 
-/// A home directory with that access to the API server: the Go program looks for it there.
+/// Creates a home directory with this kubeconfig, where Go kube-vip looks for it.
 fn home(kubeconfig: &Path) -> Result<String> {
     let home = kubeconfig.with_extension("home");
     fs::create_dir_all(home.join(".kube"))?;

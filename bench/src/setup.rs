@@ -1,4 +1,4 @@
-//! Addresses, and a configuration of some size that leads packets along every measured way.
+//! Addresses and a data-plane configuration that exercise every measured packet path.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +13,7 @@ pub(crate) const IFINDEX: u32 = 1;
 pub(crate) const HOST: Mac = Mac([2, 0, 0, 0, 0, 1]);
 pub(crate) const CLIENT: Mac = Mac([2, 0, 0, 0, 0, 0xc1]);
 
-/// Virtual addresses of each family, each with a balanced port; as many as the prototypes had.
+/// VIPs per IP family, each with one frontend.
 const VIPS: u16 = 400;
 pub(crate) const BACKENDS: u8 = 10;
 const PEERS: u8 = 3;
@@ -25,7 +25,7 @@ const PLAIN: &str = " plain";
 /// Number of the first backend on another host.
 const FIRST_ELSEWHERE: u8 = 100;
 
-/// The ports of the first virtual address, by what becomes of their packets.
+/// Ports of the first VIP, one per packet path.
 pub(crate) mod port {
     pub(crate) const FORWARD: u16 = 80;
     pub(crate) const FORWARD_LARGE: u16 = 81;
@@ -74,12 +74,12 @@ pub(crate) fn backend(v6: bool, number: u8) -> SocketAddr {
     SocketAddr::new(address(v6, 3, number.into()), port::BACKEND)
 }
 
-/// The measured frontends among as many others as the prototypes had.
+/// The measured frontends, among those of all the other VIPs.
 pub(crate) fn configuration() -> DataPlane {
     configuration_on(IFINDEX)
 }
 
-/// The same with all hosts behind that interface.
+/// Like [`configuration`], with all next hops on `ifindex`.
 pub(crate) fn configuration_on(ifindex: u32) -> DataPlane {
     let vip_of = || Vip { held: true, owner: Some("here".into()), ..Vip::default() };
     let mut desired = DataPlane::default();

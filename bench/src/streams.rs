@@ -23,7 +23,7 @@ const PLAIN: &str = "x1";
 const TO_OWNER: u16 = 80;
 const TO_PEER: u16 = 81;
 
-/// A way to a server.
+/// A network path to a server, and its samples.
 struct Line {
     target: SocketAddr,
     server: &'static str,

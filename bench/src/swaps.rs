@@ -1,8 +1,7 @@
-//! Whether any packet goes wrong while tables change under traffic.
+//! Checks that no packet is lost, corrupted or misrouted while backend tables are swapped.
 //!
-//! Frames of many flows are sent all the time, and every frame that comes back is looked at as a
-//! whole: it must be the client's, byte for byte, but for the link addresses and the mark, and it
-//! must go where the table before or the one after the change says for its flow, nowhere else.
+//! Frames of many flows are sent continuously. Each forwarded frame must equal the client's except for the MAC
+//! addresses and the mark, and must go to the host that the old or the new table selects.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,13 +27,12 @@ use crate::progress;
 use crate::report::Row;
 use crate::setup::{HOST, LIMITS, backend, configuration_on, port, vip};
 
-/// Flows under way.
 const FLOWS: u32 = 4096;
-/// Frames in one go, and the pause between two: the one who looks must keep up.
+/// Burst size and pause, chosen so that the capture keeps up.
 const BURST: u32 = 64;
 const PAUSE: Duration = Duration::from_millis(1);
-/// Longest a frame may be under way.
-const STRAGGLERS: Duration = Duration::from_millis(300);
+/// Maximum wait for frames in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(300);
 /// Where the source port of a frame is.
 const PORT: usize = 34;
 
@@ -69,7 +67,7 @@ pub(crate) fn rows(swaps: u32) -> Result<Vec<Row>> {
         let traffic = making.join().map_err(|_| anyhow!("the generator panicked"))??;
         swapped.map(|()| traffic)
     })?;
-    let found = expected.judge(&capture.finish()?);
+    let found = expected.verify(&capture.finish()?);
     found.examples.iter().for_each(|wrong| eprintln!("    wrong: {wrong}"));
     ensure!(found.looked_at * 2 > traffic.sent, "too few frames were looked at: {found:?}");
     ensure!(found.by_table.iter().all(|count| *count > 0), "the tables were not used: {found:?}");
@@ -83,13 +81,12 @@ pub(crate) fn rows(swaps: u32) -> Result<Vec<Row>> {
     ])
 }
 
-/// What the generator did.
 struct Traffic {
     sent: u64,
     arrived: u64,
 }
 
-/// Sends until it is over, and waits for what is under way. Drops `flowing` when it begins.
+/// Sends until `done`, then waits for frames in flight. Drops `flowing` to signal the start.
 fn make(flowing: Sender<()>, done: &AtomicBool) -> Result<Traffic> {
     let mut generator = Generator::new("seen_xdp", &["make"])?;
     let frame = forwarded_frame()?;
@@ -102,7 +99,7 @@ fn make(flowing: Sender<()>, done: &AtomicBool) -> Result<Traffic> {
         sent += u64::from(BURST);
         thread::sleep(PAUSE);
     }
-    let patience = Instant::now() + STRAGGLERS;
+    let patience = Instant::now() + DRAIN_TIMEOUT;
     while generator.arrived()? < sent && Instant::now() < patience {
         thread::sleep(PAUSE);
     }
@@ -123,10 +120,9 @@ fn desired(ifindex: u32, which: u8) -> DataPlane {
     desired
 }
 
-/// What comes out for each client port by each table, whole frames.
+/// The expected output frame for each client port, under each table.
 struct Expected(BTreeMap<[u8; 2], [Vec<u8>; 2]>);
 
-/// What was seen.
 #[derive(Debug, Default)]
 struct Found {
     looked_at: u64,
@@ -138,7 +134,7 @@ struct Found {
 }
 
 impl Expected {
-    /// Asks the program where each flow goes, with nothing else going on.
+    /// Records each flow's output by running the program with static tables.
     fn of(object: &mut Object, mirror: &mut Mirror, tables: &[DataPlane; 2]) -> Result<Self> {
         let mut all = BTreeMap::<[u8; 2], [Vec<u8>; 2]>::new();
         let first = forwarded_frame()?;
@@ -162,9 +158,9 @@ impl Expected {
         Ok(Self(all))
     }
 
-    fn judge(&self, frames: &[Captured]) -> Found {
+    fn verify(&self, frames: &[Captured]) -> Found {
         let mut found = Found::default();
-        // What the host itself has to say on the link is no part of this.
+        // Ignore the host's own traffic.
         let ours = |frame: &&Captured| !frame.sent && frame.bytes.get(12..14) == Some(&[8, 0]);
         for frame in frames.iter().filter(ours) {
             found.looked_at += 1;
@@ -187,7 +183,7 @@ impl Expected {
     }
 }
 
-/// The frame as it goes on to a host: link addresses, mark, and the header's checksum, computed anew.
+/// The expected forwarded frame, with updated MAC addresses, mark and header checksum.
 fn sent_on(mut frame: Vec<u8>, to: &[u8]) -> Vec<u8> {
     frame[..6].copy_from_slice(to);
     frame[6..12].copy_from_slice(&HOST.0);

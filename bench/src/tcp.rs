@@ -27,16 +27,16 @@ const PLAIN: &str = "x2";
 /// A port that no frontend or backend uses.
 const UNRELATED_PORT: u16 = 9090;
 
-/// Connections of one burst, and of those that ask again and again.
+/// Connections per burst, and concurrent connections in the request benchmark.
 const BURST: usize = 400;
 const AT_ONCE: usize = 8;
 /// Bytes of one upload.
 const PART: u64 = 8 << 20;
 
-/// Shares of the straight way's connections, requests and throughput.
+/// Minimum connection rate, request rate and throughput, relative to the direct path.
 const TARGETS: [f64; 3] = [0.95, 0.99, 0.95];
 
-/// How often and how long.
+/// Number and duration of samples.
 pub(crate) struct Plan {
     pub(crate) samples: u32,
     pub(crate) each: Duration,
@@ -53,7 +53,7 @@ impl Plan {
     }
 }
 
-/// A way to a backend.
+/// A network path to a backend, and its samples.
 pub(crate) struct Line {
     name: &'static str,
     target: SocketAddr,
@@ -105,10 +105,10 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Takes samples of all ways in turn: a machine that is slow for a while is slow for all.
+/// Samples all paths in turn, so that drift in the machine's speed affects them equally.
 pub(crate) fn compare(lines: &mut [Line], client: &Client, host: &Host, plan: &Plan) -> Result<()> {
     for line in lines.iter() {
-        // Neighbours are known then, and caches warm.
+        // Warm up neighbour tables and caches.
         client.connect(Burst::new(line.target, BURST).reset())?.expect_all(BURST)?;
     }
     for sample in 1..=plan.samples {
@@ -162,7 +162,7 @@ impl Line {
         ]
     }
 
-    /// By how much this way is faster than another one.
+    /// This path's rates divided by those of `other`.
     pub(crate) fn ratios(&self, other: &Self, name: &str) -> [Row; 3] {
         self.ratios_as(other, &format!("VIP ÷ {name}"))
     }
@@ -190,7 +190,7 @@ fn connections(client: &Client, target: SocketAddr, each: Duration) -> Result<f6
     Ok(opened as f64 / start.elapsed().as_secs_f64())
 }
 
-/// How long each of the requests took that a few connections made one after the other.
+/// Latencies of back-to-back requests on a few concurrent connections.
 fn requests(host: &Host, target: SocketAddr, each: Duration) -> Result<Vec<Duration>> {
     let times = Mutex::new(Vec::new());
     thread::scope(|scope| {
@@ -229,7 +229,7 @@ pub(crate) fn bulk(host: &Host, target: SocketAddr, each: Duration) -> Result<f6
     Ok(sent as f64 / start.elapsed().as_secs_f64() / 1e6)
 }
 
-/// Makes a host what one does without kube-vip: a router that translates both ways.
+/// Sets up the baseline: a router with nftables DNAT and masquerading.
 fn balance_with_nftables(host: &Host, backend: SocketAddr) -> Result<SocketAddr> {
     let port = 80;
     host.sysctl(&[

@@ -1,4 +1,4 @@
-//! How long a change takes until packets follow it, and a great many changes at once.
+//! Measures the latency of single and bulk data-plane updates.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,20 +21,19 @@ use crate::kernel::{Hook, Variant, program};
 use crate::measure::Samples;
 use crate::setup::{CLIENT, HOST, LIMITS, address, client, configuration, peer, port, vip};
 
-/// Longest anybody waits for a change.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Longest the thread that looks may be kept from looking: what it saw late says nothing.
-const BLINK: Duration = Duration::from_millis(1);
+/// A sample is discarded if the observer thread stalled for longer than this.
+const MAX_POLL_GAP: Duration = Duration::from_millis(1);
 
 /// Milliseconds.
 #[derive(Default)]
 pub(crate) struct Latency {
-    /// From the call until a packet goes the new way.
+    /// From the call until a packet takes the new path.
     pub(crate) visible: Samples,
     /// Until the call returns.
     pub(crate) returned: Samples,
-    /// Changes that are not among these, because nobody looked at the moment.
+    /// Samples discarded because the observer stalled.
     pub(crate) unseen: u32,
 }
 
@@ -61,7 +60,7 @@ pub(crate) fn latency(changes: u32) -> Result<Latency> {
             mirror.apply(&mut maps, &desired, 0)?;
             latency.returned.add(milliseconds(start.elapsed() - called));
             let (visible, unseen) = seen.wait(peer(number))?;
-            if unseen > BLINK {
+            if unseen > MAX_POLL_GAP {
                 latency.unseen += 1;
             } else {
                 latency.visible.add(milliseconds(visible.saturating_sub(called)));
@@ -78,7 +77,7 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Both peers serve; only the last octet of the address says which of two backends is the one.
+/// Replaces the frontend's backend with one on peer `number`.
 fn move_to(desired: &mut DataPlane, number: u8) -> Result<()> {
     let key = (vip(false), port::FORWARD, Protocol::Tcp);
     let frontend = desired.frontends.get_mut(&key).context("the frontend is configured")?;
@@ -88,8 +87,7 @@ fn move_to(desired: &mut DataPlane, number: u8) -> Result<()> {
     Ok(())
 }
 
-/// The Ethernet address packets go to, since when, and how long nobody had looked by then; times in
-/// nanoseconds.
+/// The current destination MAC, when it was first observed, and the polling gap before that (in nanoseconds).
 #[derive(Default)]
 struct Seen {
     to: AtomicU64,
@@ -138,7 +136,7 @@ fn watch(programs: &mut Ebpf, seen: &Seen, ended: &AtomicBool, start: Instant) -
     Ok(())
 }
 
-/// From empty maps to all of these frontends with so many backends each.
+/// Times filling empty maps with `frontends` frontends of `backends` backends each.
 pub(crate) fn bulk(frontends: u16, backends: u8) -> Result<Duration> {
     let total = u32::from(frontends) * u32::from(backends);
     let limits = Limits {

@@ -1,4 +1,4 @@
-//! What the verifier says of each program, here and on the other kernels that users have.
+//! Collects verifier statistics for each program, on the running kernel and other supported ones.
 
 use std::env;
 use std::fs;
@@ -14,7 +14,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use crate::kernel::{Hook, Variant, object_bytes, object_named, program};
 use crate::report::{self, Row};
 
-/// How the programs that are one global function each are called.
+/// Name prefix of the programs that wrap a single global function.
 const ALONE: &str = "only_";
 
 /// The verifier's figures for one program.
@@ -25,10 +25,9 @@ pub(crate) struct Figures {
     pub(crate) is_function: bool,
     /// Instructions walked to prove it safe; a million is the limit.
     pub(crate) walked: u32,
-    /// Bytes of stack: the program's own …
+    /// The program's own stack usage, in bytes.
     pub(crate) stack: u32,
-    /// … and those of the function of its that needs most. Together with those between the two at
-    /// most 512.
+    /// The largest stack usage among its functions. A whole call chain may use 512 bytes.
     pub(crate) deepest: u32,
 }
 
@@ -39,7 +38,7 @@ pub(crate) fn rows() -> Result<Vec<Row>> {
     let mut all = Vec::new();
     look(&object, &mut |figures| all.push(figures))?;
     rows.extend(programs(&release()?, &all));
-    // What has fetched them names them; a benchmark that is started by hand does without.
+    // xtask sets this after fetching the kernels; without it, only the running kernel is measured.
     let Some(kernels) = env::var_os("KUBE_VIP_KERNELS") else { return Ok(rows) };
     let mut kernels: Vec<_> = fs::read_dir(Path::new(&kernels))?
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -60,13 +59,13 @@ pub(crate) fn rows() -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// What a kernel says of the programs for both IP versions.
+/// One kernel's statistics for the dual-stack programs.
 fn programs(kernel: &str, all: &[lab::verifier::Figures]) -> Vec<Row> {
     let number = kernel.split(['-', '+']).next().unwrap_or(kernel);
     let whole = all.iter().filter(|figures| figures.variant.contains("IPv6"));
     let rows = whole.flat_map(|figures| {
         let name = format!("Linux {number}, {}", figures.program);
-        // One that is refused is a miss.
+        // A rejected program misses its target.
         let walked = figures.refused.as_ref().map_or(f64::from(figures.walked), |_| f64::INFINITY);
         [
             Row::single(format!("{name}: instructions"), "", walked).at_most(MOST_WALKED.into()),
@@ -97,8 +96,8 @@ fn figures() -> Result<Vec<Figures>> {
     .collect()
 }
 
-/// The log is handed out with an error only, so the load is made to fail where nothing is left to do
-/// but to number the descriptor.
+/// Returns the verifier log. aya exposes it only on error, so the load is made to fail at its last step, allocating
+/// the file descriptor.
 fn log_of(program: &mut Program) -> Result<String> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, 0, hard)?;

@@ -1,4 +1,4 @@
-//! The ways through the programs that are measured.
+//! Times each packet path through the eBPF programs.
 
 use std::net::IpAddr;
 
@@ -18,26 +18,26 @@ const PASS: u32 = 2;
 const TRANSMIT: u32 = 3;
 const NEXT: u32 = u32::MAX;
 
-/// One way.
-struct Way {
+/// A packet path and its samples.
+struct PacketPath {
     name: &'static str,
     family: &'static str,
     flows: u32,
     hook: Hook,
     frame: Vec<u8>,
-    /// What opens a connection for each flow before.
+    /// Frames that establish each flow's connection beforehand.
     open: Vec<(Hook, Vec<u8>)>,
     verdict: u32,
-    /// The frame comes out changed, so it must be made anew for each run.
+    /// The program modifies the frame, so it must be restored after each run.
     changes: bool,
-    /// Bytes that are taken off its head; less than 0 where some are put there.
+    /// Leading bytes that the program strips; negative if it prepends bytes.
     missing: i32,
-    /// Most the raw time may be, as a multiple of the floor.
+    /// Upper limit for `ratio`.
     target: Option<f64>,
     raw: Samples,
     /// Raw time as a multiple of the floor.
     ratio: Samples,
-    /// The same without the wrapper.
+    /// `ratio` without the wrapper's overhead.
     alone: Samples,
 }
 
@@ -45,10 +45,10 @@ const FORWARD: &str = "forward to a peer";
 
 const FEW: u32 = 1;
 const MANY: u32 = 32_768;
-const MOST: u32 = 524_288;
-const EVERY: u32 = 1_048_576;
+const VERY_MANY: u32 = 524_288;
+const MAX_FLOWS: u32 = 1_048_576;
 
-/// How often.
+/// Number of samples, and runs per sample.
 pub(crate) struct Plan {
     pub(crate) samples: u32,
     pub(crate) repeat: u32,
@@ -64,7 +64,7 @@ impl Plan {
     }
 }
 
-/// Runs all ways in turn, again and again, so that what disturbs for a while disturbs all of them.
+/// Interleaves the samples of all paths, so that transient noise affects them equally.
 pub(crate) fn measure(plan: &Plan, only: Option<&str>) -> Result<Vec<Row>> {
     let cpu = pin()?;
     let mut kernel = Kernel::load()?;
@@ -85,14 +85,14 @@ pub(crate) fn measure(plan: &Plan, only: Option<&str>) -> Result<Vec<Row>> {
         Row::of("floor: an XDP program that does nothing", "ns", &xdp),
         Row::of("floor: a TC program that does nothing", "ns", &egress),
     ];
-    rows.extend(ways.iter().map(Way::row));
+    rows.extend(ways.iter().map(PacketPath::row));
     rows.extend(families(&ways));
     rows.extend(growth(&ways));
     Ok(rows)
 }
 
-/// Runs a frame of each way of a single flow once, through the program that the agent loads. `before` gets the
-/// way's title and the program's name right before.
+/// Runs each single-flow path once through the production program, first calling `before` with the path's title and
+/// the program's name.
 pub(crate) fn run_each_once(
     kernel: &mut Kernel,
     only: &str,
@@ -106,11 +106,11 @@ pub(crate) fn run_each_once(
     Ok(())
 }
 
-/// How much dearer IPv6 is, for the ways that have a target.
-fn families(ways: &[Way]) -> Vec<Row> {
-    let is_v6 = |way: &&Way| way.family == "IPv6" && way.target.is_some();
-    let pair = |v6: &Way| {
-        let is_same = |v4: &&Way| v4.family == "IPv4" && (v4.name, v4.flows) == (v6.name, v6.flows);
+/// The cost of IPv6 relative to IPv4, for paths with a target.
+fn families(ways: &[PacketPath]) -> Vec<Row> {
+    let is_v6 = |way: &&PacketPath| way.family == "IPv6" && way.target.is_some();
+    let pair = |v6: &PacketPath| {
+        let is_same = |v4: &&PacketPath| v4.family == "IPv4" && (v4.name, v4.flows) == (v6.name, v6.flows);
         let v4 = ways.iter().find(is_same)?;
         let ratio = v6.ratio.median() / v4.ratio.median();
         let what = format!("IPv6 ÷ IPv4: {}", v6.title().replace("IPv6 ", ""));
@@ -119,23 +119,21 @@ fn families(ways: &[Way]) -> Vec<Row> {
     ways.iter().filter(is_v6).filter_map(pair).collect()
 }
 
-/// How much dearer a great many flows are than one, where nothing is remembered of them. The floor
-/// is in both times, what the wrapper costs in neither.
-fn growth(ways: &[Way]) -> Vec<Row> {
+/// The cost of stateless forwarding with many flows relative to one, including the floor but not the wrapper.
+fn growth(ways: &[PacketPath]) -> Vec<Row> {
     let forward = |flows| {
-        let is_it = move |way: &&Way| way.name == FORWARD && way.flows == flows;
+        let is_it = move |way: &&PacketPath| way.name == FORWARD && way.flows == flows;
         ways.iter().filter(is_it)
     };
-    let pairs = forward(FEW).zip(forward(EVERY));
-    let row = |(few, every): (&Way, &Way)| {
-        let what = format!("{EVERY} flows ÷ one: {} {}", few.family, few.name);
+    let pairs = forward(FEW).zip(forward(MAX_FLOWS));
+    let row = |(few, every): (&PacketPath, &PacketPath)| {
+        let what = format!("{MAX_FLOWS} flows ÷ one: {} {}", few.family, few.name);
         Row::single(what, "×", every.alone.median() / few.alone.median()).at_most(1.8)
     };
     pairs.map(row).collect()
 }
 
-/// All of them.
-fn all() -> Vec<Way> {
+fn all() -> Vec<PacketPath> {
     let mut ways = Vec::new();
     for v6 in [false, true] {
         let to_vip = |port, flags| Segment {
@@ -147,7 +145,7 @@ fn all() -> Vec<Way> {
         };
         let family = if v6 { "IPv6" } else { "IPv4" };
         let mut way = |name, flows, segment: Segment, verdict, target| {
-            ways.push(Way {
+            ways.push(PacketPath {
                 name,
                 family,
                 flows,
@@ -164,11 +162,11 @@ fn all() -> Vec<Way> {
             });
             ways.len() - 1
         };
-        for (flows, target) in [(FEW, Some(2.2)), (MANY, None), (MOST, Some(2.8)), (EVERY, None)] {
+        for (flows, target) in [(FEW, Some(2.2)), (MANY, None), (VERY_MANY, Some(2.8)), (MAX_FLOWS, None)] {
             way(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
         }
         let large = to_vip(port::FORWARD_LARGE, ACK);
-        way("forward, table of 65537", MOST, large, TRANSMIT, Some(3.6));
+        way("forward, table of 65537", VERY_MANY, large, TRANSMIT, Some(3.6));
         let mut opened = Vec::new();
         for (flows, target) in [(FEW, Some(3.4)), (MANY, Some(5.0))] {
             opened.push(way("deliver here", flows, to_vip(port::DELIVER, ACK), PASS, target));
@@ -176,7 +174,7 @@ fn all() -> Vec<Way> {
         let marked =
             Segment { link: (peer(1), HOST), ttl: FROM_AGENT, ..to_vip(port::DELIVER, ACK) };
         opened.push(way("deliver here for a peer", FEW, marked, PASS, None));
-        for (flows, target) in [(FEW, 12.0), (MOST, 30.0)] {
+        for (flows, target) in [(FEW, 12.0), (VERY_MANY, 30.0)] {
             way("new connection here", flows, to_vip(port::DELIVER, SYN), PASS, Some(target));
         }
         let other = Segment { to: (address(v6, 0, 1), 80), ..to_vip(80, ACK) };
@@ -210,7 +208,7 @@ fn all() -> Vec<Way> {
         (ways[tunnel].missing, ways[decapsulate].missing) = (-header, header);
         let (far, here) = (address(v6, 0, FAR), address(v6, 0, HERE));
         ways[decapsulate].frame = tunnelled(&ways[decapsulate].frame, far, here);
-        // Whichever backend has a connection answers it; that of the others is nobody's.
+        // Send a SYN-ACK from every backend; only the selected backend's matches the flow.
         let handshake = |port, backends| {
             let answer = |number| {
                 let from = (backend(v6, number).ip(), port::BACKEND);
@@ -238,7 +236,7 @@ fn all() -> Vec<Way> {
         }
     }
     if let (IpAddr::V4(client), IpAddr::V4(vip)) = (client(false), vip(false)) {
-        ways.push(Way {
+        ways.push(PacketPath {
             name: "request answered",
             family: "ARP",
             flows: FEW,
@@ -257,7 +255,7 @@ fn all() -> Vec<Way> {
     ways
 }
 
-impl Way {
+impl PacketPath {
     fn title(&self) -> String {
         let flows = match self.flows {
             FEW => String::new(),
@@ -274,25 +272,25 @@ impl Way {
         row
     }
 
-    /// What makes the frame what it was.
+    /// The program variant that restores this path's frame.
     fn wrapped(&self) -> Variant {
         if self.missing != 0 { Variant::Resized } else { Variant::Run }
     }
 
-    /// Looks whether the frame takes this way at all.
+    /// Verifies that the frame takes the intended path.
     fn check(&self, kernel: &mut Kernel) -> Result<()> {
         self.prepare(kernel)?;
         let plain = kernel.once(self.hook, Variant::Plain, &self.frame)?;
         ensure!(
             plain.verdict == self.verdict && (plain.frame != self.frame) == self.changes,
-            "{} said {}, not {}, and the frame came out {}",
+            "{} returned {}, expected {}, and the frame came out {}",
             program(self.hook, Variant::Plain),
             plain.verdict,
             self.verdict,
             if plain.frame == self.frame { "unchanged" } else { "changed" },
         );
         let run = kernel.once(self.hook, self.wrapped(), &self.frame)?;
-        ensure!(run.verdict == self.verdict, "run again it goes another way");
+        ensure!(run.verdict == self.verdict, "the wrapped program returned a different verdict");
         Ok(())
     }
 
@@ -305,8 +303,7 @@ impl Way {
         kernel.set(&self.frame, self.flows, self.missing)
     }
 
-    /// Takes one sample more and returns the floor, which is measured right before and behind: a
-    /// machine that is slow for a moment is slow for all of them.
+    /// Takes a sample and returns the floor, measured just before and after it to cancel out drift.
     fn sample(&mut self, kernel: &mut Kernel, repeat: u32) -> Result<f64> {
         self.prepare(kernel)?;
         let mut time = |variant| kernel.time(self.hook, variant, &self.frame, repeat);

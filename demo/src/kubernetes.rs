@@ -1,4 +1,4 @@
-//! The same in a cluster: a Service of three Pods, one of which is replaced, and whose owner is lost.
+//! The Kubernetes demo: a three-Pod Service survives a Pod replacement and the loss of its VIP's owner.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,8 +15,7 @@ use crate::story::watch;
 const SERVICE: &str = "web";
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// The times are short, so that nobody who watches waits for long: another node takes a lost owner's addresses
-/// after the first. People have 15 seconds.
+/// Short Lease timings keep the demo brief: failover takes one lease duration, normally 15 seconds.
 const SETTINGS: [(&str, &str); 4] = [
     ("vip_leaseduration", "3"),
     ("vip_renewdeadline", "2"),
@@ -27,15 +26,15 @@ const SETTINGS: [(&str, &str); 4] = [
 /// Where Services get their addresses from.
 const POOL: &str = "10.77.0.110-10.77.0.119";
 
-/// What is shown of the time after a loss.
+/// Length of the timeline after the failure.
 const AFTER: Duration = Duration::from_secs(5);
 
-/// A Pod that is to go finishes what it has.
+/// Termination grace period of a Pod.
 const GRACE: Duration = Duration::from_secs(1);
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-pub(crate) fn tell(connections: usize) -> Result<()> {
+pub(crate) fn run(connections: usize) -> Result<()> {
     lab::program()?;
     let paint = Paint::new();
     let cluster = start(&paint)?;
@@ -50,9 +49,9 @@ pub(crate) fn tell(connections: usize) -> Result<()> {
         cluster.agent(&owner).cli(&["status"])?.lines().for_each(|line| paint.line(line));
         Ok(())
     })?;
-    paint.title("The end");
+    paint.title("Cleanup");
     ensure!(!files.exists(), "{} is still there", files.display());
-    paint.line("The cluster is gone.");
+    paint.line("Removed the cluster.");
     Ok(())
 }
 
@@ -69,11 +68,11 @@ fn start(paint: &Paint) -> Result<Services> {
         paint.line(&format!("{:>4} {:12} {what}", host.name(), host.v4().to_string()));
     }
     let took = began.elapsed().as_secs_f64();
-    paint.line(&paint.dim(&format!("ready after {took:.1} s, most of them the API server's")));
+    paint.line(&paint.dim(&format!("ready after {took:.1} s, mostly API server startup")));
     Ok(cluster)
 }
 
-/// Makes the Service and its Pods; its address.
+/// Creates the Service and its Pods, and returns the VIP.
 fn serve(paint: &Paint, cluster: &mut Services) -> Result<IpAddr> {
     paint.title("A Service of type LoadBalancer, and a Pod for it on each node");
     NODES.iter().try_for_each(|node| cluster.run_pod(node, SERVICE).map(drop))?;
@@ -83,7 +82,7 @@ fn serve(paint: &Paint, cluster: &mut Services) -> Result<IpAddr> {
     ))?;
     let began = Instant::now();
     cluster.serve_with(SERVICE, SERVICE, "labels: {}", "externalTrafficPolicy: Local")?;
-    let (address, owner) = eventually(PATIENCE, "an address that somebody answers for", || {
+    let (address, owner) = eventually(PATIENCE, "a reachable VIP", || {
         let service = cluster.service(SERVICE)?;
         let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
         let address: IpAddr = told.as_str().context("no address yet")?.parse()?;
@@ -93,15 +92,15 @@ fn serve(paint: &Paint, cluster: &mut Services) -> Result<IpAddr> {
     let service = cluster.service(SERVICE)?;
     let host = service["metadata"]["annotations"]["kube-vip.io/vipHost"].as_str();
     paint.line(&format!(
-        "{SERVICE} has {} out of the pool {POOL}, and {} answers there {}",
+        "{SERVICE} got {} from pool {POOL}, announced by {} {}",
         paint.bold(&address.to_string()),
         paint.bold(&owner),
-        paint.dim(&format!("after {took:.2} s; its status says so too ({})", host.unwrap_or("?"))),
+        paint.dim(&format!("after {took:.2} s (vipHost annotation: {})", host.unwrap_or("?"))),
     ));
     Ok(address)
 }
 
-/// Connections come to all Pods, which see who they are from.
+/// Shows that connections reach all Pods with the client IP preserved.
 fn spread(paint: &Paint, cluster: &Services, address: IpAddr, connections: usize) -> Result<()> {
     let target = SocketAddr::new(address, 80);
     paint.title(&format!("{connections} TCP connections to {target}"));
@@ -112,7 +111,7 @@ fn spread(paint: &Paint, cluster: &Services, address: IpAddr, connections: usize
     paint.line(&format!(
         "Pods saw {client} {} times, {}",
         report.answers(),
-        paint.good("the client's own address")
+        paint.good("client IP preserved")
     ));
     paint.line(&times(paint, &report));
     Ok(())
@@ -120,7 +119,7 @@ fn spread(paint: &Paint, cluster: &Services, address: IpAddr, connections: usize
 
 fn times(paint: &Paint, report: &Report) -> String {
     paint.dim(&format!(
-        "none failed, half of them answered within {:.2} ms, 99% within {:.2} ms",
+        "0 failed, latency p50 {:.2} ms, p99 {:.2} ms",
         report.answer_time(0.5).as_secs_f64() * 1000.0,
         report.answer_time(0.99).as_secs_f64() * 1000.0,
     ))
@@ -130,7 +129,7 @@ fn times(paint: &Paint, report: &Report) -> String {
 fn replace(paint: &Paint, cluster: &mut Services, address: IpAddr) -> Result<()> {
     let old = cluster.pods().iter().find(|pod| pod.node().name() == "n2");
     let old = old.context("no Pod on n2")?.name().to_owned();
-    paint.title(&format!("{old} is replaced, while connections come"));
+    paint.title(&format!("Replacing Pod {old} under load"));
     let client = Client::start(cluster.lab.host("c1"))?;
     let target = SocketAddr::new(address, 80);
     let done = AtomicBool::new(false);
@@ -169,14 +168,14 @@ fn replace(paint: &Paint, cluster: &mut Services, address: IpAddr) -> Result<()>
 fn lose_owner(paint: &Paint, cluster: &Services, address: IpAddr) -> Result<()> {
     let lab = &cluster.lab;
     let owner = lab.owner_of(address)?;
-    paint.title(&format!("The cable of {owner} is pulled, which answers for {address}"));
+    paint.title(&format!("Unplugging {owner}, the owner of {address}"));
     let (connection, through) = connected_elsewhere(lab, address, &owner)?;
     let transfer = loss::Transfer::start(connection);
     let next = loss::shown(paint, lab, address, &owner, AFTER, || lab.unplug(&owner))?;
     let (megabytes, pause) = transfer.finish()?;
     paint.line(&format!(
-        "a transfer from {through} {}, {megabytes} MB in all, content correct; it paused for {:.1} s",
-        paint.good("went on"),
+        "a download from {through} {}: {megabytes} MB verified, longest stall {:.1} s",
+        paint.good("survived"),
         pause.as_secs_f64(),
     ));
     lab.plug_in(&owner)?;

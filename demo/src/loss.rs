@@ -1,4 +1,4 @@
-//! The owner is lost, and then its successor's agent hangs.
+//! Failover scenarios: the VIP's owner is unplugged, then the next owner's agent hangs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,12 +14,12 @@ use lab::{
 use crate::paint::Paint;
 use crate::story::PLAIN;
 
-/// What is shown of the time before and after, in so many columns.
+/// The timeline's range around the failure, and its width.
 const BEFORE: Duration = Duration::from_millis(200);
 const AFTER: Duration = Duration::from_millis(800);
 const COLUMNS: u32 = 50;
 
-/// Bytes of a transfer, over and over.
+/// Bytes per repeated download.
 const TRANSFER: u64 = 500_000;
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -27,26 +27,26 @@ const PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) fn lose_owner(paint: &Paint, lab: &Lab) -> Result<()> {
     let vip = VIPS[0];
     let owner = lab.owner_of(vip)?;
-    paint.title(&format!("The cable of {owner} is pulled, which owns {vip}"));
+    paint.title(&format!("Unplugging {owner}, the owner of {vip}"));
     let (connection, through) = connected_elsewhere(lab, vip, &owner)?;
     let transfer = Transfer::start(connection);
     let next = shown(paint, lab, vip, &owner, AFTER, || lab.unplug(&owner))?;
-    // The new owner has told the client where the address is.
+    // Let the new owner's gratuitous ARP reach the client.
     thread::sleep(Duration::from_millis(300));
     let (megabytes, pause) = transfer.finish()?;
     paint.line(&format!(
-        "a transfer from {through} {}, {megabytes} MB in all, content correct; it paused for {} ms",
-        paint.good("went on"),
+        "a download from {through} {}: {megabytes} MB verified, longest stall {} ms",
+        paint.good("survived"),
         pause.as_millis(),
     ));
     paint.line(&format!("{owner} is plugged in again; {next} keeps the address"));
     lab.plug_in(&owner)
 }
 
-/// The owner's agent stands still, and goes on later.
+/// Freezes the owner's agent with SIGSTOP, then resumes it.
 pub(crate) fn freeze_owner(paint: &Paint, lab: &Lab, agents: &mut [Agent]) -> Result<()> {
     let vip = VIPS[0];
-    // Three hosts that vote: with one of them out there would be no majority without the frozen one.
+    // Wait for three voters, so that a majority remains when one is frozen.
     for agent in agents.iter_mut() {
         agent.wait_until("all hosts vote", |status| {
             let hosts = status["quorum"]["hosts"].as_array().cloned().unwrap_or_default();
@@ -58,21 +58,21 @@ pub(crate) fn freeze_owner(paint: &Paint, lab: &Lab, agents: &mut [Agent]) -> Re
     let owner = lab.owner_of(vip)?;
     let agent = agents.iter_mut().find(|agent| agent.host().name() == owner);
     let agent = agent.with_context(|| format!("no agent on {owner}"))?;
-    paint.title(&format!("The agent of {owner} stands still (SIGSTOP), its host goes on"));
+    paint.title(&format!("Freezing the agent on {owner} (SIGSTOP); its host stays up"));
     let next = shown(paint, lab, vip, &owner, AFTER, || agent.process().freeze())?;
-    paint.line("nobody told it: the kernel programs look at the deadline at each answer");
+    paint.line("the old owner is fenced: eBPF checks the lease deadline before each ARP reply");
     agent.process().thaw()?;
-    agent.wait_until("the thawed agent owns nothing of it", |status| {
+    agent.wait_until("the resumed agent releases the VIP", |status| {
         let vips = status["vips"].as_array().into_iter().flatten();
         vips.into_iter().all(|it| it["address"] != vip.to_string() || it["owned"] == false)
     })?;
     let now = lab.owner_of(vip)?;
     ensure!(now == next, "{now} owns {vip} after {owner} was thawed");
-    paint.line(&format!("{owner} goes on (SIGCONT): {}", paint.good("still exactly one answer")));
+    paint.line(&format!("{owner} resumed (SIGCONT): {}", paint.good("still exactly one owner")));
     Ok(())
 }
 
-/// Has something happen to the owner and draws who answered until so long after it; the new owner.
+/// Injects the failure `happen`, draws a timeline of ARP replies, and returns the new owner.
 pub(crate) fn shown(
     paint: &Paint,
     lab: &Lab,
@@ -100,18 +100,17 @@ pub(crate) fn shown(
     }
     let (before, after) = (BEFORE.as_millis(), after.as_millis());
     paint.line(&paint.dim(&format!(
-        "     who answered, from {before} ms before to {after} ms after, never two at once"
+        "     ARP replies from {before} ms before to {after} ms after; never two owners"
     )));
     paint.line(&format!(
-        "nobody answered for {}, then {}",
+        "failover took {}; the new owner is {}",
         paint.good(&format!("{} ms", outage.as_millis())),
         paint.bold(&next)
     ));
     Ok(next)
 }
 
-/// A line for each host that answered: full where it did. On a busy machine there are columns in which
-/// nobody asked; they are as the one before.
+/// One line per host, filled where it replied. A column without probes (on a busy machine) repeats the previous one.
 fn timeline(
     lab: &Lab,
     questions: &[Question],
@@ -141,7 +140,7 @@ fn timeline(
     Ok(names.into_iter().map(|name| (name.to_owned(), line(name))).collect())
 }
 
-/// Connects until the backend is on neither that host nor the one without agent.
+/// Reconnects until the backend is on neither `than` nor the agentless host.
 pub(crate) fn connected_elsewhere(
     lab: &Lab,
     vip: IpAddr,
@@ -157,7 +156,7 @@ pub(crate) fn connected_elsewhere(
     anyhow::bail!("200 connections to {vip} all ended at {than} or {PLAIN}")
 }
 
-/// A connection that transfers all the time.
+/// A continuous background download.
 pub(crate) struct Transfer {
     stop: std::sync::Arc<AtomicBool>,
     thread: thread::JoinHandle<Result<(u64, Duration)>>,
@@ -181,7 +180,7 @@ impl Transfer {
         Self { stop, thread }
     }
 
-    /// Megabytes that came, and the longest time that one took.
+    /// Returns the megabytes received and the duration of the slowest download.
     pub(crate) fn finish(self) -> Result<(u64, Duration)> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

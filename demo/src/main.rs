@@ -1,5 +1,4 @@
-//! Three hosts with an agent and one without share what arrives at a virtual address, on one machine, for
-//! somebody who watches.
+//! `cargo xtask demo`: shows load balancing and failover in network namespaces on one machine.
 
 mod kubernetes;
 mod loss;
@@ -13,21 +12,19 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use lab::Server;
 
-/// Shows a virtual address held by three hosts, which share the connections to it with a fourth that
-/// has no agent. Then its owner is lost, and the next owner's agent hangs.
+/// Demonstrate load balancing and failover of a VIP on three hosts and an agentless backend
 ///
-/// The hosts are made on this machine, with networks of their own, and are gone when the demo
-/// ends. Everything shown is measured while it happens.
+/// The hosts are network namespaces on this machine and are removed on exit. All figures are measured live.
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask demo")]
 struct Arguments {
-    /// Leave the hosts running at the end, and say how to enter them
+    /// Leave the hosts running and print how to enter them
     #[arg(long)]
     keep: bool,
     /// Show a Service of a Kubernetes cluster instead, with a real API server
     #[arg(long, conflicts_with = "keep")]
     kubernetes: bool,
-    /// How many connections to open at each address
+    /// Number of connections per VIP
     #[arg(long, value_name = "N", default_value_t = 3000, value_parser = clap::value_parser!(u16).range(1..=20000))]
     connections: u16,
     #[command(subcommand)]
@@ -39,9 +36,9 @@ enum Role {
     /// A backend, started by the demo inside one of its hosts
     #[command(hide = true)]
     Serve {
-        /// The host it is in
+        /// Host name
         name: String,
-        /// Where it listens
+        /// Listen addresses
         addresses: Vec<SocketAddr>,
     },
 }
@@ -54,9 +51,9 @@ fn main() -> ExitCode {
             end_on_interrupt();
             let connections = arguments.connections.into();
             if arguments.kubernetes {
-                kubernetes::tell(connections)
+                kubernetes::run(connections)
             } else {
-                story::tell(connections, arguments.keep)
+                story::run(connections, arguments.keep)
             }
         }
     };
@@ -77,12 +74,12 @@ fn serve(name: &str, addresses: &[SocketAddr]) -> Result<()> {
     }
 }
 
-/// The lab goes by itself when this process ends; this only says so.
+/// Prints a notice on Ctrl-C. The lab cleans itself up when this process exits.
 fn end_on_interrupt() {
     std::thread::spawn(|| -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         runtime.block_on(tokio::signal::ctrl_c()).context("waiting for Ctrl-C")?;
-        eprintln!("\ndemo: interrupted, the hosts are removed");
+        eprintln!("\ndemo: interrupted; removing the hosts");
         std::process::exit(130);
     });
 }

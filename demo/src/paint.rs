@@ -1,4 +1,4 @@
-//! Colours and bars, where there is somebody to see them.
+//! Terminal output: colours and bar charts.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -10,7 +10,6 @@ const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 /// Green, blue, magenta, cyan: one per host, in turn.
 const COLOURS: [u8; 4] = [32, 34, 35, 36];
 
-/// Where the demo writes.
 pub(crate) struct Paint {
     terminal: bool,
     colours: bool,
@@ -24,13 +23,12 @@ impl Paint {
         Self { terminal, colours: terminal && wanted, began: Instant::now() }
     }
 
-    /// Begins a chapter.
+    /// Prints a section heading with the elapsed time.
     pub(crate) fn title(&self, text: &str) {
         let at = self.dim(&format!("{:4.1} s", self.began.elapsed().as_secs_f64()));
         println!("\n{at}  {}", self.paint(1, text));
     }
 
-    /// A line of a chapter.
     pub(crate) fn line(&self, text: &str) {
         println!("        {text}");
     }
@@ -47,7 +45,7 @@ impl Paint {
         self.paint(2, text)
     }
 
-    /// In the colour of that host's bar.
+    /// Colours `text` like the bar of host `name`.
     pub(crate) fn host(&self, name: &str, text: &str) -> String {
         let number: usize =
             name.trim_start_matches(|c: char| !c.is_ascii_digit()).parse().unwrap_or(0);
@@ -62,7 +60,7 @@ impl Paint {
         if self.colours { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    /// Whether bars may be drawn over again.
+    /// Whether bars can be redrawn in place.
     pub(crate) fn moves(&self) -> bool {
         self.terminal
     }

@@ -1,4 +1,4 @@
-//! What the demo does, in the order it is told.
+//! The steps of the demo on plain hosts.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use serde_json::Value;
 use crate::loss;
 use crate::paint::Paint;
 
-/// What a backend says when clients may come.
+/// Printed by a backend once it accepts connections.
 pub(crate) const LISTENING: &str = "listening";
 
 const SERVERS: [&str; 4] = ["n1", "n2", "n3", PLAIN];
-/// It serves without an agent.
+/// The backend host without an agent.
 pub(crate) const PLAIN: &str = "x1";
 const DOWNLOAD: u64 = 40_000_000;
 const MEGABYTE: f64 = 1e6;
 
-/// Builds the lab, shows what it does and takes it away, or leaves it.
-pub(crate) fn tell(connections: usize, keep: bool) -> Result<()> {
+/// Builds the lab, runs the demo, and removes the lab unless `keep` is set.
+pub(crate) fn run(connections: usize, keep: bool) -> Result<()> {
     lab::program()?;
     let paint = Paint::new();
     let (lab, servers) = build(&paint)?;
@@ -42,11 +42,11 @@ pub(crate) fn tell(connections: usize, keep: bool) -> Result<()> {
         return Err(error);
     }
     if keep {
-        // Processes are killed when their handles are dropped; these shall go on.
+        // Dropping the handles would kill the processes.
         std::mem::forget((agents, servers));
         return leave(&paint, lab);
     }
-    paint.title("The end");
+    paint.title("Cleanup");
     for agent in &mut agents {
         let status = agent.stop()?;
         ensure!(status.success(), "{} ended with {status}:\n{}", agent.host().name(), agent.log());
@@ -54,8 +54,8 @@ pub(crate) fn tell(connections: usize, keep: bool) -> Result<()> {
     let files = lab.directory().to_owned();
     drop((agents, servers, lab));
     ensure!(!files.exists(), "{} is still there", files.display());
-    paint.line("The agents have ended and the hosts are gone.");
-    paint.line(&paint.dim("--keep leaves everything running, to look around."));
+    paint.line("Stopped the agents and removed the hosts.");
+    paint.line(&paint.dim("Use --keep to leave everything running."));
     Ok(())
 }
 
@@ -66,7 +66,7 @@ fn balancers(lab: &Lab) -> Vec<Balancer> {
 }
 
 fn build(paint: &Paint) -> Result<(Lab, Vec<Process>)> {
-    paint.title("Four hosts and a client on one bridge, each with a network of its own");
+    paint.title("Four hosts and a client on one bridge, each in its own network namespace");
     let began = Instant::now();
     let lab = Lab::new(&Topology::bridge(SERVERS.len() - 1, 1)?.and(PLAIN)?.native())?;
     let took = began.elapsed();
@@ -81,7 +81,7 @@ fn build(paint: &Paint) -> Result<(Lab, Vec<Process>)> {
         let (v4, v6) = (host.v4().to_string(), host.v6().to_string());
         paint.line(&format!("{:>4} {v4:12} {v6:10} {} {what}", host.name(), host.mac()));
     }
-    paint.line(&paint.dim(&format!("made in {} ms", took.as_millis())));
+    paint.line(&paint.dim(&format!("created in {} ms", took.as_millis())));
     Ok((lab, servers))
 }
 
@@ -107,7 +107,7 @@ fn start_agents(
     agents: &mut Vec<Agent>,
 ) -> Result<()> {
     let both = VIPS.map(|vip| vip.to_string()).join(" and ");
-    paint.title(&format!("An agent on each but {PLAIN}, to hold {both}"));
+    paint.title(&format!("Starting agents on all hosts except {PLAIN}, with VIPs {both}"));
     let began = Instant::now();
     for node in lab.nodes() {
         let mut config = Config::of(lab, node, balancers);
@@ -132,7 +132,7 @@ fn start_agents(
     for vip in VIPS {
         let owner = eventually(Duration::from_secs(10), "an owner", || lab.owner_of(vip))?;
         let after = began.elapsed().as_secs_f64();
-        let agreed = format!("the hosts agree: {owner} owns {vip}");
+        let agreed = format!("elected: {owner} owns {vip}");
         paint.line(&format!("{} {}", paint.good(&agreed), paint.dim(&format!("{after:.2} s"))));
     }
     Ok(())
@@ -157,11 +157,11 @@ fn show(paint: &Paint, lab: &Lab, connections: usize) -> Result<()> {
 }
 
 fn show_owner(paint: &Paint, lab: &Lab) -> Result<()> {
-    paint.title("c1 asks everybody who has the addresses, and collects all answers");
+    paint.title("Resolving the VIPs from c1");
     for vip in VIPS {
-        let answers = eventually(Duration::from_secs(5), "somebody answers", || {
+        let answers = eventually(Duration::from_secs(5), "an ARP or NDP reply", || {
             let answers = who_has(lab.host("c1"), vip)?;
-            ensure!(!answers.is_empty(), "nobody answers for {vip}");
+            ensure!(!answers.is_empty(), "no reply for {vip}");
             Ok(answers)
         })?;
         let how = if vip.is_ipv4() { "ARP" } else { "neighbour discovery" };
@@ -170,14 +170,14 @@ fn show_owner(paint: &Paint, lab: &Lab) -> Result<()> {
             paint.line(&format!("{vip} is-at {mac} ({name}) {}", paint.dim(how)));
         }
         match answers.len() {
-            1 => paint.line(&paint.good("exactly one answer")),
+            1 => paint.line(&paint.good("exactly one reply")),
             many => bail!("{many} hosts answer for {vip}"),
         }
     }
     Ok(())
 }
 
-/// Runs a burst on another thread and draws its bars as they grow, one for each of these.
+/// Runs a burst on another thread and draws a live bar for each of `servers`.
 pub(crate) fn watch(
     paint: &Paint,
     servers: &[&str],
@@ -213,14 +213,14 @@ fn saw(paint: &Paint, lab: &Lab, vip: IpAddr, report: &Report) -> Result<()> {
     let client = lab.host("c1").address_like(vip);
     for (address, times) in &report.by_client {
         let whose = match *address {
-            own if own == client => paint.good("the client's own"),
-            own if own == vip => paint.dim(&format!("the virtual one: {PLAIN} has no agent")),
-            _ => paint.bad("not the client's own"),
+            own if own == client => paint.good("client IP preserved"),
+            own if own == vip => paint.dim(&format!("NAT: {PLAIN} has no agent")),
+            _ => paint.bad("unexpected source IP"),
         };
         paint.line(&format!("backends saw {address} {times} times, {whose}"));
     }
     paint.line(&paint.dim(&format!(
-        "none failed, {:.2} s for all, half of them answered within {:.2} ms, 99% within {:.2} ms",
+        "0 failed, {:.2} s total, latency p50 {:.2} ms, p99 {:.2} ms",
         report.elapsed.as_secs_f64(),
         report.answer_time(0.5).as_secs_f64() * 1000.0,
         report.answer_time(0.99).as_secs_f64() * 1000.0,
@@ -232,7 +232,7 @@ fn saw(paint: &Paint, lab: &Lab, vip: IpAddr, report: &Report) -> Result<()> {
 }
 
 fn show_share(paint: &Paint, lab: &Lab) -> Result<()> {
-    paint.title("Downloads from backends elsewhere: replies need not pass the owner");
+    paint.title("Direct server return (DSR): replies bypass the VIP's owner");
     for vip in VIPS {
         let answers = who_has(lab.host("c1"), vip)?;
         let owner = lab.nodes().find(|node| answers.contains(&node.mac()));
@@ -245,7 +245,7 @@ fn show_share(paint: &Paint, lab: &Lab) -> Result<()> {
         let took = began.elapsed().as_secs_f64();
         let sent = (owner.counters("eth0")? - before).tx_bytes as f64;
         paint.line(&format!(
-            "{:.0} MB from {} through {vip} in {took:.2} s, content correct: {} sent {:.2} MB, {}",
+            "{:.0} MB from {} through {vip} in {took:.2} s, verified: {} sent {:.2} MB, {}",
             DOWNLOAD as f64 / MEGABYTE,
             from,
             owner.name(),
@@ -276,16 +276,16 @@ fn sum_up(paint: &Paint, agent: &Agent) -> Result<()> {
 }
 
 fn leave(paint: &Paint, lab: Lab) -> Result<()> {
-    paint.title("The hosts stay");
+    paint.title("Leaving the hosts running");
     for host in lab.hosts() {
         let line = format!("nsenter -t {} -m -u -n -C", host.holder());
         paint.line(&format!("{:>4} {}", host.name(), paint.bold(&line)));
     }
     paint.line(&format!("files: {}", lab.directory().display()));
-    paint.line("to ask who answers, in c1, with bash:");
+    paint.line("to see which backend answers, run in bash on c1:");
     let vip = VIPS[0];
     paint.line(&format!("     exec 3<>/dev/tcp/{vip}/80; echo who >&3; head -1 <&3"));
     let keeper = lab.keep()?;
-    paint.line(&format!("to end all of it: {}", paint.bold(&format!("kill {keeper}"))));
+    paint.line(&format!("to stop the lab: {}", paint.bold(&format!("kill {keeper}"))));
     Ok(())
 }

@@ -1,11 +1,10 @@
-//! The programs against a reference model of them, packet by packet.
+//! Differential tests of the eBPF programs against a reference model.
 //!
-//! Some hosts, each with the real programs on the real verifier and JIT and with a model. Whatever a
-//! host is given, both must do the same: verdict, the frame that comes out, counters, events, flows.
-//! Everything follows from a number, which a difference is printed with; it is shrunk first.
+//! Each simulated host runs both the real programs and the model. They must agree on every verdict, output frame,
+//! counter, event and flow. A mismatch is shrunk and printed with its seed.
 //!
-//! `KUBE_VIP_MODEL_PACKETS` says how many packets, `KUBE_VIP_MODEL_SEED` from which number on;
-//! `KUBE_VIP_MODEL_SHRINK=0` shows a difference as it was found.
+//! `KUBE_VIP_MODEL_PACKETS` sets the packet count and `KUBE_VIP_MODEL_SEED` the first seed. `KUBE_VIP_MODEL_SHRINK=0`
+//! disables shrinking.
 
 mod compare;
 mod generate;
@@ -29,10 +28,9 @@ const PACKETS: usize = 300_000;
 /// Steps of a sequence.
 const STEPS: usize = 250;
 
-/// What no test run of these programs can bring about: an LRU map that refuses a record, a frame
-/// without room before its start, clients on the host itself, and of those that arrive a limit: no frontend
-/// here has one. Nobody is told of translated flows.
-const NEVER: &[Reason] = &[
+/// Counters that this test cannot trigger: failed LRU inserts, missing headroom, local clients, rate limits (no
+/// frontend has one) and NAT flow replication.
+const UNREACHABLE_REASONS: &[Reason] = &[
     Reason::FlowTableFull,
     Reason::TagLost,
     Reason::TunnelFailed,
@@ -71,7 +69,7 @@ fn variable(name: &str) -> Option<u64> {
     Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a number")))
 }
 
-/// Past the test runner, which would keep it until the end.
+/// Prints immediately, bypassing the test runner's output capture.
 fn say(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
@@ -128,9 +126,9 @@ fn compare(hook: Hook) {
     }
     let missing: Vec<_> = Reason::ALL
         .iter()
-        .filter(|reason| !reasons.contains_key(reason) && !NEVER.contains(reason))
+        .filter(|reason| !reasons.contains_key(reason) && !UNREACHABLE_REASONS.contains(reason))
         .map(|reason| reason.name())
         .collect();
-    // A short run meets less.
+    // A short run need not cover every counter.
     assert!(missing.is_empty() || packets < PACKETS, "no packet has met {missing:?}");
 }

@@ -1,4 +1,4 @@
-//! What is left of the programs' jobs without an agent, and that everything passes after long.
+//! Tests the programs after their agent has died, including passing all traffic after a timeout.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::frames::*;
 use super::kernel::*;
 use super::nd::{ADVERTISEMENT, message};
 
-/// Shorter than a machine has been running when it comes to its tests.
+/// Seconds; must be less than the machine's uptime.
 const LIMIT: u32 = 120;
 
 fn now() -> u32 {
@@ -36,7 +36,7 @@ fn everything_passes_once_nobody_has_been_there_for_long() {
 
     kernel.set_clock(now() - LIMIT + 60);
     kernel.xdp(&request).transmitted(&answer, &[Reason::ArpAnswered]);
-    // Whoever is quicker than the next ARP still meets it.
+    // Until the next ARP packet, traffic is still handled as before.
     kernel.set_clock(now() - LIMIT - 1);
     assert_eq!(kernel.xdp(&ping).verdict, Verdict::Transmit);
     kernel.xdp(&request).passed(&request, &[]);
@@ -75,7 +75,7 @@ fn without_a_limit_or_before_the_first_agent_nothing_is_abandoned() {
     fresh.xdp(&request).transmitted(&answer, &[Reason::ArpAnswered]);
 }
 
-/// Programs whose agent was there some seconds ago, over these maps.
+/// Programs whose agent's last heartbeat was a few seconds ago.
 fn alone(desired: &kube_vip::plan::DataPlane) -> Kernel {
     let mut kernel = Kernel::new(desired);
     kernel.set_clock(now() - SILENCE - 1);
@@ -97,7 +97,7 @@ fn the_next_owner_is_believed_without_an_agent() {
             .link(STRANGER, HOST)
             .frame(),
     ];
-    // That it is held here, or was a moment ago, makes no difference.
+    // The result is the same whether or not the VIP is held locally.
     for desired in [elsewhere, held] {
         let mut kernel = Kernel::new(&desired(Frontends::new()));
         kernel.set_clock(now());
@@ -120,7 +120,7 @@ fn the_kernel_answers_for_a_vip_only_once_no_address_of_the_agents_is_left() {
     let (there, here) = (elsewhere(frontends()), held(frontends()));
     for (desired, addresses_expire) in [(&there, true), (&here, true), (&there, false)] {
         let desired = kube_vip::plan::DataPlane { addresses_expire, ..desired.clone() };
-        // Killed while it gave up a VIP, an agent has left the address, and another host owns it.
+        // The agent was killed while releasing the VIP: the address remains, but another host owns it.
         let mut kernel = alone(&desired);
         for silent in [SILENCE + 1, EXPIRY - 1] {
             kernel.set_clock(now() - silent);
@@ -135,7 +135,7 @@ fn the_kernel_answers_for_a_vip_only_once_no_address_of_the_agents_is_left() {
             kernel.xdp(&request).dropped(&[Reason::ArpSwallowed]);
             kernel.xdp(&asked).dropped(&[Reason::NdSwallowed]);
         }
-        // Nor does an owner without an agent fall silent before its time.
+        // An owner without an agent keeps answering until its lease expires.
         kernel.own_for(Duration::from_secs(60));
         kernel.xdp(&request).transmitted(&spoken, &[Reason::ArpAnswered]);
     }

@@ -1,4 +1,4 @@
-//! Clients that stay with their backend while others come and go.
+//! Tests session affinity across backend changes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -49,7 +49,7 @@ fn led(
             true => IpAddr::from(<[u8; 16]>::try_from(&out[38..54]).expect("an address")),
             false => IpAddr::from(<[u8; 4]>::try_from(&out[30..34]).expect("an address")),
         };
-        // A peer gets it as it is.
+        // Packets for a peer keep their destination IP.
         let to_peer = verdict == Verdict::Transmit && out[..6] == PEER.0;
         let is_it = |at: &&At| at.address(v6).ip() == address || to_peer && **at == At::Peer;
         let at = backends.iter().find(is_it);
@@ -81,12 +81,12 @@ fn clients_stay_with_their_backends_while_others_come_and_go() {
         assert_eq!(led(&mut kernel, port, &more, 2000), before);
         assert!(kernel.affinities() > 10, "some slots have moved");
 
-        // An agent's next life knows them from the map alone.
+        // A restarted agent recovers the sessions from the map.
         kernel.begin_anew();
         kernel.apply(&held(served(&more)));
         assert_eq!(led(&mut kernel, port, &more, 3000), before);
 
-        // All others are in the records of connections.
+        // The other sessions come from the flow entries.
         kernel.note(came);
         let fewer = [At::Pod(2), At::Peer, At::Plain(9), At::Pod(3)];
         kernel.apply(&held(served(&fewer)));

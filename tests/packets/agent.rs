@@ -1,4 +1,4 @@
-//! Frames from other agents: the mark, when it is believed, and what follows.
+//! Tests frames forwarded by other agents, and when their TTL mark is trusted.
 
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
@@ -12,7 +12,7 @@ use super::kernel::*;
 const FAMILIES: [bool; 2] = [false, true];
 const MARKS: std::ops::Range<u8> = 240..248;
 
-/// After which nobody follows.
+/// TTL mark of the last hop.
 const LAST: u8 = 244;
 const SOURCE: u16 = 40000;
 
@@ -24,7 +24,7 @@ fn marked(packet: Packet) -> Packet {
 fn delivered(packet: &Packet, at: At) -> Vec<u8> {
     let target = at.address(packet.source.is_ipv6());
     let (source, _) = packet.ports;
-    // The last position is that of packets that had little left.
+    // The highest mark denotes a low original TTL.
     let ttl = if packet.ttl == 247 { 2 } else { 16 };
     packet.clone().between(packet.source, target.ip()).ports(source, target.port()).ttl(ttl).frame()
 }
@@ -86,7 +86,7 @@ fn tables_choice_counts_if_it_is_here() {
                 assert_eq!(verdict, Verdict::Pass);
                 let (verdict, mut out) = kernel.run_xdp(&packet.frame());
                 assert_eq!(verdict, Verdict::Pass);
-                // But for where it came from, it is the same.
+                // The frames differ only in the source MAC address.
                 out[6..12].copy_from_slice(&CLIENT.0);
                 assert_eq!(out, choice);
             }
@@ -118,7 +118,7 @@ fn another_here_serves_if_the_tables_choice_is_elsewhere() {
             let ack = answered(&mut kernel, &tcp, here[at]);
             kernel.xdp(&ack.frame()).passed(&delivered(&ack, here[at]), WORD);
         }
-        // All of them share what the table would have sent elsewhere.
+        // Local backends share the flows that the table assigns to other hosts.
         assert!(counts.iter().all(|count| *count > 300), "{counts:?}");
     }
 }
@@ -157,7 +157,7 @@ fn unknown_vip_or_frontend_is_dropped_and_never_passed_up() {
 
 #[test]
 fn mark_is_not_believed_from_others() {
-    // Without the agent's word the packet is a client's: forwarded by the table.
+    // Without a trusted mark, the packet is forwarded by the table like a client's.
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[At::On("third", 9)])));
     let third = Mac([2, 0, 0, 0, 0, 3]);
     let mut desired: DataPlane = elsewhere(everywhere(&[At::On("third", 9)]));
@@ -187,7 +187,7 @@ fn mark_is_not_believed_from_others() {
             ] {
                 kernel.xdp(&client.frame()).transmitted(&forwarded(&client), &[]);
             }
-            // What is believed goes where this host thinks it is served, then ends.
+            // A trusted frame is forwarded to the host that the local table selects, and no further.
             let onward = packet.clone().ttl(241).link(HOST, third).frame();
             kernel.xdp(&packet.frame()).transmitted(&onward, &[Reason::SecondChance]);
             assert_ne!(kernel.run_xdp(&packet.ttl(LAST).frame()).0, Verdict::Transmit);
@@ -247,7 +247,7 @@ fn agents_are_known_by_the_address_they_have_now() {
     assert!(kernel.xdp(&gone.frame()).counted.is_empty());
 }
 
-/// The segment as it goes up to the port that refuses.
+/// The segment as redirected to the closed port.
 fn refused(packet: &Packet) -> Vec<u8> {
     let v6 = packet.source.is_ipv6();
     packet.clone().between(packet.source, host(v6)).ports(SOURCE, CLOSED).ttl(64).frame()
@@ -275,7 +275,7 @@ fn connection_nobody_knows_is_refused_by_the_kernel() {
                 kernel.xdp(&request.frame()).passed(&refused(&request), &[no_flow]);
                 let (leaves, arrives) = kernels_rst(&request);
                 kernel.egress(&leaves.frame()).passed(&arrives.frame(), &[]);
-                // A new connection finds one, unless there is none at all.
+                // A new connection gets a backend if there is any.
                 if backends.is_empty() {
                     let request = syn(v6, SOURCE);
                     kernel.xdp(&request.frame()).passed(&refused(&request), &[no_backend]);

@@ -74,7 +74,7 @@ fn nothing_is_answered_on_an_interface_that_is_no_uplink() {
 
 #[test]
 fn holder_may_speak_for_the_vip() {
-    // While the owner is not known, any agent may be it.
+    // While the owner is unknown, any agent may claim the VIP.
     for desired in [elsewhere, nowhere].map(|state| state(Frontends::new())) {
         let mut kernel = Kernel::new(&desired);
         for message in [
@@ -97,7 +97,7 @@ fn own_announcement_that_comes_back_passes() {
 
 #[test]
 fn foreign_claim_is_dropped_and_reported() {
-    // Held here, a peer's claim is as foreign as a stranger's.
+    // If the VIP is held locally, a peer's claim is a conflict too.
     let (here, there) = (held(Frontends::new()), elsewhere(Frontends::new()));
     for (desired, by) in [(&here, STRANGER), (&here, PEER), (&there, STRANGER), (&there, HOST)] {
         for claim in [
@@ -105,7 +105,7 @@ fn foreign_claim_is_dropped_and_reported() {
             Arp::reply((by, VIP4), (HOST, HOST4)),
             Arp::reply((by, VIP4), (BROADCAST, VIP4)),
             Arp::request((by, VIP4), CLIENT4),
-            // The message counts, whoever has sent the frame.
+            // The ARP sender field counts, not the Ethernet source.
             Arp { from: PEER, ..announcement(by) },
         ] {
             let mut kernel = Kernel::owning(desired);

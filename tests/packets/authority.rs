@@ -1,5 +1,5 @@
-//! Which agent is believed about which connections: messages as they travel, into an agent's inbox
-//! over real maps. Time is simulated.
+//! Tests which peers may replicate which flows, by feeding wire messages to an agent's inbox backed by real maps.
+//! Time is simulated.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -29,7 +29,7 @@ async fn wait(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-/// Only backends of this host get slots, so that strays alone lead elsewhere.
+/// Only local backends get slots, so only stray entries cause forwarding.
 fn plan(backends: &[At]) -> DataPlane {
     let mut frontend = frontend(false, backends);
     frontend.backends.values_mut().filter(|it| it.way == Way::Peer).for_each(|it| it.weight = 0);
@@ -57,7 +57,7 @@ impl Agent {
         agent
     }
 
-    /// It has run for long, and `peer` owns the VIP.
+    /// An agent past its grace periods, with `peer` owning the VIP.
     async fn settled(backends: &[At]) -> Self {
         let agent = Self::start(Some("peer"), backends).await;
         wait(LONG).await;
@@ -76,7 +76,7 @@ impl Agent {
         wait(1).await;
     }
 
-    /// Returns the life in the answer: a sender that sees a new one repeats everything.
+    /// Returns the incarnation in the response; a sender that sees a new one resends everything.
     async fn hear(&self, from: &str, message: &[u8]) -> Vec<u8> {
         let answer = self.peers.receiver().receive(from, message.to_vec()).await.unwrap();
         assert_eq!(answer[..2], [2, 0], "a refusal holds up none of the sender's other records");
@@ -93,7 +93,7 @@ impl Agent {
         self.translates(source, server)
     }
 
-    /// Where a segment of a connection goes: to the client where it is reset.
+    /// The destination MAC address for a segment; the client's if it is reset.
     fn next_hop(&mut self, source: u16) -> Mac {
         let (_, frame) = self.kernel.run_xdp(&tcp_from(false, source, ACK, b"hello").frame());
         Mac(frame[..6].try_into().unwrap())

@@ -1,4 +1,4 @@
-//! The kernel's choice is the one that hash, slot and Maglev table name.
+//! Tests that eBPF backend selection matches the user-space hash and Maglev table.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use super::kernel::*;
 
 const FAMILIES: [bool; 2] = [false, true];
 
-/// What user space says the kernel should choose.
+/// Predicts backend selection in user space.
 struct Model {
     slots: Vec<u16>,
     backends: Vec<SocketAddr>,
@@ -57,8 +57,7 @@ impl Model {
     }
 }
 
-/// Clients and their ports, the same in every run; other ports in each round, so that no flow of
-/// one before is known.
+/// Deterministic clients. Ports differ per round, so that no earlier flow matches.
 fn clients(v6: bool, number: usize, round: usize) -> Vec<(IpAddr, u16)> {
     let mut rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut client = || match v6 {
@@ -107,7 +106,7 @@ fn every_size_affinity_protocol_and_family() {
             for frontend in frontends.values_mut() {
                 (frontend.size, frontend.affinity) = (size, affinity);
             }
-            // The size changes under way, and with it the numbers of the frontends.
+            // Changing the table size also changes the frontend ids.
             kernel.apply(&held(frontends.clone()));
             for port in frontends.keys() {
                 assert_eq!(compare(&mut kernel, &frontends, *port, 400, round).len(), 10);
@@ -135,7 +134,7 @@ fn affinity_ignores_ports() {
 
 #[test]
 fn any_number_of_backends() {
-    // Around the borders of lines of members, of locals, and of slots.
+    // Test the row boundaries of the member, local and slot arrays.
     let mut kernel = Kernel::owning(&held(Frontends::new()));
     for number in [1, 2, 7, 8, 9, 31, 32, 33, 64, 65, 250] {
         let mut frontends = Frontends::from([(tcp(false), frontend(false, &pods(number)))]);
@@ -165,7 +164,7 @@ fn weights_and_what_takes_no_share() {
         let chosen = compare(&mut kernel, &frontends, tcp(v6), 2000, 0);
         assert_eq!(chosen, [At::Pod(2), At::Pod(4)].map(|at| at.address(v6)).into());
     }
-    // Nobody has a share.
+    // All weights are zero.
     for frontend in frontends.values_mut() {
         frontend.backends.values_mut().for_each(|backend| backend.weight = 0);
     }
@@ -199,12 +198,12 @@ fn frontends_come_and_go() {
     let syn = Packet::tcp(false, (40000, PORT), SYN, b"").frame();
     let (first, second) = ((vip(false), 81, Protocol::Tcp), (vip(false), 82, Protocol::Tcp));
     for round in 0..3 {
-        // From the same ports they would meet each other's flows at the backends.
+        // Use new ports to avoid colliding with earlier flows at the backends.
         let ports = 3 * usize::from(round);
         let frontends = everywhere(&pods(3));
         kernel.apply(&held(frontends.clone()));
         compare(&mut kernel, &frontends, tcp(false), 100, ports);
-        // The numbers of those that are gone go to others.
+        // Freed ids are reused.
         let others = [first, second].map(|port| (port, frontend(false, &pods(2 + round))));
         let others = Frontends::from(others);
         kernel.apply(&held(others.clone()));

@@ -1,4 +1,4 @@
-//! However many changes there were: the maps say what the last one asks for, and nothing else.
+//! Tests that after any series of updates, the maps hold exactly the last configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use super::kernel::*;
 const BACKENDS: [At; 7] =
     [At::Host, At::Pod(1), At::Pod(2), At::Pod(3), At::Peer, At::On("peer", 9), At::Plain(5)];
 
-/// Numbers that are the same in each run (Marsaglia's xorshift).
-struct Dice(u64);
+/// A deterministic PRNG (Marsaglia's xorshift).
+struct Xorshift(u64);
 
-impl Dice {
+impl Xorshift {
     fn below(&mut self, limit: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -42,7 +42,7 @@ fn expected(desired: &DataPlane) -> BTreeMap<TransportAddr, bool> {
     for ((.., protocol), frontend) in desired.frontends.iter() {
         for (address, backend) in &frontend.backends {
             let down = backends.entry(server(*protocol, *address)).or_insert(true);
-            // One port that takes it for up is enough.
+            // A backend is up if any frontend considers it up.
             *down &= backend.excluded;
         }
     }
@@ -51,11 +51,11 @@ fn expected(desired: &DataPlane) -> BTreeMap<TransportAddr, bool> {
 
 #[test]
 fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
-    let mut dice = Dice(42);
+    let mut dice = Xorshift(42);
     let mut desired = held(Frontends::new());
     let mut kernel = Kernel::new(&desired);
     for step in 0..400 {
-        // Most stay the same object, as plans leave them.
+        // Most frontends keep their identity, as in incremental plans.
         for _ in 0..=dice.below(3) {
             let v6 = dice.below(2) == 1;
             let protocol = [Protocol::Tcp, Protocol::Udp][dice.below(2)];

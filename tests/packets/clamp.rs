@@ -1,4 +1,4 @@
-//! SYN-ACKs tell the client of no larger segments than fit into tunnels.
+//! Tests MSS clamping of SYN-ACKs to the tunnel MTU.
 
 use kube_vip::plan::Mss;
 
@@ -31,7 +31,7 @@ fn answer(v6: bool, flags: u8, options: &[u8]) -> Packet {
         .link(HOST, CLIENT)
 }
 
-/// What becomes of these options when they leave.
+/// Checks the TCP options after the egress program.
 fn leaves(kernel: &mut Kernel, v6: bool, flags: u8, options: &[u8], expected: &[u8]) {
     kernel.run_xdp(&Packet::tcp(v6, (SOURCE, PORT), SYN, b"").frame());
     let sent = answer(v6, flags, options);
@@ -65,7 +65,7 @@ fn wherever_it_stands_among_the_options() {
     for v6 in FAMILIES {
         let rest = [1, 3, 3, 7, 4, 2, 1, 1];
         let timestamps = [8, 10, 1, 2, 3, 4, 5, 6, 7, 8, 1, 1];
-        // Behind one option without content it begins at an odd byte.
+        // After a single NOP, the MSS option starts at an odd offset.
         for before in [&[][..], &[1], &[1, 1], &[1, 1, 1], &[4, 2], &[3, 3, 9], &timestamps] {
             let with = |size| {
                 let mut options = [before, &mss(size), &rest].concat();
@@ -84,7 +84,7 @@ fn what_is_small_enough_or_says_nothing_stays() {
         for options in [&mss(limit(v6))[..], &mss(536), &mss(0), &[], &[4, 2, 1, 1]] {
             leaves(&mut kernel, v6, SYN | ACK, options, options);
         }
-        // Behind the end of the options, in an option that lies about its length, in a plain ACK.
+        // Not clamped: after the end of options, inside a malformed option, or in a plain ACK.
         let ended = [&[0, 0, 0, 0][..], &mss(1460)].concat();
         leaves(&mut kernel, v6, SYN | ACK, &ended, &ended);
         leaves(&mut kernel, v6, SYN | ACK, &[3, 0, 2, 4], &[3, 0, 2, 4]);

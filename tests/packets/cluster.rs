@@ -1,4 +1,4 @@
-//! Configurations: the two VIPs, this host, its peer, and frontends at port 80 of everything.
+//! Configuration fixtures: two VIPs, this host, a peer, and frontends on port 80.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,10 +17,10 @@ use super::kernel::IFINDEX;
 pub(crate) const PORT: u16 = 80;
 /// Where backends listen.
 pub(crate) const TARGET: u16 = 8080;
-/// A port of the VIP that nobody balances.
+/// A VIP port without a frontend.
 pub(crate) const SSH: u16 = 22;
 
-/// Where probes come to, and what their answers say of the seeds.
+/// The probe port, and the seed digest in probe replies.
 pub(crate) const PROBE: u16 = 10000;
 pub(crate) const DIGEST: u64 = 0x0102_0304_0506_0708;
 
@@ -137,7 +137,7 @@ pub(crate) fn node(local: bool, mac: Mac, addresses: [IpAddr; 2]) -> Node {
     }
 }
 
-/// The way to a host on the same link.
+/// The next hop to a host on the same link.
 pub(crate) fn link(mac: Mac, interface: u32) -> NextHop {
     NextHop { mac, interface, through: Through::Link, mtu: 1500, full: 1500 }
 }
@@ -156,7 +156,7 @@ pub(crate) fn elsewhere(frontends: Frontends) -> DataPlane {
     desired(&vip_of(false, Some("peer")), frontends)
 }
 
-/// Nobody is known to have the VIPs.
+/// The VIPs have no known owner.
 pub(crate) fn nowhere(frontends: Frontends) -> DataPlane {
     desired(&vip_of(false, None), frontends)
 }

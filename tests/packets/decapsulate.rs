@@ -1,4 +1,4 @@
-//! What comes out of a tunnel.
+//! Tests tunnel decapsulation.
 
 use kube_vip::view::Mac;
 use kube_vip_common::node;
@@ -12,8 +12,7 @@ use super::tunnel;
 const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 
-/// What every frame that a peer's tunnel brings counts.
-const CAME: Reason = Reason::Decapsulated;
+const DECAPSULATED: Reason = Reason::Decapsulated;
 
 fn encapsulated(v6: bool) -> u8 {
     if v6 { 41 } else { 4 }
@@ -34,7 +33,7 @@ pub(crate) fn from_peer(inner: &Packet) -> Packet {
         .ttl(63)
 }
 
-/// The inner packet as the host has it on its link afterwards.
+/// The inner packet after decapsulation.
 fn stripped(inner: &Packet) -> Packet {
     inner.clone().link(Mac(node::tunnelled(2).octets), HOST)
 }
@@ -61,7 +60,7 @@ fn what_a_peer_sent_is_delivered_as_an_agents() {
                         .ttl(16)
                         .frame();
                     let outer = from_peer(&inner);
-                    let reasons = [CAME, Reason::DeliveredForPeer];
+                    let reasons = [DECAPSULATED, Reason::DeliveredForPeer];
                     kernel.xdp(&outer.frame()).passed(&delivered, &reasons);
                     // Padding behind the packet stays where it is.
                     let padded = [outer.frame(), vec![0; 9]].concat();
@@ -92,7 +91,7 @@ fn one_host_takes_what_another_sends() {
     let there = sender.nodes.get_mut("peer").expect("peer");
     (there.hop4, there.hop6) = (Some(hop.clone()), Some(hop));
     let mut sender = Kernel::new(&sender);
-    // The peer sees the same hosts the other way round.
+    // The peer's configuration mirrors this host's.
     let mut receiver = elsewhere(everywhere(&[At::Peer]));
     let nodes = [
         ("host", false, HOST, [HOST4.into(), HOST6.into()]),
@@ -107,7 +106,7 @@ fn one_host_takes_what_another_sends() {
             let (verdict, mut frame) = sender.run_xdp(&packet.frame());
             assert_eq!(verdict, Verdict::Transmit);
             assert_eq!(frame, tunnel::tunnelled(&packet).frame());
-            // The router.
+            // Rewrite the MAC addresses as the router would.
             frame[..6].copy_from_slice(&PEER.0);
             frame[6..12].copy_from_slice(&ROUTER.0);
             let outcome = receiver.xdp(&frame);
@@ -132,7 +131,7 @@ fn strangers_are_refused() {
     without.nodes.remove("peer");
     kernel.apply(&without);
     for v6 in FAMILIES {
-        // Nor is anything of the kind looked at where there are no peers.
+        // Without peers, tunnel packets are ignored.
         let frame = from_peer(&both(v6)[0]).frame();
         kernel.xdp(&frame).untouched(&frame);
     }
@@ -155,7 +154,7 @@ fn a_peer_on_the_link_has_no_need_of_tunnels_and_nobody_gets_to_this_hosts_own_p
         ];
         for inner in own.map(|packet| packet.between(client(v6), host(v6))) {
             let outcome = kernel.xdp(&from_peer(&inner).frame());
-            outcome.dropped(&[CAME, Reason::UnknownFromAgent]);
+            outcome.dropped(&[DECAPSULATED, Reason::UnknownFromAgent]);
         }
     }
     kernel.apply(&on_a_link);
@@ -213,12 +212,12 @@ fn what_nobody_knows_here_is_refused_as_an_agents() {
     for v6 in FAMILIES {
         let strange = marked(Packet::udp(v6, (SOURCE, SSH), b""));
         let outcome = kernel.xdp(&from_peer(&strange).frame());
-        outcome.dropped(&[CAME, Reason::UnknownFromAgent]);
-        // The kernel resets it: where its client is on the link is not known.
+        outcome.dropped(&[DECAPSULATED, Reason::UnknownFromAgent]);
+        // The kernel sends the reset, because the client's MAC address is unknown.
         let middle = marked(Packet::tcp(v6, (SOURCE, PORT), ACK, b""));
         let refused =
             stripped(&middle).between(client(v6), host(v6)).ports(SOURCE, CLOSED).ttl(64).frame();
         let outcome = kernel.xdp(&from_peer(&middle).frame());
-        outcome.passed(&refused, &[CAME, Reason::NoFlowReset]);
+        outcome.passed(&refused, &[DECAPSULATED, Reason::NoFlowReset]);
     }
 }

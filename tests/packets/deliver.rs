@@ -1,4 +1,4 @@
-//! To a backend on this host: destination rewritten, and the flow remembered.
+//! Tests DNAT and flow tracking for local backends.
 
 use kube_vip_common::frontend::Protocol;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
@@ -109,7 +109,7 @@ fn udp_without_checksum_stays_without() {
 
 #[test]
 fn udp_checksum_that_becomes_zero_is_all_ones() {
-    // RFC 768: zero means that there is none.
+    // RFC 768: zero means no checksum.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let check = if v6 { 60..62 } else { 40..42 };
@@ -130,7 +130,7 @@ fn connection_stays_with_its_backend() {
         kernel.apply(&held(everywhere(&[one])));
         kernel.xdp(&syn(v6).frame()).passed(&delivered(&syn(v6), one), &[]);
         kernel.xdp(&udp.frame()).passed(&delivered(&udp, one), &[]);
-        // Still a backend, with next to no share: another would be chosen.
+        // The backend remains with a tiny weight, so a new flow would go elsewhere.
         let mut frontends = everywhere(&[one, two]);
         for frontend in frontends.values_mut() {
             frontend.backends.get_mut(&one.address(frontend_v6(frontend))).expect("one").weight = 0;
@@ -138,7 +138,7 @@ fn connection_stays_with_its_backend() {
         kernel.apply(&held(frontends));
         kernel.xdp(&ack.frame()).passed(&delivered(&ack, one), &[]);
         kernel.xdp(&udp.frame()).passed(&delivered(&udp, one), &[]);
-        // Gone, and its number may be another's: TCP goes on, UDP moves.
+        // The backend is removed and its id may be reused: TCP flows stay, UDP flows move.
         kernel.apply(&held(everywhere(&[two])));
         kernel.apply(&held(everywhere(&[two, three])));
         kernel.apply(&held(everywhere(&[three])));
@@ -148,7 +148,7 @@ fn connection_stays_with_its_backend() {
         let reply = ack.clone().between(backend.ip(), client(v6)).ports(backend.port(), SOURCE);
         let expected = reply.clone().between(vip(v6), client(v6)).ports(PORT, SOURCE);
         kernel.egress(&reply.frame()).passed(&expected.frame(), &[]);
-        // A SYN begins anew, and what follows goes with it.
+        // A SYN selects a backend again, and later segments follow it.
         kernel.xdp(&syn(v6).frame()).passed(&delivered(&syn(v6), three), &[]);
         kernel.xdp(&ack.frame()).passed(&delivered(&ack, three), &[]);
     }
@@ -170,7 +170,7 @@ fn unknown_connections_leave_no_trace() {
                 assert_eq!(outcome.counted.keys().collect::<Vec<_>>(), [&Reason::NoFlowReset]);
             }
         }
-        // An RST without a flow is for nobody.
+        // An RST without a flow is not delivered.
         for flags in [RST, RST | ACK, RST | SYN] {
             let segment = Packet::tcp(v6, (SOURCE, PORT), flags, b"").frame();
             kernel.xdp(&segment).dropped(&[Reason::Unanswerable]);

@@ -1,4 +1,4 @@
-//! Connections that a client makes straight to a backend here are its own.
+//! Tests that direct connections to a local backend are not rewritten.
 
 use kube_vip_common::stats::Reason;
 
@@ -81,12 +81,12 @@ fn handshake_from_the_same_port_ends_the_record() {
             kernel.run_xdp(&balanced.frame());
             let again = direct(balanced.clone(), at);
             kernel.xdp(&again.frame()).untouched(&again.frame());
-            // The balanced connection may still be closing: what the backend sends is its.
+            // The balanced connection may still be closing, so the backend's segments belong to it.
             for flags in [ACK, FIN | ACK, RST] {
                 let last = reply(&direct(of(flags), at));
                 kernel.egress(&last.frame()).passed(&reply(&of(flags)).frame(), &[]);
             }
-            // The backend takes the new connection up, so the old one is gone.
+            // The backend accepts the new connection, so the old one is gone.
             let accepted = reply(&direct(of(SYN | ACK), at));
             let replaced = &[Reason::FlowReplaced];
             kernel.egress(&accepted.frame()).passed(&accepted.frame(), replaced);
@@ -116,7 +116,7 @@ fn balanced_handshake_after_a_direct_one_is_the_balanced_ones() {
 
 #[test]
 fn segment_inside_a_connection_ends_no_record() {
-    // It may be a late one of a connection before; only a SYN begins.
+    // The segment may be a late one of an earlier connection; only a SYN opens a new one.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let balanced = Packet::tcp(v6, (SOURCE, PORT), SYN, b"");
@@ -136,7 +136,7 @@ fn segment_inside_a_connection_ends_no_record() {
 
 #[test]
 fn frames_with_the_mark_are_not_judged() {
-    // 8 to 15 routers away from 255, or from an agent's Pod: not for a VIP, so not ours.
+    // A TTL can look like a mark (8 to 15 hops from 255, or from a peer's Pod); it matters only for VIPs.
     let mut kernel = Kernel::owning(&held(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         let packet = direct(Packet::tcp(v6, (SOURCE, 0), SYN, b""), At::Pod(1));

@@ -1,4 +1,4 @@
-//! The dry run says what the live program will do, and leaves no trace.
+//! Tests that a dry run predicts the live program's result without side effects.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -62,7 +62,7 @@ fn per_cpu<V: Pod + Debug>(place: &Path, name: &str) -> String {
     format!("{name}: {:?}\n", map.expect("an array").iter().collect::<Vec<_>>())
 }
 
-/// All that programs write.
+/// A snapshot of all state that the programs write.
 fn written(place: &Path, kernel: &mut Kernel) -> String {
     let rings = format!("{:?} {:?}", kernel.events().len(), kernel.changes().len());
     [
@@ -81,7 +81,7 @@ fn written(place: &Path, kernel: &mut Kernel) -> String {
     .concat()
 }
 
-/// What clients and servers send. There are few ports, so that connections are met again.
+/// A random client or server packet. Few ports are used, so that flows recur.
 fn packet(dice: &mut Dice) -> Packet {
     let (v6, source) = (dice.below(2) == 1, 30000 + dice.below(600) as u16);
     let port = *dice.pick(&[PORT, PORT, PORT, PORT, PORT, PORT, PORT, SSH]);
@@ -112,7 +112,7 @@ fn agree(place: &Path, desired: &DataPlane, seed: u64) {
         let (frame, dry_run) =
             (packet.frame(), &mut dry_runs[usize::from(packet.source.is_ipv6())]);
         let before = (round % 500 == 0).then(|| {
-            // What is in the rings is of the live program.
+            // Drain the live program's ring buffer entries.
             written(place, &mut kernel);
             written(place, &mut kernel)
         });

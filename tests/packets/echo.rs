@@ -13,7 +13,7 @@ fn request(v6: bool, length: usize) -> Packet {
     Packet::echo(v6, &data).ttl(3)
 }
 
-/// The request turned round, with everything it carries.
+/// The expected echo reply.
 fn reply(request: &Packet, v6: bool) -> Packet {
     let segment = Segment::Icmp { kind: if v6 { 129 } else { 0 }, code: 0 };
     Packet { segment, ..request.clone() }

@@ -1,4 +1,4 @@
-//! IPv4 options and IPv6 extension headers are stepped over, and kept on all that goes on.
+//! Tests that IPv4 options and IPv6 extension headers are skipped and preserved.
 
 use kube_vip_common::stats::Reason;
 
@@ -16,7 +16,7 @@ const DESTINATION: u8 = 60;
 /// A chain of extension headers, each with so many units of eight bytes besides its first.
 type Chain<'a> = &'a [(u8, u8)];
 
-/// Chains as they are sent, the longest that is walked among them.
+/// Typical chains, including the longest supported one.
 const CHAINS: [Chain<'_>; 6] = [
     &[(HOP_BY_HOP, 0)],
     &[(DESTINATION, 2)],
@@ -94,7 +94,7 @@ fn replies_leave_with_their_headers() {
 
 #[test]
 fn resets_acknowledge_what_is_behind_the_headers() {
-    // Another length of text would give another acknowledgement.
+    // The acknowledgment number verifies the computed payload length.
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for packet in &packets()[..2] {
         let plain = kernel.xdp(&packet.frame());

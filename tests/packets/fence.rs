@@ -1,4 +1,4 @@
-//! The fence: nothing that names a VIP for caches leaves a host that does not own it.
+//! Tests fencing: only a VIP's owner may send ARP or NDP messages that claim it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,14 +12,14 @@ use super::nd::{ADVERTISEMENT, SOLICITATION, message};
 const ROUTER_SOLICITATION: u8 = 133;
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
-/// Messages with the VIP as the one that speaks, and why each is fenced.
+/// Messages that claim the VIP, each with its drop reason.
 fn in_the_vips_name() -> Vec<(Vec<u8>, Reason)> {
     let arp = [
         Arp::request((HOST, VIP4), CLIENT4),
         Arp::request((HOST, VIP4), VIP4),
         Arp::reply((HOST, VIP4), (BROADCAST, VIP4)),
         Arp::reply((HOST, VIP4), (CLIENT, CLIENT4)),
-        // Whatever address it gives.
+        // Fenced regardless of the sender MAC address.
         Arp::reply((PEER, VIP4), (CLIENT, CLIENT4)),
     ];
     let of = |kind, target, source: Ipv6Addr| {
@@ -100,7 +100,7 @@ fn others_may_be_named_and_the_vip_asked_for() {
         of(ADVERTISEMENT, HOST6, HOST6, VIP6),
         of(ADVERTISEMENT, HOST6, HOST6, CLIENT6),
     ];
-    // Other messages of the VIP's name nobody for caches.
+    // Other messages from the VIP do not update neighbour caches.
     let echo = Packet::echo(true, b"1234").between(VIP6.into(), CLIENT6.into()).frame();
     let advertisement = Packet::icmp(true, 134, 0, &[0; 12]).between(VIP6.into(), CLIENT6.into());
     let short = Arp::request((HOST, VIP4), CLIENT4).frame()[..41].to_vec();

@@ -1,4 +1,4 @@
-//! To a peer on this L2: Ethernet addresses and the mark change, nothing else.
+//! Tests L2 forwarding to a peer, which changes only the MAC addresses and the TTL mark.
 
 use kube_vip::config::XdpMode;
 use kube_vip::plan::{DataPlane, Uplink};
@@ -16,11 +16,11 @@ const SOURCE: u16 = 40000;
 /// The mark of position 0.
 const MARK: u8 = 240;
 
-/// After which nobody follows.
+/// TTL mark of the last hop.
 const LAST: u8 = 244;
 
-/// The mark of what had little left of its TTL.
-const WORN: u8 = 247;
+/// TTL mark for packets with a low original TTL.
+const LOW_TTL_MARK: u8 = 247;
 
 /// Packets that a peer serves; none needs a connection before it.
 fn packets(v6: bool) -> Vec<Packet> {
@@ -51,15 +51,15 @@ fn only_link_addresses_and_ttl_change() {
             }
             for ttl in [2, 16, 17, 64, 239, 240, 247, 248, 255] {
                 let packet = packet.clone().ttl(ttl);
-                // What looks like an agent's goes on as if it were at the end of its way.
+                // A TTL that already looks like a mark is treated as the last hop.
                 let mark = match ttl {
                     240..248 => LAST,
-                    ..=16 => WORN,
+                    ..=16 => LOW_TTL_MARK,
                     _ => MARK,
                 };
                 let expected = packet.clone().ttl(mark).link(HOST, PEER);
                 kernel.xdp(&packet.frame()).transmitted(&expected.frame(), &[]);
-                // Padding goes along.
+                // Padding is preserved.
                 let pad = |frame: Vec<u8>| [frame, vec![0xab; 6]].concat();
                 let outcome = kernel.xdp(&pad(packet.frame()));
                 outcome.transmitted(&pad(expected.frame()), &[]);
@@ -162,7 +162,7 @@ fn peer_on_another_uplink() {
         // It leaves with the Ethernet address this host has there.
         let expected = packet.clone().ttl(MARK).link(OTHER, PEER);
         kernel.xdp(&packet.frame()).is(Verdict::Redirect, &expected.frame(), &[]);
-        // A switch floods it: whom it is for sends it on.
+        // A flooded frame is left to the host that it is addressed to.
         let flooded = packet.link(CLIENT, Mac([2, 0, 0, 0, 0, 0x55])).frame();
         kernel.xdp(&flooded).dropped(&[Reason::Flooded]);
     }

@@ -14,7 +14,7 @@ const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 const ID: u16 = 0x77aa;
 
-/// A packet in pieces of so many bytes; what of it is in each is the same whatever its addresses.
+/// Splits a packet into fragments of `size` bytes, at offsets independent of its addresses.
 fn cut(packet: &Packet, size: usize) -> Vec<Packet> {
     let (bytes, protocol) = (packet.transport(), packet.protocol());
     let last = bytes.len().div_ceil(size) - 1;
@@ -56,7 +56,7 @@ fn packets(v6: bool) -> Vec<(Packet, usize)> {
 
 const FOLLOWED: &[Reason] = &[Reason::FragmentFollowed];
 
-/// Sends all pieces and compares what becomes of them; the first is counted as packets are.
+/// Sends all fragments and checks each outcome; the first is counted like a complete packet.
 fn all(
     kernel: &mut Kernel,
     pieces: &[Vec<u8>],
@@ -85,7 +85,7 @@ fn delivered_to_the_backend_of_the_first() {
 
 #[test]
 fn the_choice_is_the_firsts_alone() {
-    // Many flows over many backends: each packet stays in one piece.
+    // Across many flows, all fragments of a packet reach the same backend.
     let backends = [At::Pod(1), At::Pod(2), At::Pod(3), At::Peer];
     let mut kernel = Kernel::owning(&held(everywhere(&backends)));
     for v6 in FAMILIES {
@@ -115,7 +115,7 @@ fn forwarded_where_the_first_went() {
         let out = packet.clone().ttl(240).link(HOST, PEER);
         let (pieces, out) = (frames(&cut(&packet, size)), frames(&cut(&out, size)));
         all(&mut kernel, &pieces, Verdict::Transmit, &out, &[]);
-        // Flooded ones are their receiver's.
+        // Flooded fragments are left to the host that they are addressed to.
         for (index, piece) in cut(&packet, size).into_iter().enumerate() {
             let frame = piece.link(CLIENT, STRANGER).frame();
             match index {
@@ -207,7 +207,7 @@ fn the_owners_own_ports_get_theirs() {
 
 #[test]
 fn a_hosts_own_address_keeps_its_fragments() {
-    // There the kernel has connections of its own; what overtakes is put together by it.
+    // The kernel has its own connections at a host address, so it gets out-of-order fragments to reassemble.
     let mut kernel = Kernel::new(&own_addresses(everywhere(&[At::Pod(1)])));
     for v6 in FAMILIES {
         for frame in frames(&cut(&Packet::udp(v6, (SOURCE, SSH), &[1; 64]), 24)) {
@@ -256,7 +256,7 @@ fn replies_in_fragments_come_from_the_vip() {
         let reply = Packet::udp(v6, (TARGET, SOURCE), &[0x5a; 3001]).between(at.ip(), client(v6));
         let expected = reply.clone().between(vip(v6), client(v6)).ports(PORT, SOURCE);
         let (pieces, expected) = (frames(&cut(&reply, 1480)), frames(&cut(&expected, 1480)));
-        // No reply to anything, then one.
+        // Send the reply without a flow first, then with one.
         pieces.iter().for_each(|piece| kernel.egress(piece).untouched(piece));
         kernel.run_xdp(&request.frame());
         kernel.egress(&pieces[1]).untouched(&pieces[1]);

@@ -1,4 +1,4 @@
-//! Frames as one would write them down, with right checksums.
+//! Builds test frames with valid checksums.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -37,7 +37,7 @@ pub(crate) const GRE: u8 = 47;
 pub(crate) const ICMPV6: u8 = 58;
 
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
-const SHORTEST: usize = 60;
+const MIN_FRAME_LEN: usize = 60;
 
 /// The Internet checksum as RFC 1071 §4.1 has it, byte by byte and slow.
 pub(crate) fn checksum(parts: &[&[u8]]) -> u16 {
@@ -76,7 +76,7 @@ fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, length: usize) -> V
     bytes
 }
 
-/// What an IP packet carries.
+/// An IP payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Segment {
     Tcp {
@@ -185,7 +185,7 @@ impl Packet {
         Self { fragment, ..self }
     }
 
-    /// As a program writes a header of its own: no identification, don't fragment.
+    /// Sets the fields of a header that the programs generate: identification 0 and DF.
     pub(crate) fn fresh(self) -> Self {
         Self { id: 0, fragment: DF, ttl: 64, ..self }
     }
@@ -274,16 +274,15 @@ impl Packet {
         bytes
     }
 
-    /// The frame.
     pub(crate) fn frame(&self) -> Vec<u8> {
         let ethertype = if self.source.is_ipv4() { 0x0800 } else { 0x86dd };
         ethernet(self.to, self.from, ethertype, &self.network())
     }
 
-    /// The frame, filled up to the shortest that travels.
+    /// The frame, padded to the Ethernet minimum.
     pub(crate) fn padded(&self) -> Vec<u8> {
         let mut frame = self.frame();
-        frame.resize(frame.len().max(SHORTEST), 0);
+        frame.resize(frame.len().max(MIN_FRAME_LEN), 0);
         frame
     }
 
@@ -334,7 +333,7 @@ pub(crate) struct Arp {
 }
 
 impl Arp {
-    /// A request by this sender, to everybody.
+    /// A broadcast request.
     pub(crate) fn request(sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Self {
         let (to, from, target) = (BROADCAST, sender.0, (NOBODY, target));
         Self { to, from, types: (1, 0x0800, 6, 4), operation: 1, sender, target }

@@ -1,4 +1,4 @@
-//! Addresses that are there for Services alone: nothing else of this host is reached by them.
+//! Tests that Service-only VIPs do not expose the host's other ports.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -29,7 +29,7 @@ fn what_begins_at_another_port_ends_there() {
         }
         let cut = ssh(SYN).frame();
         kernel.xdp(&cut[..cut.len() - 10]).dropped(&[Reason::NotServed]);
-        // What this host has opened from there is answered.
+        // Replies to the host's outgoing connections pass.
         for flags in [SYN | ACK, ACK, FIN | ACK, RST] {
             let frame = ssh(flags).frame();
             kernel.xdp(&frame).passed(&frame, &[Reason::PassedUp]);

@@ -1,4 +1,4 @@
-//! Flows that begin, what proves that their client exists, and how they end.
+//! Tests half-open flows, handshake validation and connection teardown.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use super::kernel::*;
 
 const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
-/// The number the backend chooses.
-const CHOSEN: u32 = 0xffff_ffff;
+/// The backend's initial sequence number.
+const BACKEND_ISN: u32 = 0xffff_ffff;
 
 fn delivered(packet: &Packet, at: At) -> Packet {
     let target = at.address(packet.source.is_ipv6());
@@ -28,7 +28,7 @@ fn answer(got: &Packet, flags: u8) -> Packet {
     let segment = match &got.segment {
         Segment::Tcp { window, .. } => Segment::Tcp {
             flags,
-            sequence: CHOSEN,
+            sequence: BACKEND_ISN,
             acknowledgement: 1,
             window: *window,
             options: vec![],
@@ -61,19 +61,19 @@ fn tcp_client_proves_itself_by_what_it_acknowledges() {
     for v6 in FAMILIES {
         kernel.xdp(&syn(v6).frame()).passed(&delivered(&syn(v6), at).frame(), &[]);
         assert_eq!(kernel.flows(v6), (0, 2));
-        // Nothing the backend said can be acknowledged yet.
-        let early = ack(v6, CHOSEN.wrapping_add(1));
+        // The backend has not replied yet, so no ACK is valid.
+        let early = ack(v6, BACKEND_ISN.wrapping_add(1));
         kernel.xdp(&early.frame()).passed(&delivered(&early, at).frame(), &[]);
         assert_eq!(kernel.flows(v6), (0, 2));
         kernel.run_egress(&answer(&delivered(&syn(v6), at), SYN | ACK).frame());
-        // Sent once more, it changes nothing.
+        // A retransmitted SYN changes nothing.
         kernel.xdp(&syn(v6).frame()).passed(&delivered(&syn(v6), at).frame(), &[]);
-        for wrong in [CHOSEN, CHOSEN.wrapping_add(2), 77] {
+        for wrong in [BACKEND_ISN, BACKEND_ISN.wrapping_add(2), 77] {
             let wrong = ack(v6, wrong);
             kernel.xdp(&wrong.frame()).passed(&delivered(&wrong, at).frame(), &[]);
             assert_eq!(kernel.flows(v6), (0, 2));
         }
-        let right = ack(v6, CHOSEN.wrapping_add(1));
+        let right = ack(v6, BACKEND_ISN.wrapping_add(1));
         kernel.xdp(&right.frame()).passed(&delivered(&right, at).frame(), &[]);
         assert_eq!(kernel.flows(v6), (1, 0));
         kernel.xdp(&right.frame()).passed(&delivered(&right, at).frame(), &[]);
@@ -92,7 +92,7 @@ fn syn_out_of_the_blue_leaves_a_connection_as_it_is() {
         kernel.xdp(&syn(v6).frame()).passed(&delivered(&syn(v6), at).frame(), &[]);
         assert_eq!(kernel.flows(v6), (1, 0));
     }
-    // Another backend has the slot: a client that uses its port again begins anew.
+    // The slot has a new backend, which a client that reuses its port now reaches.
     kernel.apply(&held(everywhere(&[At::Pod(2)])));
     for v6 in FAMILIES {
         let more = ack(v6, 5);
@@ -103,10 +103,10 @@ fn syn_out_of_the_blue_leaves_a_connection_as_it_is() {
     }
 }
 
-/// That backend answers a SYN; the handshake's last segment, as its client sends it.
+/// Sends the backend's SYN-ACK and returns the client's final ACK.
 pub(crate) fn answered(kernel: &mut Kernel, syn: &Packet, at: At) -> Packet {
     kernel.run_egress(&answer(&delivered(syn, at), SYN | ACK).frame());
-    let segment = ack(syn.source.is_ipv6(), CHOSEN.wrapping_add(1)).segment;
+    let segment = ack(syn.source.is_ipv6(), BACKEND_ISN.wrapping_add(1)).segment;
     Packet { segment, ..syn.clone() }
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn answered(kernel: &mut Kernel, syn: &Packet, at: At) -> Packet {
 pub(crate) fn establish(kernel: &mut Kernel, v6: bool, at: At) {
     kernel.run_xdp(&syn(v6).frame());
     kernel.run_egress(&answer(&delivered(&syn(v6), at), SYN | ACK).frame());
-    kernel.run_xdp(&ack(v6, CHOSEN.wrapping_add(1)).frame());
+    kernel.run_xdp(&ack(v6, BACKEND_ISN.wrapping_add(1)).frame());
     assert_eq!(kernel.flows(v6), (1, 0));
 }
 
@@ -128,7 +128,7 @@ fn a_handshake_goes_on_where_it_began_when_the_table_changes() {
         kernel.run_xdp(&syn(v6).frame());
         kernel.run_egress(&answer(&delivered(&syn(v6), here), SYN | ACK).frame());
         kernel.apply(&held(everywhere(&[there])));
-        let last = ack(v6, CHOSEN.wrapping_add(1));
+        let last = ack(v6, BACKEND_ISN.wrapping_add(1));
         kernel.xdp(&last.frame()).passed(&delivered(&last, here).frame(), &[]);
         // Others go where the slot leads now.
         assert_eq!(kernel.run_xdp(&last.ports(SOURCE + 1, PORT).frame()).0, Verdict::Transmit);
@@ -190,7 +190,7 @@ fn udp_flow_is_known_after_an_answer_and_ends_when_idle() {
         kernel.run_egress(&answer(&got, 0).frame());
         kernel.xdp(&udp(v6).frame()).passed(&got.frame(), &[]);
         assert_eq!(kernel.flows(v6), (1, 0));
-        // Another backend gets all that is new, this flow stays: both its sides keep it alive.
+        // New flows go to another backend; traffic in either direction keeps this one alive.
         let mut both = everywhere(&[first, second]);
         for (port, frontend) in &mut both {
             let old = first.address(port.0.is_ipv6());
@@ -232,7 +232,7 @@ fn two_vips_one_backend_and_the_same_client_port() {
             assert!(changed != SOURCE && changed >= 1024, "{changed}");
             let got = delivered(&other, at).ports(changed, TARGET);
             assert_eq!(out, got.frame());
-            // Once it has a port it keeps it.
+            // A flow keeps its remapped port.
             kernel.xdp(&other.frame()).passed(&got.frame(), &[]);
             for (request, got) in [(request(PORT), delivered(&request(PORT), at)), (other, got)] {
                 let reply = answer(&got, SYN | ACK);
@@ -245,8 +245,8 @@ fn two_vips_one_backend_and_the_same_client_port() {
     assert_eq!(kernel.counts().get(&Reason::PortChanged), Some(&4));
 }
 
-/// A port of the VIP that takes this client's connections, all to one backend; the port that the backend
-/// knows the client by, if it gets a connection.
+/// Connects to a single-backend `port` of the VIP. Returns the client port that the backend sees, or `None` on
+/// failure.
 fn connect(kernel: &mut Kernel, v6: bool, port: u16) -> Option<u16> {
     let at = At::Pod(1);
     let client = |flags| Packet::tcp(v6, (SOURCE, port), flags, b"");
@@ -259,12 +259,12 @@ fn connect(kernel: &mut Kernel, v6: bool, port: u16) -> Option<u16> {
     let got = |flags| delivered(&client(flags), at).ports(known, TARGET);
     assert_eq!((verdict, out), (Verdict::Pass, got(SYN).frame()));
     kernel.run_egress(&answer(&got(SYN), SYN | ACK).frame());
-    let segment = ack(v6, CHOSEN.wrapping_add(1)).segment;
+    let segment = ack(v6, BACKEND_ISN.wrapping_add(1)).segment;
     kernel.run_xdp(&Packet { segment, ..client(ACK) }.frame());
     Some(known)
 }
 
-/// Both sides say that they are done.
+/// Closes the connection from both sides.
 fn close(kernel: &mut Kernel, v6: bool, port: u16, known: u16) {
     let client = Packet::tcp(v6, (SOURCE, port), FIN | ACK, b"");
     let got = delivered(&client, At::Pod(1)).ports(known, TARGET);
@@ -298,7 +298,7 @@ fn a_client_port_is_free_again_once_its_connection_has_ended() {
                 connect(&mut kernel, v6, port).expect("a port of a connection that is over");
             close(&mut kernel, v6, port, known);
         }
-        // Whoever closed first remembers it for a minute; then it is as if it had never been.
+        // The tuple is free again after the minute of `TIME_WAIT`.
         kernel.set_clock(now + 61);
         assert_eq!(connect(&mut kernel, v6, LAST), Some(SOURCE));
     }

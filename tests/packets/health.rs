@@ -55,7 +55,7 @@ fn datagrams_leave_a_backend_that_is_down() {
         kernel.xdp(&packet.frame()).passed(&delivered(&packet, one), &[]);
         kernel.apply(&held(without(everywhere(&[one, other]), one)));
         kernel.xdp(&packet.frame()).passed(&delivered(&packet, other), &[]);
-        // Up again: who moved stays, who stays is found.
+        // After the backend recovers, existing flows stay where they are.
         kernel.apply(&held(everywhere(&[one, other])));
         kernel.xdp(&packet.frame()).passed(&delivered(&packet, other), &[]);
     }
@@ -96,7 +96,7 @@ fn a_silent_frontend_without_a_backend_drops() {
                         kernel.xdp(&packet.frame()).dropped(&[Reason::NoBackendDropped]);
                     }
                 }
-                // A connection nobody knows is told so all the same.
+                // An unknown connection is still reset.
                 let ack = Packet::tcp(v6, (SOURCE, PORT), ACK, b"more");
                 let outcome = kernel.xdp(&ack.frame());
                 assert!(outcome.counted.contains_key(&Reason::NoFlowReset));
@@ -149,15 +149,15 @@ fn a_client_opens_as_many_connections_as_it_may() {
             !dropped
         };
         let count = (0..100).filter(|n| admitted(&mut kernel, syn(*n))).count();
-        // A slow machine may take long enough for another one.
+        // On a slow machine the rate limiter may refill meanwhile.
         assert!((5..=7).contains(&count), "{count}");
-        // What is open goes on, and other clients are nobody's concern.
+        // Open connections and other clients are unaffected.
         let ack = Packet::tcp(v6, (SOURCE, PORT), ACK, b"more");
         assert!(admitted(&mut kernel, ack));
         let other = if v6 { "2001:db8::77" } else { "198.51.100.77" };
         let other = other.parse().expect("an address");
         assert!(admitted(&mut kernel, syn(0).between(other, vip(v6))));
-        // It does not matter who sent it here.
+        // The limit also applies to forwarded packets.
         assert!(!admitted(&mut kernel, syn(200).link(PEER, HOST).ttl(240)));
         std::thread::sleep(std::time::Duration::from_millis(1100));
         assert!(admitted(&mut kernel, syn(300)));
@@ -177,7 +177,7 @@ fn a_client_begins_as_many_datagram_flows_as_it_may() {
         };
         let count = (0..100).filter(|n| admitted(*n)).count();
         assert!((5..=7).contains(&count), "{count}");
-        // A flow that is known is never held up.
+        // A known flow is never rate-limited.
         assert!((0..100).all(|_| admitted(0)));
     }
 }

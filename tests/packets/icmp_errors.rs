@@ -1,5 +1,4 @@
-//! ICMP errors about what backends send reach them, and those about what was delivered to them reach
-//! the client; each sees the packet as it sent it.
+//! Tests ICMP error translation in both directions: each end must see the quoted packet as it sent it.
 
 use kube_vip_common::frontend::Protocol;
 use kube_vip_common::stats::Reason;
@@ -38,7 +37,7 @@ fn error(
     Packet::icmp(v6, kind, code, &[&word[..], &packet].concat()).between(ends.0, ends.1)
 }
 
-/// What a backend sends, and the same as it is on its way from the VIP.
+/// Backend replies, before and after their source is rewritten to the VIP.
 fn replies(v6: bool, at: At) -> Vec<(Packet, Packet)> {
     let target = at.address(v6);
     [
@@ -60,7 +59,7 @@ fn open(kernel: &mut Kernel, v6: bool) {
     kernel.run_xdp(&Packet::udp(v6, (SOURCE, PORT), b"").frame());
 }
 
-/// Bytes of header and the eight behind it: what every error quotes.
+/// The minimum quote length: the IP header plus eight bytes.
 fn least(v6: bool) -> usize {
     if v6 { 48 } else { 28 }
 }
@@ -115,7 +114,7 @@ fn errors_are_forwarded_like_the_flow() {
             kernel.xdp(&arrives.frame()).transmitted(&expected.frame(), &[]);
         }
     }
-    // Over several hosts to the one that the client's packets go to.
+    // With several hosts, the error goes to the one that gets the client's packets.
     let third = node(false, STRANGER, [HOST4.into(), HOST6.into()]);
     let mut desired = elsewhere(everywhere(&[At::Peer, At::On("third", 9), At::Pod(1)]));
     desired.nodes.insert("third".to_owned(), third);
@@ -176,7 +175,7 @@ fn errors_about_other_things_are_the_kernels() {
         let (_, seen) = replies(v6, At::Pod(1)).remove(0);
         let to_vip = (router(v6), vip(v6));
         let others = [
-            // About another port, another source, another protocol, not enough of it.
+            // Errors that quote another port, source or protocol, or a truncated packet.
             error(&seen.clone().ports(SSH, SOURCE), kinds(v6)[0], 200, to_vip),
             error(&seen.clone().between(host(v6), client(v6)), kinds(v6)[0], 200, to_vip),
             error(
@@ -186,7 +185,7 @@ fn errors_about_other_things_are_the_kernels() {
                 to_vip,
             ),
             error(&seen, kinds(v6)[0], least(v6) - 1, to_vip),
-            // Nothing that quotes.
+            // An ICMP type that is not an error.
             Packet::icmp(v6, if v6 { 129 } else { 0 }, 0, &seen.network()),
         ];
         for packet in others {
@@ -209,7 +208,7 @@ fn errors_about_delivered_packets_come_from_the_vip() {
             ] {
                 let delivered =
                     request.clone().between(client(v6), target.ip()).ports(SOURCE, target.port());
-                // The backend's host says it in its own name or in the backend's.
+                // The error's source may be the host or the backend.
                 for (kind, from) in kinds(v6)
                     .into_iter()
                     .flat_map(|kind| [host(v6), target.ip()].map(|ip| (kind, ip)))

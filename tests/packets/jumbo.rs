@@ -10,7 +10,7 @@ use super::kernel::*;
 const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 
-/// As they fit an MTU of 9000, and a little more than a page.
+/// Sizes near an MTU of 9000 and around one page.
 const SIZES: [usize; 3] = [8900, 4200, 3900];
 
 fn packets(v6: bool) -> Vec<Packet> {
@@ -57,7 +57,7 @@ fn all_of_their_bytes_are_counted() {
 fn refused_in_one_small_frame() {
     let mut kernel = Kernel::new(&elsewhere(everywhere(&[])));
     for packet in FAMILIES.into_iter().flat_map(packets) {
-        // An answer depends on the length only where there is no number to acknowledge.
+        // A reset depends on the payload length only if the segment has no ACK.
         let small = Packet { data: packet.data[..100].to_vec(), ..packet.clone() };
         let (outcome, expected) = (kernel.xdp(&packet.frame()), kernel.xdp(&small.frame()));
         assert_eq!((outcome.verdict, &outcome.counted), (Verdict::Transmit, &expected.counted));

@@ -1,8 +1,6 @@
-//! The real programs on the real verifier and JIT, with no interface: frame in, verdict and frame
-//! out.
+//! Test harness that runs the real eBPF programs with `BPF_PROG_TEST_RUN`.
 //!
-//! Test runs make plain packets. Partial checksums and packets that stand for many segments do not
-//! exist here; the lab has them.
+//! Test runs cannot produce partial checksums or GSO packets; the lab tests cover those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -50,7 +48,7 @@ pub(crate) fn hook() -> Hook {
     if std::env::var_os(AT_TC).is_some() { Hook::Tc } else { Hook::Xdp }
 }
 
-/// What a program says, XDP's words for both.
+/// An XDP or TC verdict, in XDP's terms.
 #[derive(Clone, Copy, Debug, Eq)]
 pub(crate) enum Verdict {
     Drop,
@@ -59,7 +57,7 @@ pub(crate) enum Verdict {
     Redirect,
 }
 
-/// TC has one verdict for both ways out, and a test run does not show the interface.
+/// TC has one verdict for transmit and redirect, and a test run does not show the interface.
 impl PartialEq for Verdict {
     fn eq(&self, other: &Self) -> bool {
         let leaves = |verdict: &Self| matches!(verdict, Self::Transmit | Self::Redirect);
@@ -67,7 +65,6 @@ impl PartialEq for Verdict {
     }
 }
 
-/// What became of a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) verdict: Verdict,
@@ -89,26 +86,26 @@ impl Outcome {
         assert!(self.frame == frame, "{}\n  is not{}", hex(&self.frame), hex(frame));
     }
 
-    /// It went on as it was and nothing was counted.
+    /// Asserts that the frame passed unmodified and uncounted.
     #[track_caller]
     pub(crate) fn untouched(&self, frame: &[u8]) {
         self.is(Verdict::Pass, frame, &[]);
     }
 
-    /// It went on like this.
+    /// Asserts a pass with this output and these counters.
     #[track_caller]
     pub(crate) fn passed(&self, frame: &[u8], counted: &[Reason]) {
         self.is(Verdict::Pass, frame, counted);
     }
 
-    /// It ended here, for this reason.
+    /// Asserts a drop with these counters.
     #[track_caller]
     pub(crate) fn dropped(&self, reasons: &[Reason]) {
         let expected = reasons.iter().map(|reason| (*reason, 1)).collect();
         assert_eq!((self.verdict, &self.counted), (Verdict::Drop, &expected));
     }
 
-    /// It went out again like this.
+    /// Asserts a transmit with this output and these counters.
     #[track_caller]
     pub(crate) fn transmitted(&self, frame: &[u8], counted: &[Reason]) {
         self.is(Verdict::Transmit, frame, counted);
@@ -126,7 +123,7 @@ pub(crate) struct Kernel {
 pub(crate) const LIMITS: Limits =
     Limits { frontends: 16, backends: 300, flows: 1024, half_open: 1024, nat: 1024, ipv6: true };
 
-/// The port that refuses.
+/// The closed port used for TCP resets.
 pub(crate) const CLOSED: u16 = 65000;
 
 impl Kernel {
@@ -135,7 +132,7 @@ impl Kernel {
         Self::load(desired, None)
     }
 
-    /// The same, with maps that are pinned in a directory.
+    /// Like `new`, with the maps pinned in `place`.
     pub(crate) fn pinned(desired: &DataPlane, place: &Path) -> Self {
         Self::load(desired, Some(&place.to_owned()))
     }
@@ -160,7 +157,7 @@ impl Kernel {
 
     pub(crate) fn own_for(&self, term: Duration) {
         let until = boot_time() + term.as_nanos() as u64;
-        // Places are given in the order of the addresses.
+        // Lease indices are assigned in address order.
         for (place, vip) in (0..).zip([vip(false), vip(true)]) {
             self.fence.offer(&vip, Term { epoch: 1, until }).expect("an offer");
             self.fence.take_up(&vip, place, 1).expect("a lease");
@@ -178,12 +175,12 @@ impl Kernel {
         self.apply_closed(desired, CLOSED);
     }
 
-    /// Changes the configuration, with another port that refuses.
+    /// Like `apply`, with a different closed port.
     pub(crate) fn apply_closed(&mut self, desired: &DataPlane, closed: u16) {
         self.mirror.apply(&mut self.object.maps, desired, closed).expect("maps are written");
     }
 
-    /// Has errors sent however many there are: that depends on the time otherwise.
+    /// Disables ICMP rate limiting, which would make tests depend on timing.
     pub(crate) fn send_all_errors(&mut self) {
         let settings = &mut self.object.maps.settings;
         let now = settings.get(&0, 0).expect("SETTINGS");
@@ -191,7 +188,7 @@ impl Kernel {
         settings.set(0, Settings { flags, ..now }, 0).expect("SETTINGS is written");
     }
 
-    /// Who came to which backend.
+    /// Records client-to-backend affinity sessions.
     pub(crate) fn note(&self, came: impl IntoIterator<Item = Session>) {
         self.mirror.sessions().note(came, false);
     }
@@ -203,7 +200,7 @@ impl Kernel {
         HashMap::<_, Client, Affinity>::try_from(map).expect("a hash").keys().count()
     }
 
-    /// Another agent takes up what the last one has left in the maps.
+    /// Simulates an agent restart that adopts the existing maps.
     pub(crate) fn begin_anew(&mut self) {
         self.mirror = Mirror::new(&self.object.maps, &LIMITS).expect("maps are there");
         self.mirror.recover(&self.object.maps);
@@ -221,7 +218,6 @@ impl Kernel {
         vip.is_ok_and(|vip| vip.flags & SERVED != 0) && bits.into_iter().all(is_set)
     }
 
-    /// Tries to change the configuration.
     pub(crate) fn try_apply(&mut self, desired: &DataPlane) -> Result<(), String> {
         let result = self.mirror.apply(&mut self.object.maps, desired, CLOSED);
         result.map(|_| ()).map_err(|error| error.to_string())
@@ -238,7 +234,6 @@ impl Kernel {
         ClockWriter::new(self.object.maps.clock.take()).set().expect("clock");
     }
 
-    /// Sets the clock.
     pub(crate) fn set_clock(&mut self, seconds: u32) {
         let clock = self.object.maps.clock.as_mut().expect("nobody has taken the clock");
         clock.set(0, Clock { seconds }, 0).expect("CLOCK is written");
@@ -324,7 +319,7 @@ impl Kernel {
         })
     }
 
-    /// Flows on record, and records of those whose client has not proved that it exists.
+    /// The numbers of established and half-open flow entries.
     pub(crate) fn flows(&self, v6: bool) -> (usize, usize) {
         let maps = &self.object.maps;
         let [known, half] = if v6 {
@@ -360,19 +355,19 @@ impl Kernel {
         .collect()
     }
 
-    /// What arrived for a frontend.
+    /// A frontend's traffic counters.
     pub(crate) fn frontend(&self, port: &TransportAddr) -> Traffic {
         let id = self.mirror.frontend_id(port).expect("frontend");
         counters::frontend(&self.object.maps, id)
     }
 
-    /// What went to a backend and came back.
+    /// A backend's traffic counters.
     pub(crate) fn backend(&self, protocol: Protocol, backend: SocketAddr) -> BackendTraffic {
         let id = self.mirror.backend_id(&server(protocol, backend)).expect("backend");
         counters::backend(&self.object.maps, id)
     }
 
-    /// What other hosts are told of, and tell; once.
+    /// Takes the replication maps; can be called only once.
     pub(crate) fn records(&mut self) -> Records {
         let Travels { records, changes, .. } = self.object.maps.travels.take().expect("once");
         self.changes = Some(changes);
@@ -384,13 +379,13 @@ impl Kernel {
         self.world(desired).nodes[name]
     }
 
-    /// What an agent needs to talk with others, and the same records for a test to look at; once.
+    /// Takes the agent's replication handles, and a view of the same maps for the test; can be called only once.
     pub(crate) fn travels(&mut self) -> (Travels, Records) {
         let maps = &mut self.object.maps;
         maps.travels.take().zip(maps.records.iter_mut().find_map(Option::take)).expect("once")
     }
 
-    /// What the maps say.
+    /// The configuration as the replication code sees it.
     pub(crate) fn world(&self, desired: &DataPlane) -> World {
         let any = Config::parse(SAMPLE, "the sample", "host").expect("a configuration");
         self.mirror.world(desired, &any)

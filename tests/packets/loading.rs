@@ -67,7 +67,7 @@ fn connections_over_ipv6_take_memory_once_there_is_such_a_vip() {
         let mut upgrade = Ipv6Upgrade::default();
         assert!(upgrade.is_pending(&driver, true));
         driver.take_up(upgrade.loaded().await.expect("the kernel takes them"));
-        // Whoever had the small maps goes on with the others.
+        // Handles to the small maps switch to their replacements.
         records.put_strays(&told, 2).expect("there is a map");
         assert_eq!(strays(), told.len());
         driver.close();

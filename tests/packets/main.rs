@@ -1,5 +1,4 @@
-//! Every branch of the kernel programs: packet in, verdict and packet out. Needs root and no
-//! interface.
+//! Packet-level tests of every branch of the eBPF programs. They need root, but no interface.
 
 mod clamp;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Address translation: to hosts without agent, and to backends on their client's own host.
+//! Tests NAT to agentless hosts and to backends on their client's host.
 
 use kube_vip::dataplane::Link;
 use kube_vip::plan::DataPlane;
@@ -17,7 +17,7 @@ pub(super) const SOURCE: u16 = 40000;
 pub(super) const SERVER: At = At::Plain(9);
 pub(super) const MARK: u8 = 240;
 
-/// This host owns the VIPs, the servers are these.
+/// A configuration in which this host owns the VIPs.
 pub(super) fn owner(backends: &[At]) -> DataPlane {
     held(everywhere(backends))
 }
@@ -32,7 +32,7 @@ pub(super) fn tcp_from(v6: bool, source: u16, flags: u8, data: &[u8]) -> Packet 
     Packet::tcp(v6, (source, PORT), flags, data)
 }
 
-/// The client's packet on its way to the server, from that port of the VIP.
+/// The client's packet after NAT, with `port` as its source port.
 pub(super) fn there(packet: &Packet, port: u16) -> Packet {
     let v6 = packet.source.is_ipv6();
     let server = SERVER.address(v6);
@@ -40,21 +40,21 @@ pub(super) fn there(packet: &Packet, port: u16) -> Packet {
     packet.ports(port, server.port()).ttl(63)
 }
 
-/// What the server sends to that port of the VIP.
+/// The backend's reply to NAT port `port`.
 pub(super) fn answer(packet: Packet, port: u16) -> Packet {
     let v6 = packet.source.is_ipv6();
     let server = SERVER.address(v6);
     packet.link(PLAIN, HOST).between(server.ip(), vip(v6)).ports(server.port(), port)
 }
 
-/// The same on its way to the client.
+/// The backend's reply after reverse NAT.
 pub(super) fn back(answer: &Packet, source: u16) -> Packet {
     let v6 = answer.source.is_ipv6();
     let packet = answer.clone().link(HOST, CLIENT).between(vip(v6), client(v6));
     packet.ports(PORT, source).ttl(63)
 }
 
-/// Opens a TCP connection from that port; the port it has at the server.
+/// Opens a TCP connection from port `source` and returns its NAT port.
 #[track_caller]
 pub(super) fn open(kernel: &mut Kernel, v6: bool, source: u16) -> u16 {
     let syn = tcp_from(v6, source, SYN, b"");
@@ -133,7 +133,7 @@ fn udp_both_ways() {
 fn checksums_that_come_out_as_zero_or_are_not_there() {
     let mut kernel = kernel();
     for v6 in FAMILIES {
-        // Every sum there is, in steps that meet each residue of the two last bytes.
+        // Sweep the checksum range by varying the last two bytes.
         for word in (0..=u16::MAX).step_by(if v6 { 257 } else { 85 }) {
             let query = Packet::udp(v6, (SOURCE, PORT), &word.to_be_bytes());
             let out = kernel.run_xdp(&query.frame());
@@ -215,14 +215,14 @@ fn a_new_syn_begins_anew_only_where_the_old_connection_has_ended() {
         kernel.apply(&owner(&[SERVER]));
         let port = open(&mut kernel, v6, SOURCE);
         establish(&mut kernel, v6, SOURCE, port);
-        // The table has another server now: a connection that lives stays.
+        // An open connection keeps its backend after the table changes.
         kernel.apply(&owner(&[At::Plain(10)]));
         let syn = tcp_from(v6, SOURCE, SYN, b"");
         assert!(goes_on(&mut kernel, v6, SOURCE, port));
         fins(&mut kernel, v6, port);
         let new = there(&syn, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
         kernel.xdp(&syn.frame()).transmitted(&new.frame(), &[]);
-        // The old server's last words are the kernel's business.
+        // Late segments from the old backend pass to the kernel.
         let late = answer(tcp_from(v6, SOURCE, ACK, b""), port).frame();
         kernel.xdp(&late).passed(&late, &[Reason::PassedUp]);
     }
@@ -240,7 +240,7 @@ fn connections_stay_with_a_server_that_was_removed() {
 
         kernel.apply(&owner(&[At::Plain(10)]));
         assert!(goes_on(&mut kernel, v6, SOURCE, port));
-        // UDP has no end of its own.
+        // UDP has no teardown, so the flow moves.
         let moved = there(&query, SOURCE).between(vip(v6), At::Plain(10).address(v6).ip());
         kernel.xdp(&query.frame()).transmitted(&moved.frame(), &[]);
     }
@@ -254,7 +254,7 @@ fn udp_goes_by_the_table_again_once_it_was_idle() {
         kernel.apply(&owner(&[SERVER]));
         let query = Packet::udp(v6, (SOURCE, PORT), b"");
         kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
-        // The server stays, but without a share.
+        // The backend remains, but gets no new flows.
         let mut desired = owner(&[SERVER, At::Plain(10)]);
         for frontend in desired.frontends.values_mut().map(Arc::make_mut) {
             let v6 = frontend.backends.keys().any(std::net::SocketAddr::is_ipv6);
@@ -275,8 +275,8 @@ fn other_hosts_hand_their_packets_to_the_owner() {
         for packet in [tcp_from(v6, SOURCE, SYN, b""), Packet::udp(v6, (SOURCE, PORT), b"x")] {
             let expected = packet.clone().ttl(MARK).link(HOST, PEER);
             kernel.xdp(&packet.frame()).transmitted(&expected.frame(), &[]);
-            // From an agent it is dropped, or two that each take the other for the owner would
-            // send it to and fro.
+            // Drop it if it comes from an agent; otherwise two hosts that each consider the other the owner would
+            // loop it.
             let handed = packet.clone().link(PEER, HOST).ttl(MARK);
             kernel.xdp(&handed.frame()).dropped(&[Reason::NatNotOwner]);
             let flooded = packet.link(CLIENT, STRANGER).frame();
@@ -299,7 +299,7 @@ fn owner_takes_over_what_it_is_handed() {
         let syn = tcp_from(v6, SOURCE, SYN, b"");
         let translated = there(&syn, SOURCE).ttl(64);
         kernel.xdp(&handed(syn.clone()).frame()).transmitted(&translated.frame(), &[]);
-        // Where the client is on the link is only known once it has spoken itself.
+        // The client's MAC address is known only after a packet arrives directly from it.
         let syn_ack = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), SOURCE);
         kernel.xdp(&syn_ack.frame()).dropped(&[Reason::NatClientUnknown]);
         kernel.set_clock(1001);
@@ -330,17 +330,17 @@ fn a_server_that_moves_on_the_link_is_followed_and_a_client_only_by_the_agents_w
         kernel.run_xdp(&syn.frame());
         kernel.xdp(&syn.frame()).transmitted(&there(&syn, port).link(HOST, NEW).frame(), &[]);
         let syn_ack = answer(tcp_from(v6, SOURCE, SYN | ACK, b""), port);
-        // Anybody could have sent that.
+        // That packet could be spoofed, so the next hop is unchanged.
         let expected = back(&syn_ack, SOURCE);
         kernel.xdp(&syn_ack.frame()).transmitted(&expected.frame(), &[]);
-        // Two looks at the neighbours say where it is, and the second changes nothing.
+        // The agent updates the next hop from the neighbour table; repeating the update changes nothing.
         let link = Link { interface: IFINDEX, there: STRANGER, own: HOST };
         for moved in [1, 0] {
             let ways = [(client(v6), (link, false))].into();
             assert_eq!(records.lead_back(&ways).expect("written"), moved);
         }
         kernel.xdp(&syn_ack.frame()).transmitted(&expected.link(HOST, STRANGER).frame(), &[]);
-        // A router's place counts for all who are behind it, on one link with nobody else.
+        // A router's next hop applies to all clients behind it.
         let router = Link { there: ROUTER, ..link };
         let ways = [(client(v6), (router, true))].into();
         assert_eq!(records.lead_back(&ways).expect("written"), 1);
@@ -416,7 +416,7 @@ fn a_flow_that_began_translated_stays_so() {
         kernel.apply(&owner(&[SERVER]));
         let port = open(&mut kernel, v6, SOURCE);
         establish(&mut kernel, v6, SOURCE, port);
-        // The slot leads to a peer now, which sends on what it does not know; and to nobody.
+        // The NAT flow survives when its slot moves to a peer, to a local Pod, or to no backend.
         for backends in [&[At::Peer][..], &[At::Pod(1)], &[]] {
             kernel.apply(&owner(backends));
             let data = tcp_from(v6, SOURCE, ACK, b"more");

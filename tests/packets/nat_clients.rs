@@ -11,7 +11,7 @@ use super::frames::*;
 use super::kernel::*;
 use super::nat::{FAMILIES, MARK, SOURCE, owner, tcp_from};
 
-/// A client on the peer itself; its connections lead to a backend there.
+/// Packets from a client on the peer, whose backend is also on the peer.
 fn clients_of_the_peer(v6: bool) -> [Packet; 4] {
     let elsewhere: IpAddr =
         if v6 { "fd00::5555".parse().expect("address") } else { [10, 0, 0, 55].into() };
@@ -43,7 +43,7 @@ fn clients_on_the_backends_own_host() {
             let expected = expected.ports(PORT, SOURCE).ttl(63);
             kernel.xdp(&reply.frame()).transmitted(&expected.frame(), &[]);
         }
-        // Somebody else's packets are the peer's own affair.
+        // Other clients' packets are forwarded without NAT.
         let other = tcp_from(v6, SOURCE, SYN, b"");
         let expected = other.clone().ttl(MARK).link(HOST, PEER);
         kernel.xdp(&other.frame()).transmitted(&expected.frame(), &[]);
@@ -52,7 +52,7 @@ fn clients_on_the_backends_own_host() {
 
 #[test]
 fn what_a_peers_kernel_has_sent_back_is_no_client_of_it() {
-    // A new address, which that host is yet to hear of.
+    // A new VIP that the peer does not know yet.
     let mut kernel = Kernel::owning(&owner(&[At::Peer]));
     for v6 in FAMILIES {
         for flags in [SYN, ACK] {

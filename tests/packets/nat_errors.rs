@@ -1,4 +1,4 @@
-//! ICMP errors about translated flows: each end hears them from the VIP, about what it sent itself.
+//! Tests ICMP errors for NAT flows: each end receives them from the VIP, quoting its own packet.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use super::cluster::*;
 use super::frames::*;
 use super::nat::{FAMILIES, SERVER, SOURCE, answer, back, kernel, tcp_from, there};
 
-/// An error of that type about a packet, quoting as much of it as there must be.
+/// An ICMP error with a minimal quote of `about`.
 fn error(about: &Packet, kind: u8, word: [u8; 4], from: IpAddr, to: IpAddr) -> Packet {
     let v6 = from.is_ipv6();
     let mut quoted = about.network();
@@ -16,7 +16,7 @@ fn error(about: &Packet, kind: u8, word: [u8; 4], from: IpAddr, to: IpAddr) -> P
     Packet::icmp(v6, kind, 0, &[&word[..], &quoted].concat()).between(from, to)
 }
 
-/// Types that say that a packet is too big, and that its TTL was used up.
+/// The ICMP types for packet too big and time exceeded.
 fn kinds(v6: bool) -> [(u8, [u8; 4]); 2] {
     if v6 { [(2, [0, 0, 5, 0]), (3, [0; 4])] } else { [(3, [0, 0, 5, 0]), (11, [0; 4])] }
 }
@@ -38,7 +38,7 @@ fn errors_about_requests_reach_the_client_as_from_the_vip() {
                 for from in [router(v6), SERVER.address(v6).ip()] {
                     let about = there(sent, SOURCE);
                     let arrives = error(&about, kind, word, from, vip(v6)).link(PLAIN, HOST);
-                    // The client sees the packet that it sent, as far as it had come.
+                    // The client sees its original packet, with the TTL decremented.
                     let about = sent.clone().ttl(63);
                     let expected = error(&about, kind, word, vip(v6), client(v6));
                     let expected = expected.link(HOST, CLIENT).ttl(63);

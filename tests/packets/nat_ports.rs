@@ -1,4 +1,4 @@
-//! Ports of translated connections: which one each gets, and what happens when there is none left.
+//! Tests NAT port allocation and exhaustion.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ fn ports_of_services_are_nobodys_source() {
         for (source, own) in [(SOURCE + 1, true), (1024, true), (SOURCE, false), (1023, false)] {
             assert_eq!(open(&mut kernel, v6, source) == source, own, "{source}");
         }
-        // The other protocol's port is another one.
+        // TCP and UDP have separate port spaces.
         let query = Packet::udp(v6, (SOURCE, PORT), b"");
         kernel.xdp(&query.frame()).transmitted(&there(&query, SOURCE).frame(), &[]);
     }
@@ -91,7 +91,7 @@ fn own_address_with_reserved_ports() {
         let reply = answer(tcp_from(v6, source, SYN | ACK, b""), source);
         let reply = reply.between(SERVER.address(v6).ip(), host(v6));
         kernel.xdp(&reply.frame()).transmitted(&back(&reply, source).frame(), &[]);
-        // What else comes to the host's own address is none of ours.
+        // Other traffic to the host's address is untouched.
         let other = answer(tcp_from(v6, source, SYN | ACK, b""), 28002);
         let other = other.between(SERVER.address(v6).ip(), host(v6)).frame();
         kernel.xdp(&other).untouched(&other);
@@ -105,7 +105,7 @@ fn exhausted_ports_drop_new_flows_and_leave_others_alone() {
     kernel.set_clock(1000);
     for v6 in FAMILIES {
         kernel.events();
-        // Clients' own ports are not in the range: all are searched for.
+        // The client ports are outside the range, so each NAT port must be searched for.
         let mut found = Vec::new();
         for source in 1..=4 {
             let (verdict, out) = kernel.run_xdp(&tcp_from(v6, source, SYN, b"").frame());
@@ -123,7 +123,7 @@ fn exhausted_ports_drop_new_flows_and_leave_others_alone() {
         // At most one event of a kind at a time.
         let outcome = kernel.xdp(&fifth);
         outcome.dropped(&[Reason::NatPortsExhausted, Reason::EventSuppressed]);
-        // Those that are there go on, and another protocol has its own ports.
+        // Existing connections continue, and UDP has its own ports.
         for source in 1..=4 {
             let (verdict, _) = kernel.run_xdp(&tcp_from(v6, source, ACK, b"x").frame());
             assert_eq!(verdict, Verdict::Transmit);
@@ -180,7 +180,7 @@ fn idle_connections_give_their_port_to_another_client() {
             assert!(kernel.xdp(&other).counted.contains_key(&Reason::NatPortsExhausted));
             kernel.set_clock(1001 + patience);
             assert_eq!(kernel.run_xdp(&other).0, Verdict::Transmit, "after {patience} s");
-            // The one that was idle is nobody's any more.
+            // The idle connection has lost its NAT entry.
             let late = tcp_from(v6, SOURCE, ACK, b"late").frame();
             assert!(kernel.xdp(&late).counted.contains_key(&Reason::NoFlowReset));
         }

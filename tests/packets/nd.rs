@@ -74,7 +74,7 @@ fn owner_answers_solicitations_of_every_form() {
         (solicitation(&[source.clone(), nonce(), nonce()].concat()), &answer),
         // An unknown option of two units before it.
         (solicitation(&[&[200, 2], [1; 14].as_slice(), &source].concat()), &answer),
-        // What lies within an option is not one.
+        // Option data must not be parsed as another option.
         (
             solicitation(
                 &[&[200, 2, 0, 0, 0, 0, 0, 0], link_layer(1, STRANGER).as_slice(), &source]
@@ -85,11 +85,11 @@ fn owner_answers_solicitations_of_every_form() {
         (unicast(&source), &answer),
         // RFC 4861 §4.3: to a unicast address the option may be left out.
         (unicast(&[]), &answer),
-        // The option counts, not who has sent the frame.
+        // The option takes precedence over the Ethernet source.
         (solicitation(&link_layer(1, STRANGER)), &other),
         (probe(&[]), &to_all),
         (probe(&nonce()), &to_all),
-        // As many options as are looked at.
+        // The maximum number of parsed options.
         (solicitation(&[source.clone(), nonce().repeat(7)].concat()), &answer),
     ] {
         let answer = answer.frame();
@@ -136,7 +136,7 @@ fn invalid_solicitations_are_swallowed() {
         bad_checksum,
         too_long,
         odd_length,
-        // An option of no length; one that reaches beyond the packet; more than are looked at.
+        // A zero-length option, a truncated option, and too many options.
         solicitation(&[1, 0, 2, 0, 0, 0, 0, 0xc1]).frame(),
         solicitation(&[1, 2, 2, 0, 0, 0, 0, 0xc1]).frame(),
         solicitation(&nonce().repeat(9)).frame(),
@@ -151,7 +151,7 @@ fn invalid_solicitations_are_swallowed() {
     for end in 78..86 {
         kernel.xdp(&good.frame()[..end]).dropped(&[Reason::NdSwallowed]);
     }
-    // Too short to name a target: it is for nobody.
+    // Too short to contain a target.
     for end in 14..78 {
         let short = &good.frame()[..end];
         kernel.xdp(short).untouched(short);
@@ -164,7 +164,7 @@ fn unsolicited(by: Mac) -> Packet {
         .link(by, ALL_NODES_MAC)
 }
 
-/// What only the holder of the VIP may say.
+/// Messages that only the VIP's owner may send.
 fn claims(by: Mac) -> Vec<Packet> {
     let bare = message(ADVERTISEMENT, SOLICITED, VIP6, &[]);
     let asking = message(SOLICITATION, 0, HOST6, &link_layer(1, by));
@@ -172,7 +172,7 @@ fn claims(by: Mac) -> Vec<Packet> {
         unsolicited(by),
         unsolicited(by).between(CLIENT6.into(), ALL_NODES.into()),
         bare.between(VIP6.into(), HOST6.into()).link(by, HOST),
-        // Asks in the VIP's name: its neighbour would take that for the VIP's address.
+        // A solicitation from the VIP would update the receiver's neighbour cache.
         asking.between(VIP6.into(), HOST6.into()).link(by, HOST),
     ]
 }
@@ -224,7 +224,7 @@ fn claims_in_a_row_make_one_event() {
     kernel.xdp(&claim).dropped(&[Reason::AddressConflict]);
     kernel.xdp(&claim).dropped(&[Reason::AddressConflict, Reason::EventSuppressed]);
     assert_eq!(kernel.events().len(), 1);
-    // Each kind has its own measure.
+    // Each event kind has its own rate limit.
     let arp = Arp::request((STRANGER, VIP4), VIP4).frame();
     kernel.xdp(&arp).dropped(&[Reason::AddressConflict]);
     assert_eq!(kernel.events().len(), 1);

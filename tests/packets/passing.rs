@@ -1,4 +1,4 @@
-//! What is not ours passes untouched in both directions, whatever it looks like.
+//! Property tests that unrelated traffic passes unmodified in both directions.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -37,7 +37,7 @@ fn segment() -> impl Strategy<Value = Segment> {
     ]
 }
 
-/// Neighbours of what is ours: other hosts, and groups.
+/// Unmanaged addresses: nearby hosts and multicast groups.
 fn not_ours(v6: bool) -> impl Strategy<Value = IpAddr> {
     let known: Vec<IpAddr> = if v6 {
         vec![CLIENT6.into(), PEER6.into(), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).into()]
@@ -56,7 +56,7 @@ fn not_ours(v6: bool) -> impl Strategy<Value = IpAddr> {
     prop_oneof![select(known), any]
 }
 
-/// A packet between others, to ports that are ours and not.
+/// A packet between other hosts, to balanced and unbalanced ports.
 fn packet() -> impl Strategy<Value = Packet> {
     let port = || prop_oneof![Just(PORT), Just(TARGET), Just(CLOSED), any::<u16>()];
     let ends = any::<bool>().prop_flat_map(|v6| (Just(v6), not_ours(v6), not_ours(v6)));
@@ -79,13 +79,13 @@ fn packet() -> impl Strategy<Value = Packet> {
     )
 }
 
-/// What may happen to a frame's bytes besides: changed, cut short, tagged.
+/// Frames that are corrupted, truncated or VLAN-tagged.
 fn spoiled() -> impl Strategy<Value = Vec<u8>> {
     let changes = proptest::collection::vec(any::<(Index, u8)>(), 0..4);
     let tags = prop_oneof![4 => Just(0), 1 => 1..=2usize];
     (packet(), changes, any::<Option<Index>>(), tags).prop_map(|(packet, changes, cut, tags)| {
         let mut frame = packet.frame();
-        // Not the destination: else it might become ours.
+        // Keep the destination, so that it cannot become a managed address.
         let address = if packet.source.is_ipv4() { 30..34 } else { 38..54 };
         for (at, value) in changes {
             let at = at.index(frame.len());
@@ -103,7 +103,7 @@ fn spoiled() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Bytes behind an Ethernet header that promises something.
+/// Random bytes after a valid Ethernet header.
 fn garbage() -> impl Strategy<Value = Vec<u8>> {
     let ethertype = select(vec![0x0800, 0x86dd, 0x0806, 0x8100, 0x88a8, 0x88cc, 0x0026]);
     let payload = proptest::collection::vec(any::<u8>(), 1..120);
@@ -194,7 +194,7 @@ fn source_that_only_looks_like_a_backend_passes() {
 
 #[test]
 fn the_same_packets_to_a_vip_do_not_pass_untouched() {
-    // What makes the tests above able to fail.
+    // Positive control for the tests above.
     let mut kernel = busy();
     for v6 in [false, true] {
         for packet in [

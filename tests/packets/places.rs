@@ -1,4 +1,4 @@
-//! Frontends whose keys share a place of `FRONTEND_IDS`: each is found, and only while it is there.
+//! Tests lookup and removal of frontends that collide in `FRONTEND_IDS`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::cluster::*;
 use super::frames::*;
 use super::kernel::*;
 
-/// Two TCP ports of the VIP whose keys share a place.
+/// Two TCP ports of the VIP whose keys collide.
 fn twins(v6: bool) -> [u16; 2] {
     let mut taken = BTreeMap::new();
     for port in 1..=u16::MAX {
@@ -28,7 +28,7 @@ fn port(v6: bool, port: u16) -> TransportAddr {
     (vip(v6), port, Protocol::Tcp)
 }
 
-/// Where a new connection to that port goes; nothing where the kernel keeps it.
+/// The backend of a new connection to `port`; `None` if it is not balanced.
 fn goes_to(kernel: &mut Kernel, v6: bool, port: u16) -> Option<At> {
     let packet = Packet::tcp(v6, (40000, port), SYN, b"");
     let (_, frame) = kernel.run_xdp(&packet.frame());
@@ -53,7 +53,7 @@ fn frontends_that_share_a_place_are_told_apart() {
             assert_eq!(found, expected, "ports {first} and {second}");
         };
         expect(both.clone(), [Some(At::Pod(1)), Some(At::Pod(2))]);
-        // Whoever has the place goes, comes back as the second, and changes.
+        // Remove the entry's occupant, add it back as the colliding frontend, then update it.
         expect(Frontends::from([one(second, At::Pod(2))]), [None, Some(At::Pod(2))]);
         expect(both, [Some(At::Pod(1)), Some(At::Pod(2))]);
         let mut changed = Frontends::from([one(first, At::Pod(1)), one(second, At::Pod(3))]);

@@ -1,4 +1,4 @@
-//! Programs that one test leaves to the next: the verifier takes seconds, and emptying the maps milliseconds.
+//! Reuses loaded programs across tests: verification takes seconds, clearing the maps milliseconds.
 
 use std::collections::BTreeSet;
 use std::ffi::c_long;
@@ -15,14 +15,14 @@ use super::kernel::{LIMITS, hook};
 
 static IDLE: Mutex<Vec<Object>> = Mutex::new(Vec::new());
 
-/// Programs whose maps are as new.
+/// Loaded programs with empty maps.
 pub(crate) struct Programs {
     object: Option<Object>,
     is_pinned: bool,
 }
 
 impl Programs {
-    /// Those with `pins` are loaded for one test alone.
+    /// Programs with `pins` bypass the pool.
     pub(crate) fn get(pins: Option<&PathBuf>) -> Self {
         let idle = pins.is_none().then(|| IDLE.lock().expect("the pool").pop()).flatten();
         let load = || Object::load_for(hook(), &LIMITS, pins).expect("programs load (root needed)");
@@ -45,7 +45,7 @@ impl DerefMut for Programs {
 }
 
 impl Drop for Programs {
-    /// Those stay out of the pool of which a test has taken a map.
+    /// Returns the programs to the pool, unless the test took one of their maps.
     fn drop(&mut self) {
         let Some(mut object) = self.object.take() else { return };
         let maps = &mut object.maps;
@@ -95,7 +95,7 @@ fn empty(id: u32) {
             bpf(UPDATE_BATCH, [0, 0, keys, zeros, fd << 32 | u64::from(count)]).expect(name);
         }
         MapType::ArrayOfMaps => {
-            // Most places are empty already.
+            // Ignore errors: most entries are already empty.
             (0..count).for_each(|key| drop(bpf(DELETE_ELEM, [fd, &raw const key as u64, 0, 0, 0])));
         }
         _ => {

@@ -49,7 +49,7 @@ fn peers_are_answered() {
         let mut kernel = Kernel::new(&desired(everywhere(&[])));
         kernel.wind_clock();
         for v6 in FAMILIES {
-            // However long the question is.
+            // Requests of any length are answered.
             for padding in [0, 1, 3, 1000, 1432] {
                 let frame = asking(v6, &question(), padding).frame();
                 let outcome = kernel.xdp(&frame);
@@ -103,7 +103,7 @@ fn path_probes_are_answered_to_the_peer_that_they_name() {
 #[test]
 fn answer_says_for_how_long_there_has_been_no_agent() {
     let mut kernel = Kernel::new(&held(everywhere(&[])));
-    // Nobody has moved the clock since the machine was started.
+    // The clock was never set, so the age equals the uptime.
     let up = std::fs::read_to_string("/proc/uptime").expect("uptime");
     let up: f64 = up.split(' ').next().expect("a word").parse().expect("seconds");
     for v6 in FAMILIES {
@@ -139,7 +139,7 @@ fn everything_else_at_that_port_is_the_kernels() {
             kernel.xdp(&other.frame()).untouched(&other.frame());
         }
     }
-    // Without other hosts nothing is asked.
+    // Without peers, probes are not handled.
     let mut alone = held(everywhere(&[]));
     alone.nodes.remove("peer");
     kernel.apply(&alone);

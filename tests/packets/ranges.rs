@@ -1,4 +1,4 @@
-//! Frontends that are not for everybody: who may use them is asked where a flow begins.
+//! Tests source ranges, which are checked when a flow starts.
 
 use kube_vip_common::stats::Reason;
 
@@ -10,7 +10,7 @@ use super::nat;
 const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 
-/// The client's own address, networks around it, everybody.
+/// Ranges that include the client.
 const INSIDE: [&[&str]; 4] = [
     &["10.0.0.201/32", "fd00::201/128"],
     &["10.0.0.200/31", "fd00::200/127"],
@@ -18,7 +18,7 @@ const INSIDE: [&[&str]; 4] = [
     &["0.0.0.0/0", "::/0"],
 ];
 
-/// Its neighbours, other networks, nobody at all.
+/// Ranges that exclude the client.
 const OUTSIDE: [&[&str]; 4] = [
     &["10.0.0.200/32", "fd00::202/128"],
     &["10.0.0.202/31", "fd00::202/127"],
@@ -26,7 +26,7 @@ const OUTSIDE: [&[&str]; 4] = [
     &[],
 ];
 
-/// The same frontends for these networks alone.
+/// Restricts the frontends to these source ranges.
 fn only(ranges: &[&str], mut frontends: Frontends) -> Frontends {
     for ((address, ..), frontend) in &mut frontends {
         let same = ranges.iter().filter(|range| range.contains(':') == address.is_ipv6());
@@ -44,7 +44,7 @@ fn first(v6: bool, source: u16) -> [Packet; 2] {
 fn only_clients_inside_begin_flows() {
     let mut kernel = Kernel::new(&held(everywhere(&[At::Pod(1)])));
     let lists = INSIDE.map(|it| (it, true)).into_iter().chain(OUTSIDE.map(|it| (it, false)));
-    // No flow is known when its turn comes.
+    // Use a new source port each time, so that no flow exists yet.
     let mut sources = SOURCE..;
     for (ranges, inside) in lists {
         for desired in [held, elsewhere] {

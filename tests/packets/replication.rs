@@ -1,5 +1,4 @@
-//! What other hosts tell: connections that are elsewhere though their slot leads here, and what they
-//! translated while they owned the VIP.
+//! Tests replicated state: strays (connections on another host whose slot is local) and a previous owner's NAT flows.
 
 use std::net::SocketAddr;
 
@@ -16,11 +15,11 @@ use super::kernel::*;
 use super::nat::{FAMILIES, MARK, SERVER, SOURCE, answer, back, open, owner, tcp_from, there};
 
 const THIRD: Mac = Mac([2, 0, 0, 0, 0, 3]);
-/// After which nobody follows.
+/// Position of the last hop.
 const LAST: u8 = 4;
 const LED: &[Reason] = &[Reason::StrayLed];
 
-/// All slots lead here, and always did; a third host takes part.
+/// Three hosts; all slots are local and have no history.
 fn here() -> DataPlane {
     let mut desired = elsewhere(everywhere(&[At::Pod(1)]));
     let addresses = [[10, 0, 0, 33].into(), std::net::Ipv6Addr::from(0xfd_u128 << 120 | 33).into()];
@@ -64,12 +63,12 @@ fn a_stray_goes_to_the_host_that_has_it() {
             let expected = sent(&packet, THIRD, position + 1);
             kernel.xdp(&from(&packet, PEER, position)).transmitted(&expected, LED);
         }
-        // Not once more, and not back to where it comes from.
+        // Never forward past the last hop or back to the sender.
         refused(&mut kernel, &from(&packet, PEER, LAST));
         refused(&mut kernel, &from(&packet, THIRD, 0));
-        // It is that connection and no other.
+        // The entry matches only that connection.
         refused(&mut kernel, &tcp_from(v6, SOURCE + 1, ACK, b"hello").frame());
-        // Who begins anew is not held to what was.
+        // A new SYN ignores the stray entry.
         let syn = tcp_from(v6, SOURCE, SYN, b"");
         assert_eq!(kernel.xdp(&syn.frame()).verdict, Verdict::Pass);
     }
@@ -81,7 +80,7 @@ fn a_stray_of_a_host_that_is_gone_is_none() {
     let records = kernel.records();
     for v6 in FAMILIES {
         let packet = tcp_from(v6, SOURCE, ACK, b"hello").frame();
-        // No such host, nobody, this host, and numbers that are none.
+        // An unknown node, no node, this host, and out-of-range ids.
         for node in [200, 0, 1, 256, u32::MAX] {
             records.put_strays(&[recorded(v6, 0)], node).unwrap();
             refused(&mut kernel, &packet);
@@ -102,7 +101,7 @@ fn what_a_host_was_told_goes_before_what_it_remembers() {
         kernel.xdp(&packet.frame()).transmitted(&by_memory, &[Reason::SecondChance]);
         records.put_strays(&[recorded(v6, 0)], third).unwrap();
         kernel.xdp(&packet.frame()).transmitted(&sent(&packet, THIRD, 1), LED);
-        // That one does not have it any more.
+        // That host no longer has the connection.
         let back = from(&packet, THIRD, 1);
         let on = sent(&packet, PEER, 2);
         kernel.xdp(&back).transmitted(&on, &[Reason::SecondChance]);
@@ -118,10 +117,10 @@ fn of_two_connections_with_the_same_ports_the_newer_is_the_clients() {
         let packet = tcp_from(v6, SOURCE, ACK, b"hello");
         kernel.set_clock(1000);
         establish(&mut kernel, v6, At::Pod(1));
-        // That one side ends it says nothing of when it began.
+        // A half-close does not change the start time.
         kernel.set_clock(1500);
         kernel.run_xdp(&tcp_from(v6, SOURCE, FIN | ACK, b"").frame());
-        // As old, not known how old, and another one long before.
+        // Reports of the same age, of unknown age, and of a much older connection.
         for (since, newer) in [(1001, None), (0, None), (900, Some(1000))] {
             let known = records.put_strays(&[recorded(v6, since)], third).unwrap();
             assert_eq!(known.first().map(|it| it.since), newer, "{since}");
@@ -130,7 +129,7 @@ fn of_two_connections_with_the_same_ports_the_newer_is_the_clients() {
         assert_eq!(records.put_strays(&[recorded(v6, 1400)], third).unwrap(), []);
         assert_eq!(kernel.flows(v6).0, 0);
         kernel.xdp(&packet.frame()).transmitted(&sent(&packet, THIRD, 1), LED);
-        // Of two other hosts the one with the newer has it.
+        // Between two peers, the newer connection wins.
         let peer = kernel.node(&desired, "peer");
         let known = records.put_strays(&[recorded(v6, 1300)], peer).unwrap();
         assert_eq!(known, [recorded(v6, 1400)]);
@@ -221,13 +220,13 @@ fn an_owners_own_connections_are_not_written_over() {
     for v6 in FAMILIES {
         let port = open(&mut kernel, v6, SOURCE);
         let own = records.translation(&key_of(v6, SOURCE)).unwrap();
-        // Its port, told of somebody else; and itself, with another port.
+        // Conflicts: the same NAT port for another client, and the same client with another port.
         for other in [translation(v6, SOURCE + 7, port), translation(v6, SOURCE, port + 1)] {
             assert_eq!(records.put_translation(&other, true).unwrap(), Put::Kept);
         }
         assert_eq!(records.translation(&key_of(v6, SOURCE)).unwrap(), own);
         assert_eq!(records.translation(&key_of(v6, SOURCE + 7)).unwrap(), None);
-        // The same connection may have come further there, but not less far.
+        // Replication may advance a connection's state, but not revert it.
         for (told, expected) in [(REPLIED | ESTABLISHED, Put::Written), (REPLIED, Put::Kept)] {
             let further = Translation { state: told, ..translation(v6, SOURCE, port) };
             assert_eq!(records.put_translation(&further, true).unwrap(), expected);
@@ -237,7 +236,7 @@ fn an_owners_own_connections_are_not_written_over() {
         assert_eq!(known, Translation { state: REPLIED | ESTABLISHED, ..own });
         // The port that was not used after all is free again.
         assert_eq!(open(&mut kernel, v6, port + 1), port + 1);
-        // Who does not own it takes the owner's word.
+        // A non-owner accepts the owner's entry.
         let other = translation(v6, SOURCE + 7, port);
         assert_eq!(records.put_translation(&other, false).unwrap(), Put::Written);
         assert_eq!(records.translation(&key_of(v6, SOURCE + 7)).unwrap(), Some(other));
@@ -275,7 +274,7 @@ fn steps_of_a_translated_connection_are_told() {
             let link = |there| Some(Link { interface: IFINDEX, there, own: HOST });
             assert_eq!((known.to_client, known.to_server), (link(CLIENT), link(PLAIN)));
         }
-        // Data is nothing to tell of.
+        // Data segments cause no replication.
         kernel.set_clock(1001);
         kernel.run_xdp(&tcp_from(v6, SOURCE, ACK, b"data").frame());
         kernel.run_xdp(&reply(ACK).frame());
@@ -292,7 +291,7 @@ fn what_there_is_no_room_to_tell_is_counted_and_goes_all_the_same() {
     desired.replicates = true;
     let mut kernel = owning(&desired);
     let records = kernel.records();
-    // A packet may tell of the same step again and again: the SYN that another one undoes.
+    // Packets can trigger the same state change repeatedly, such as a SYN that another segment undoes.
     let syn = tcp_from(false, SOURCE, SYN, b"");
     kernel.run_xdp(&syn.frame());
     let (reset, ack) = (tcp_from(false, SOURCE, RST, b""), tcp_from(false, SOURCE, ACK, b""));
@@ -314,11 +313,10 @@ fn a_new_owner_waits_to_be_told() {
     kernel.set_clock(1000);
     for v6 in FAMILIES {
         let packet = tcp_from(v6, SOURCE, ACK, b"hello").frame();
-        // Whoever is not the owner has nothing to wait for.
+        // A non-owner does not wait for replicated flows.
         refused(&mut kernel, &packet);
     }
-    // What a backend sends to a port that nobody knows of would be refused by the kernel, which ends
-    // the connection there.
+    // The kernel would reset a backend's reply to an unknown NAT port, killing the connection.
     let reply = |v6| answer(tcp_from(v6, SOURCE, SYN | ACK, b""), SOURCE).frame();
     kernel.own_for(std::time::Duration::from_secs(3600));
     for v6 in FAMILIES {

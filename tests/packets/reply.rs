@@ -1,7 +1,6 @@
-//! A backend's reply leaves in the VIP's name.
+//! Tests that the source of a backend's reply is rewritten to the VIP.
 //!
-//! Packets with partial checksums and those that stand for many segments cannot be made by a test
-//! run; real connections in the lab have them.
+//! Test runs cannot produce partial checksums or GSO packets; the lab tests cover those.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -123,13 +122,13 @@ fn what_is_no_reply_leaves_as_it_is() {
             reply.clone().between(backend, peer(v6)),
             reply.clone().between(host(v6), client),
             udp,
-            // What the client itself sends, forwarded by this host.
+            // The client's own packet, forwarded by this host.
             reply.clone().between(client, backend).ports(SOURCE, TARGET),
             Packet::icmp(v6, 3, 3, &reply.network()).between(backend, client),
         ] {
             kernel.egress(&other.frame()).untouched(&other.frame());
         }
-        // Later parts of a packet have no ports.
+        // Non-first fragments have no ports.
         let part = if v6 { reply.fragment6(64) } else { reply.clone().fragment(8).frame() };
         kernel.egress(&part).untouched(&part);
         let short = &reply.frame()[..if v6 { 57 } else { 37 }];
@@ -171,7 +170,7 @@ fn round_trip() {
         let request = Packet::new(v6, segment, (port, PORT), &there).ttl(ttl);
         let (verdict, arrived) = kernel.run_xdp(&request.frame());
         prop_assert_eq!(verdict, Verdict::Pass);
-        // Which backend it is only the packet says.
+        // Find the selected backend from the rewritten packet.
         let mut reached = backends.into_iter().map(|at| at.address(v6)).filter(|at| {
             request.clone().between(request.source, at.ip()).ports(port, at.port()).frame() == arrived
         });

@@ -1,4 +1,4 @@
-//! TCP that nobody serves: RST as in RFC 9293 §3.10.7.1.
+//! Tests TCP resets for unserved segments (RFC 9293 §3.10.7.1).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -32,7 +32,7 @@ fn resets(kernel: &mut Kernel, request: &Packet, answer: &Packet, reason: Reason
     let mut outcome = kernel.xdp(&request.frame());
     let (length, answer) = (outcome.frame.len(), answer.frame());
     assert_eq!(length, answer.len().max(60));
-    // What fills the shortest frame up is of no matter.
+    // Ignore Ethernet padding.
     outcome.frame.truncate(answer.len());
     outcome.transmitted(&answer, &[reason]);
 }
@@ -47,11 +47,11 @@ fn sequence_numbers_follow_the_standard() {
                 let next = |n: u32| sequence.wrapping_add(length).wrapping_add(n);
                 let of = |flags| segment(v6, SSH, flags, sequence, data);
                 for (request, flags, sequence, acknowledgement) in [
-                    // With ACK: the number that it expects.
+                    // With ACK: the RST's sequence number is the acknowledgment number.
                     (of(ACK), RST, 0x0102_0304, 0),
                     (of(SYN | ACK), RST, 0x0102_0304, 0),
                     (of(FIN | ACK), RST, 0x0102_0304, 0),
-                    // Without: 0, and everything acknowledged.
+                    // Without ACK: sequence number 0, acknowledging the whole segment.
                     (of(SYN), RST | ACK, 0, next(1)),
                     (of(FIN), RST | ACK, 0, next(1)),
                     (of(SYN | FIN), RST | ACK, 0, next(2)),
@@ -98,7 +98,7 @@ fn every_reason_to_reset_is_counted_as_such() {
 
 #[test]
 fn a_hosts_own_address_is_left_to_its_kernel() {
-    // It may have connections of its own at that port.
+    // The kernel may have its own connections on that port.
     let own = |backends: &[At]| {
         let mut frontends = everywhere(backends);
         frontends.values_mut().for_each(|frontend| frontend.host_address = true);

@@ -17,7 +17,7 @@ const INIT: u8 = 1;
 const INIT_ACK: u8 = 2;
 const ABORT: u8 = 6;
 
-/// A packet with one chunk. The checksum is none, so a change of it would show.
+/// A packet with one chunk and a dummy checksum, so that any rewrite of it shows.
 fn sctp(v6: bool, (source, destination): (u16, u16), chunk: u8) -> Packet {
     let mut data = [source.to_be_bytes(), destination.to_be_bytes()].concat();
     data.extend([1, 2, 3, 4, 0xc0, 0xff, 0xee, 0x11, chunk, 0, 0, 20]);

@@ -1,4 +1,4 @@
-//! Second chance: a connection that is not known here is looked for where its slot led before.
+//! Tests second-chance forwarding of unknown connections to their slot's previous hosts.
 
 use kube_vip::plan::DataPlane;
 use kube_vip::view::Mac;
@@ -13,10 +13,10 @@ const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 const THIRD: Mac = Mac([2, 0, 0, 0, 0, 3]);
 const FIRST: u8 = 240;
-/// After which nobody follows.
+/// Position of the last hop.
 const LAST: u8 = 4;
 
-/// All slots lead there; the host, the peer and a third host take part.
+/// Three hosts, with all slots mapped to `at`.
 fn all_at(at: At) -> DataPlane {
     let mut desired = elsewhere(everywhere(&[at]));
     let addresses = [[10, 0, 0, 33].into(), std::net::Ipv6Addr::from(0xfd_u128 << 120 | 33).into()];
@@ -39,7 +39,7 @@ fn sent(packet: Packet, to: Mac, position: u8) -> Vec<u8> {
     packet.link(HOST, to).ttl(FIRST + position).frame()
 }
 
-const CHANCE: &[Reason] = &[Reason::SecondChance];
+const SECOND_CHANCE: &[Reason] = &[Reason::SecondChance];
 
 #[test]
 fn hosts_before_are_tried_in_turn_and_then_it_is_refused() {
@@ -48,14 +48,14 @@ fn hosts_before_are_tried_in_turn_and_then_it_is_refused() {
     kernel.apply(&all_at(HERE));
     for v6 in FAMILIES {
         let packet = segment(v6);
-        // The next in the order of names; a client's packet begins where a forwarded one does.
-        kernel.xdp(&packet.frame()).transmitted(&sent(packet.clone(), PEER, 1), CHANCE);
-        // Not back to where it comes from.
+        // Try the next host in name order; a client's packet starts at the same position as a forwarded one.
+        kernel.xdp(&packet.frame()).transmitted(&sent(packet.clone(), PEER, 1), SECOND_CHANCE);
+        // Never forward back to the sender.
         for position in 0..LAST {
             for (from_whom, to) in [(PEER, THIRD), (THIRD, PEER)] {
                 let forwarded = from(packet.clone(), from_whom, position);
                 let expected = sent(packet.clone(), to, position + 1);
-                kernel.xdp(&forwarded.frame()).transmitted(&expected, CHANCE);
+                kernel.xdp(&forwarded.frame()).transmitted(&expected, SECOND_CHANCE);
             }
         }
         for position in LAST..8 {
@@ -98,7 +98,7 @@ fn a_host_that_has_lost_the_slot_keeps_its_flows_and_sends_strangers_on() {
         // Others go to the table's host: plainly, or on a detour.
         kernel.xdp(&packet.frame()).transmitted(&sent(packet.clone(), THIRD, 0), &[]);
         let forwarded = from(packet.clone(), PEER, 0);
-        kernel.xdp(&forwarded.frame()).transmitted(&sent(packet, THIRD, 1), CHANCE);
+        kernel.xdp(&forwarded.frame()).transmitted(&sent(packet, THIRD, 1), SECOND_CHANCE);
     }
 }
 
@@ -116,7 +116,7 @@ fn while_tables_settle_nobody_is_reset() {
         for packet in [from(segment(v6), PEER, LAST), from(segment(v6), PEER, 0)] {
             kernel.xdp(&packet.frame()).dropped(&[Reason::Unsettled]);
         }
-        // What begins is none of that.
+        // New connections get no second chance.
         let syn = Packet::tcp(v6, (SOURCE, PORT), SYN, b"");
         assert_eq!(kernel.run_xdp(&syn.frame()).0, Verdict::Pass);
     }
@@ -145,7 +145,7 @@ fn hosts_that_are_gone_are_forgotten() {
     kernel.apply(&without);
     for v6 in FAMILIES {
         let packet = segment(v6);
-        kernel.xdp(&packet.frame()).transmitted(&sent(packet.clone(), PEER, 1), CHANCE);
+        kernel.xdp(&packet.frame()).transmitted(&sent(packet.clone(), PEER, 1), SECOND_CHANCE);
         let outcome = kernel.xdp(&from(packet, PEER, 2).frame());
         assert_eq!(outcome.counted, [(Reason::NoFlowReset, 1)].into());
     }
@@ -189,10 +189,10 @@ fn a_new_flow_goes_on_to_where_a_backend_is() {
         for packet in first {
             // The peer's table has a backend here, this host's has not.
             let forwarded = from(packet.clone(), PEER, 0);
-            kernel.xdp(&forwarded.frame()).transmitted(&sent(packet.clone(), THIRD, 1), CHANCE);
-            // Back to where this host thinks that it is, once: that one may have served it until now.
+            kernel.xdp(&forwarded.frame()).transmitted(&sent(packet.clone(), THIRD, 1), SECOND_CHANCE);
+            // Forward once to the host in the local table, which may have served the flow until now.
             let back = sent(packet.clone(), THIRD, LAST);
-            kernel.xdp(&from(packet.clone(), THIRD, 0).frame()).transmitted(&back, CHANCE);
+            kernel.xdp(&from(packet.clone(), THIRD, 0).frame()).transmitted(&back, SECOND_CHANCE);
             for (mac, position) in [(THIRD, 1), (THIRD, LAST), (PEER, LAST)] {
                 let last = from(packet.clone(), mac, position).frame();
                 kernel.xdp(&last).dropped(&[Reason::Unsettled]);
@@ -217,7 +217,7 @@ fn a_backend_that_ends_serves_whom_a_host_sends_that_does_not_know_it_yet() {
         let got = syn.clone().between(client(v6), target.ip()).ports(SOURCE, target.port());
         let outcome = kernel.xdp(&from(syn.clone(), PEER, 0).frame());
         outcome.passed(&got.link(PEER, HOST).ttl(16).frame(), &[Reason::DeliveredForPeer]);
-        // A client's goes where it is served from now on.
+        // A client's SYN goes to the slot's new host.
         kernel.xdp(&syn.frame()).transmitted(&sent(syn.clone(), THIRD, 0), &[]);
     }
 }
@@ -244,7 +244,7 @@ fn the_record_of_what_has_ended_is_no_other_connections() {
         kernel.xdp(&tcp(RST).frame()).passed(&got(&tcp(RST)), &[]);
         kernel.set_clock(1012);
         kernel.xdp(&tcp(ACK).frame()).transmitted(&sent(tcp(ACK), THIRD, 0), &[]);
-        // Another one begins elsewhere.
+        // A new connection goes to the new host.
         kernel.xdp(&tcp(SYN).frame()).transmitted(&sent(tcp(SYN), THIRD, 0), &[]);
         assert_eq!(kernel.flows(v6), (0, 0));
         kernel.apply(&all_at(HERE));
@@ -257,7 +257,7 @@ fn what_a_client_has_lost_here_is_not_the_connection_it_opens_elsewhere() {
     for v6 in FAMILIES {
         let tcp = |flags| Packet::tcp(v6, (SOURCE, PORT), flags, b"");
         for lost in [None, Some(FIN | ACK)] {
-            // Its Pod is gone and says nothing any more.
+            // The connection's Pod is deleted without closing it.
             establish(&mut kernel, v6, HERE);
             if let Some(flags) = lost {
                 kernel.xdp(&tcp(flags).frame());

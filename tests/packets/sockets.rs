@@ -1,4 +1,4 @@
-//! The programs for sockets, as older kernels are given them.
+//! Tests the socket programs as loaded for older kernels.
 
 use std::path::PathBuf;
 use std::process::Command;

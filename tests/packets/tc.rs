@@ -1,6 +1,6 @@
-//! The balancer at TC ingress: the other modules' tests once more, and what only socket buffers have.
+//! Reruns the packet tests at TC ingress, and tests skb-only features.
 //!
-//! A tap device supplies those buffers. What is read from it has been segmented and checksummed, as by a card.
+//! A tap device supplies the skbs. Its output is segmented and checksummed, as by a NIC.
 
 use std::env;
 use std::fs::File;
@@ -82,7 +82,7 @@ impl Tap {
         std::iter::from_fn(next).collect()
     }
 
-    /// The same for an [`offloaded`] packet.
+    /// Like `exchange`, for an [`offloaded`] packet.
     fn exchange_offloaded(&mut self, packet: &Packet, segment: u16) -> Vec<Vec<u8>> {
         let (header, frame) = offloaded(packet, segment);
         self.exchange(header, &frame)

@@ -1,4 +1,4 @@
-//! To a peer behind a router: the packet inside another one, or told how big it may be.
+//! Tests encapsulation to a peer behind a router, and ICMP errors for oversized packets.
 
 use kube_vip::plan::{DataPlane, NextHop, Through};
 use kube_vip_common::frontend::Protocol;
@@ -16,10 +16,10 @@ const MTU: u32 = 1500;
 
 /// The mark of position 0.
 const MARK: u8 = 240;
-/// After which nobody follows.
+/// TTL mark of the last hop.
 const LAST: u8 = 244;
-/// The mark of what had little left of its TTL.
-const WORN: u8 = 247;
+/// TTL mark for packets with a low original TTL.
+const LOW_TTL_MARK: u8 = 247;
 
 /// Bytes of the outer header.
 fn room(v6: bool) -> usize {
@@ -45,10 +45,10 @@ pub(crate) fn routed(mut desired: DataPlane, interface: u32, mtu: u32) -> DataPl
 /// The packet as it leaves for the peer.
 pub(crate) fn tunnelled(packet: &Packet) -> Packet {
     let v6 = packet.source.is_ipv6();
-    // What looks like an agent's goes on as if it were at the end of its way.
+    // A TTL that already looks like a mark is treated as the last hop.
     let mark = match packet.ttl {
         240..248 => LAST,
-        ..=16 => WORN,
+        ..=16 => LOW_TTL_MARK,
         _ => MARK,
     };
     let inner = packet.clone().ttl(mark).network();
@@ -85,7 +85,7 @@ fn packet_travels_unchanged_but_for_the_mark() {
                 let expected = tunnelled(&packet).frame();
                 kernel.xdp(&packet.frame()).transmitted(&expected, &[Reason::Tunnelled]);
             }
-            // What pads a short frame stays behind the packet, as it was.
+            // Ethernet padding is preserved after the packet.
             let padding = packet.padded().len() - packet.frame().len();
             let expected = [tunnelled(&packet).frame(), vec![0; padding]].concat();
             kernel.xdp(&packet.padded()).transmitted(&expected, &[Reason::Tunnelled]);

@@ -1,4 +1,4 @@
-//! To a VIP, but no frontend's: up where it is held, refused everywhere else.
+//! Tests VIP traffic that matches no frontend: passed to the kernel on the holder, rejected elsewhere.
 
 use kube_vip_common::stats::Reason;
 
@@ -50,7 +50,7 @@ fn owner_passes_up_what_has_no_frontend() {
             let reason = if followed { Reason::FragmentFollowed } else { Reason::PassedUp };
             outcome.passed(&frame, &[reason]);
         }
-        // The frontend is TCP's and UDP's; its port means nothing to others.
+        // The frontend's port matches only TCP and UDP.
         let other = Packet::other(false, 132, &[0x9c, 0x40, 0, 80, 0, 0, 0, 0]).frame();
         kernel.xdp(&other).passed(&other, &[Reason::PassedUp]);
     }
@@ -63,7 +63,7 @@ fn fragments_end_where_the_vip_is_not_held() {
         for (n, frame) in fragments(v6, SSH).iter().enumerate() {
             let outcome = kernel.xdp(frame);
             match n {
-                // A segment whose end is elsewhere is not answered; a datagram is.
+                // A fragmented TCP segment gets no response; a fragmented datagram does.
                 0 => outcome.dropped(&[Reason::Unanswerable]),
                 3 => assert_eq!(outcome.verdict, Verdict::Transmit),
                 _ => outcome.dropped(&[Reason::Fragment]),

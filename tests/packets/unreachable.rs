@@ -1,4 +1,4 @@
-//! Everything else that nobody serves: "destination unreachable" (RFC 792, RFC 4443 §3.1).
+//! Tests ICMP destination unreachable for unserved non-TCP packets (RFC 792, RFC 4443 §3.1).
 
 use kube_vip_common::stats::Reason;
 
@@ -9,7 +9,7 @@ use super::reset::invalid_sources;
 
 const FAMILIES: [bool; 2] = [false, true];
 
-/// Nobody at that port; nobody at that address.
+/// The ICMP type and code for port unreachable.
 fn port(v6: bool) -> (u8, u8) {
     if v6 { (1, 4) } else { (3, 3) }
 }
@@ -23,7 +23,7 @@ fn error(request: &Packet, kind: (u8, u8)) -> Vec<u8> {
     error_saying(request, kind, [0; 4])
 }
 
-/// The same with another second word.
+/// Like `error`, with a custom second header word.
 pub(crate) fn error_saying(request: &Packet, (kind, code): (u8, u8), second: [u8; 4]) -> Vec<u8> {
     let v6 = request.source.is_ipv6();
     let mut quoted = request.network();

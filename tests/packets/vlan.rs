@@ -1,4 +1,4 @@
-//! VLAN tags: what is ours is handled as without them and keeps them, all else passes as it is.
+//! Tests that VLAN-tagged frames are handled like untagged ones and keep their tags.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::kernel::*;
 const FAMILIES: [bool; 2] = [false, true];
 const SOURCE: u16 = 40000;
 
-/// A customer's tag with priority and number, a provider's outside of one, two customers'.
+/// Tag stacks: 802.1Q, 802.1ad around 802.1Q, and double 802.1Q.
 const TAGS: [&[[u8; 4]]; 4] = [
     &[[0x81, 0, 0x60, 5]],
     &[[0x88, 0xa8, 0, 7]],
@@ -93,7 +93,7 @@ fn questions_are_answered_with_their_tags() {
             outcome.transmitted(&tagged(&plain.frame, tags), &reasons);
         }
     }
-    // Not owned: swallowed, tags or not.
+    // On a non-owner, dropped with or without tags.
     let mut kernel = Kernel::new(&desired);
     for frame in &frames {
         let reasons: Vec<_> = kernel.xdp(frame).counted.keys().copied().collect();
@@ -103,7 +103,7 @@ fn questions_are_answered_with_their_tags() {
     }
 }
 
-/// Of the VIP, as `ndisc_send_ns` in Linux makes it.
+/// A neighbour solicitation from the VIP, as built by Linux's `ndisc_send_ns`.
 fn solicitation() -> Vec<u8> {
     let target = VIP6.octets();
     let mut data = vec![0; 4];
@@ -141,7 +141,7 @@ fn others_and_more_tags_pass_untouched() {
         for length in 15..short.len() {
             kernel.xdp(&short[..length]).untouched(&short[..length]);
         }
-        // Up to the kernel, and as it came.
+        // Passed to the kernel unmodified.
         let ssh = tagged(&Packet::tcp(false, (SOURCE, SSH), SYN, b"").frame(), tags);
         kernel.xdp(&ssh).passed(&ssh, &[Reason::PassedUp]);
     }

@@ -1,4 +1,4 @@
-//! The guest's side: it asks on the console, and waits until the debugger sets a flag in its memory.
+//! The profiler's guest side: prints requests on the console and waits for the debugger to set a flag in memory.
 
 use std::fs;
 use std::hint::spin_loop;
@@ -12,7 +12,7 @@ use crate::ways;
 /// Begins `FLAG symbols ADDRESS LENGTH` and `FLAG trace PROGRAM TITLE`; numbers are decimal.
 pub(super) const REQUEST: &str = "debugger ";
 
-/// `words` make the text that chosen ways have in their titles.
+/// Runs the packet paths whose titles contain `words`, joined by spaces.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let mut kernel = Kernel::load()?;
     let symbols = fs::read("/proc/kallsyms").context("/proc/kallsyms")?;

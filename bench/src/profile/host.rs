@@ -1,4 +1,4 @@
-//! The debugger's side.
+//! The profiler's host side: single-steps the guest with a debugger.
 
 use std::path::Path;
 use std::{env, fs, process};
@@ -16,9 +16,9 @@ use crate::{emulated, progress};
 pub(crate) const KERNEL: &str = "6.12";
 
 /// No packet takes this many instructions.
-const MOST_STEPS: u32 = 100_000;
+const MAX_STEPS: u32 = 100_000;
 
-/// Counts for the ways with `only` in their titles; for chosen ways also by function.
+/// Profiles the packet paths. `only` filters them by title and adds per-function counts.
 pub(crate) fn measure(kernel: &str, only: Option<&str>) -> Result<Vec<Row>> {
     progress(&format!("profile: Linux {kernel} in a virtual machine"));
     let socket = env::temp_dir().join(format!("debugger-{}", process::id()));
@@ -30,7 +30,7 @@ pub(crate) fn measure(kernel: &str, only: Option<&str>) -> Result<Vec<Row>> {
         emulated::run(machine, &words, |line| Some(session.serve(line.strip_prefix(REQUEST)?)));
     let _ = fs::remove_file(&socket);
     ran?;
-    ensure!(!session.traces.is_empty(), "no way of a single flow has {only:?} in its title");
+    ensure!(!session.traces.is_empty(), "no single-flow path has {only:?} in its title");
     Ok(session.traces.iter().flat_map(|(title, it)| rows(title, it, only.is_some())).collect())
 }
 
@@ -77,13 +77,13 @@ impl Session<'_> {
             self.symbols.program(program).with_context(|| format!("no symbol {program}"))?;
         let mut registers = debugger.run_to(entry)?;
         let (bottom, mut trace) = (registers.stack, Trace::default());
-        for _ in 0..MOST_STEPS {
+        for _ in 0..MAX_STEPS {
             trace.add(self.symbols.at(registers.instruction)?, registers.stack);
             registers = debugger.step()?;
             if registers.stack > bottom {
                 return Ok(trace);
             }
         }
-        bail!("{program} has not returned after {MOST_STEPS} instructions")
+        bail!("{program} has not returned after {MAX_STEPS} instructions")
     }
 }

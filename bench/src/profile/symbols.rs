@@ -1,4 +1,4 @@
-//! The guest kernel's functions, BPF's among them.
+//! Resolves the guest kernel's symbols, including eBPF programs.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl Symbols {
         self.0.iter().find(|(_, it)| it.is_bpf && it.name == name).map(|(address, _)| *address)
     }
 
-    /// The function that has an address.
+    /// The function that contains `address`.
     pub(super) fn at(&self, address: u64) -> Result<&Symbol> {
         let found = self.0.range(..=address).next_back().map(|(_, symbol)| symbol);
         found.with_context(|| format!("no function has the address {address:#x}"))

@@ -4,7 +4,7 @@ use super::symbols::Symbol;
 
 #[derive(Debug, Default)]
 pub(super) struct Trace {
-    /// Of helpers and BPF functions, with those that helpers make. Each return is slow under the mitigation of
+    /// Calls to helpers and BPF functions, including nested calls. Each return is slow under the mitigation of
     /// speculative return stack overflow.
     pub(super) calls: u32,
     pub(super) tail_calls: u32,

@@ -1,7 +1,6 @@
-//! The real programs, loaded, and their maps as the model has them.
+//! Loads the real eBPF programs and converts between their maps and the model's state.
 //!
-//! The object is the agent's own file; it is not loaded by the agent's code, so that maps can hold
-//! what no agent would write all at once.
+//! The agent's object is loaded without the agent's code, so the maps can hold states that no agent would write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,7 +40,7 @@ use crate::reference::{Conflict, Verdict};
 
 /// Slots of the table of each frontend id; the last one never has a table.
 pub(crate) const TABLES: [usize; 8] = [251, 251, 251, 1021, 4093, 4093, 4093, 0];
-/// Room for backends of this host in each table.
+/// Capacity for local backends in each table.
 pub(crate) const LOCALS: usize = 32;
 /// Ids of backends are below this.
 pub(crate) const BACKENDS: u32 = 64;
@@ -65,7 +64,7 @@ pub(crate) struct Counts {
     pub(crate) replied: BTreeMap<u32, host::Traffic>,
 }
 
-/// Where frames arrive.
+/// The ingress hook under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
     Xdp,
@@ -108,7 +107,7 @@ pub(crate) struct Kernel {
     strays6: HashMap<MapData, Tuple6, Stray>,
     nat_ports: Array<MapData, u32>,
     written: Configuration,
-    /// What was served since the last time that flows were forgotten.
+    /// Backend addresses configured since the flows were last cleared.
     served: BTreeSet<(IpAddr, u16)>,
     out: Vec<u8>,
 }
@@ -233,7 +232,7 @@ impl Kernel {
         kernel
     }
 
-    /// A frame arrives.
+    /// Runs the ingress program.
     pub(crate) fn arrive(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
         if self.hook == Hook::Tc {
             return self.classify("kube_vip_tc", frame);
@@ -250,7 +249,7 @@ impl Kernel {
         (verdict, out)
     }
 
-    /// A frame leaves.
+    /// Runs the egress program.
     pub(crate) fn leave(&mut self, frame: &[u8]) -> (Verdict, Vec<u8>) {
         self.classify("kube_vip_egress", frame)
     }
@@ -299,7 +298,7 @@ impl Kernel {
             if old.frontends.get(port) != new.frontends.get(port) {
                 self.frontends.insert(key, frontend, 0).expect("FRONTENDS");
             }
-            // Some are found in the hash only.
+            // Leave some frontends out of the fast lookup, to exercise the hash map.
             if frontend.id % 3 != 0 {
                 self.listed.set(frontend.id, Listed { key, frontend }, 0).expect("FRONTEND_LIST");
                 self.places.set(place(key.words()), frontend.id + 1, 0).expect("FRONTEND_IDS");
@@ -395,7 +394,7 @@ impl Kernel {
         };
         let empty = Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] };
         let mut all = vec![empty; geometry.lines() as usize];
-        // The clock is never moved here: this is one second before.
+        // The clock stays at 0, so `u32::MAX` is one second ago.
         let changed = if table.settling { u32::MAX } else { 0 };
         let (slots, locals) = (slots(&table.slots), slots(&table.locals));
         geometry.write(&mut all, &slots, &locals, &pasts, changed);
@@ -423,7 +422,7 @@ impl Kernel {
         while self.events.next().is_some() {}
     }
 
-    /// What the programs remember, without counters.
+    /// The programs' flow state, without counters.
     pub(crate) fn memory(&self) -> Memory {
         let mut memory = Memory::default();
         for (map, into) in [
@@ -473,7 +472,7 @@ impl Kernel {
     pub(crate) fn events(&mut self) -> Vec<Conflict> {
         let mut events = Vec::new();
         while let Some(event) = self.events.next() {
-            // As `kube_vip_common::event::Event` lies in memory.
+            // The memory layout of `kube_vip_common::event::Event`.
             let [kind, interface] =
                 [8, 12].map(|at| u32::from_ne_bytes(*event[at..].first_chunk().expect("a word")));
             let address = Address { octets: *event[16..].first_chunk().expect("an address") };
@@ -490,7 +489,7 @@ impl Kernel {
 }
 
 impl Counts {
-    /// What was counted since then; zeros are left out.
+    /// The nonzero counter increases since `before`.
     pub(crate) fn since(&self, before: &Self) -> Self {
         fn less<K: Ord + Copy>(
             now: &BTreeMap<K, host::Traffic>,

@@ -1,4 +1,4 @@
-//! Model and programs side by side.
+//! Compares the reference model with the eBPF programs.
 
 pub(crate) mod kernel;
 pub(crate) mod run;

@@ -1,4 +1,4 @@
-//! Runs a sequence through both and looks for a difference.
+//! Runs a sequence through the model and the eBPF programs, and reports the first mismatch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
@@ -7,14 +7,14 @@ use kube_vip_common::stats::Reason;
 
 use super::kernel::{self, Counts, Hook, Kernel};
 use super::show;
-use crate::generate::frame::{Body, Carries, Frame, Ip};
+use crate::generate::frame::{Body, Payload, Frame, Ip};
 use crate::generate::world::{self, HOSTS};
 use crate::generate::{Answer, Sequence, Step};
 use crate::reference::host::Host;
 use crate::reference::packet::{self, ACK, Content, Mac, SYN, TCP, Transport, UDP};
 use crate::reference::{AGE, Conflict, Outcome, Verdict, arrive, leave};
 
-/// Most hosts a frame visits in a run (`kube_vip_common::history`), and the answer's host once more.
+/// Maximum hosts that a frame visits (`kube_vip_common::history`), plus one for the reply.
 const HOPS: usize = 8;
 
 /// The hosts' programs.
@@ -23,11 +23,11 @@ pub(crate) struct Rig {
     kernels: Vec<Kernel>,
     /// Counters at the end of the last run.
     counted: Vec<Counts>,
-    /// Run through both in all.
+    /// Total packets compared.
     pub(crate) packets: usize,
 }
 
-/// How far the two agreed.
+/// Statistics of a run without mismatches.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
     pub(crate) packets: usize,
@@ -35,7 +35,7 @@ pub(crate) struct Agreement {
     pub(crate) verdicts: BTreeMap<&'static str, u64>,
 }
 
-/// Where they do not agree.
+/// A mismatch between the model and the programs.
 #[derive(Debug)]
 pub(crate) struct Difference {
     /// Index of the step, or the number of steps where only sums differ.
@@ -51,8 +51,8 @@ pub(crate) enum Depth {
     Everything,
 }
 
-/// A frame on its way.
-struct Travelling {
+/// A frame in flight.
+struct InFlight {
     host: usize,
     leaves: bool,
     bytes: Vec<u8>,
@@ -67,7 +67,7 @@ impl Rig {
         Self { hook, kernels, counted, packets: 0 }
     }
 
-    /// Runs it; where sums differ, once more to see where.
+    /// Runs the sequence. If only the totals differ, reruns it to find the step.
     pub(crate) fn run(&mut self, sequence: &Sequence) -> Result<Agreement, Difference> {
         match self.run_at(sequence, Depth::Sums) {
             Err(difference) if difference.step == sequence.steps.len() => {
@@ -91,20 +91,20 @@ impl Rig {
         let mut run = Run {
             rig: self,
             hosts,
-            said: vec![Said::default(); HOSTS],
+            said: vec![Predictions::default(); HOSTS],
             agreed: Agreement::default(),
         };
         let result = run.steps(sequence, depth);
         let agreed = run.agreed;
-        // Whatever came of it, the next run counts from here.
+        // Reset the counter baseline, whatever the result.
         self.counted = self.kernels.iter().map(Kernel::counts).collect();
         result.map(|()| agreed)
     }
 }
 
-/// What the model said of a host in this run.
+/// The model's accumulated predictions for one host.
 #[derive(Clone, Debug, Default)]
-struct Said {
+struct Predictions {
     reasons: BTreeMap<Reason, u64>,
     conflicts: Vec<Conflict>,
 }
@@ -112,7 +112,7 @@ struct Said {
 struct Run<'a> {
     rig: &'a mut Rig,
     hosts: Vec<Host>,
-    said: Vec<Said>,
+    said: Vec<Predictions>,
     agreed: Agreement,
 }
 
@@ -128,13 +128,13 @@ impl Run<'_> {
                 Step::Arrive { host, frame, answer } => {
                     let (host, answer) = (*host, *answer);
                     let first =
-                        Travelling { host, leaves: false, bytes: frame.bytes(), answer, hops: 0 };
+                        InFlight { host, leaves: false, bytes: frame.bytes(), answer, hops: 0 };
                     self.travel(first, depth).map_err(at)?;
                 }
                 Step::Leave { host, frame } => {
                     let (host, answer) = (*host, Answer::Nothing);
                     let first =
-                        Travelling { host, leaves: true, bytes: frame.bytes(), answer, hops: 0 };
+                        InFlight { host, leaves: true, bytes: frame.bytes(), answer, hops: 0 };
                     self.travel(first, depth).map_err(at)?;
                 }
             }
@@ -144,8 +144,8 @@ impl Run<'_> {
         (0..HOSTS).try_for_each(|host| self.events(host)).map_err(end)
     }
 
-    /// A frame and what comes of it.
-    fn travel(&mut self, first: Travelling, depth: Depth) -> Result<(), String> {
+    /// Follows a frame, and the frames that it causes, across hosts.
+    fn travel(&mut self, first: InFlight, depth: Depth) -> Result<(), String> {
         let mut ways = VecDeque::from([first]);
         while let Some(mut frame) = ways.pop_front() {
             let at_tc = self.rig.hook == Hook::Tc && !frame.leaves;
@@ -178,7 +178,7 @@ impl Run<'_> {
                 Verdict::Transmit | Verdict::Redirect if !frame.leaves => {
                     let to: Mac = *outcome.frame.first_chunk().unwrap_or(&[0; 6]);
                     if let Some((next, bytes)) = received(to, outcome.frame) {
-                        ways.push_back(Travelling {
+                        ways.push_back(InFlight {
                             host: next,
                             leaves: false,
                             bytes,
@@ -190,7 +190,7 @@ impl Run<'_> {
                 Verdict::Pass if outcome.delivered && answer != Answer::Nothing => {
                     if let Some(bytes) = answered(host, &outcome.frame, answer) {
                         let answer = Answer::Nothing;
-                        ways.push_back(Travelling { host, leaves: true, bytes, answer, hops });
+                        ways.push_back(InFlight { host, leaves: true, bytes, answer, hops });
                     }
                 }
                 _ => {}
@@ -199,14 +199,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn one(&mut self, frame: &Travelling) -> Result<Outcome, String> {
+    fn one(&mut self, frame: &InFlight) -> Result<Outcome, String> {
         let (host, kernel) = (&mut self.hosts[frame.host], &mut self.rig.kernels[frame.host]);
         let (mut verdict, out) =
             if frame.leaves { kernel.leave(&frame.bytes) } else { kernel.arrive(&frame.bytes) };
         host.age = age(&out).unwrap_or_default();
         let expected =
             if frame.leaves { leave(host, &frame.bytes) } else { arrive(host, &frame.bytes) };
-        // TC has one verdict for both, and a test run does not show the interface.
+        // TC has one verdict for transmit and redirect, and a test run does not show the interface.
         if self.rig.hook == Hook::Tc
             && (verdict, expected.verdict) == (Verdict::Redirect, Verdict::Transmit)
         {
@@ -231,7 +231,7 @@ impl Run<'_> {
             *said.reasons.entry(*reason).or_default() += 1;
         }
         said.conflicts.extend(expected.conflict);
-        // Of what is dropped nobody sees how far it had been changed.
+        // The content of a dropped frame is irrelevant.
         let same = verdict == Verdict::Drop || out == expected.frame;
         if verdict != expected.verdict || !same {
             let mut text = told(frame, &expected.verdict, &expected.frame);
@@ -247,7 +247,7 @@ impl Run<'_> {
     fn sums(&mut self, host: usize) -> Result<(), String> {
         let (kernel, said) = (&self.rig.kernels[host], &self.said[host]);
         let mut counts = kernel.counts().since(&self.rig.counted[host]);
-        // How many events a kind may have depends on the time; `events` looks at them.
+        // Event rate limiting depends on timing; `events` checks events separately.
         counts.reasons.remove(&Reason::EventSuppressed);
         let has = &self.hosts[host].has;
         let expected = Counts {
@@ -271,8 +271,8 @@ impl Run<'_> {
         Err(format!("host {host}, sums differ:\n{text}"))
     }
 
-    /// One event of a kind in a tenth of a second: how many there are depends on how fast this
-    /// machine is, but each is of a conflict that was, and the first one of a kind is told.
+    /// Events are limited to one per kind per 100 ms, so their number varies. Checks that each matches a real
+    /// conflict, and that the first of each kind is reported.
     fn events(&mut self, host: usize) -> Result<(), String> {
         let events = self.rig.kernels[host].events();
         let counts = self.rig.kernels[host].counts().since(&self.rig.counted[host]);
@@ -301,8 +301,8 @@ impl Run<'_> {
     }
 }
 
-fn told(frame: &Travelling, verdict: &Verdict, out: &[u8]) -> String {
-    let Travelling { host, leaves, bytes, .. } = frame;
+fn told(frame: &InFlight, verdict: &Verdict, out: &[u8]) -> String {
+    let InFlight { host, leaves, bytes, .. } = frame;
     let verb = if *leaves { "leaves" } else { "arrives at" };
     format!(
         "this frame {verb} host {host}{}\nthe model says {verdict:?}{}\n",
@@ -327,7 +327,7 @@ fn received(to: Mac, bytes: Vec<u8>) -> Option<(usize, Vec<u8>)> {
     Some((next, frame.bytes()))
 }
 
-/// What the answer to a probe says of the agent's last sign of life.
+/// The agent's heartbeat age in a probe reply.
 fn age(answer: &[u8]) -> Option<u32> {
     let frame = packet::Frame::parse(answer)?;
     let at = AGE[usize::from(frame.kind == packet::IPV6)] - 14;
@@ -344,7 +344,7 @@ fn is_about_now(age: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// What a backend sends back.
+/// Builds the backend's reply to a delivered packet.
 fn answered(host: usize, delivered: &[u8], answer: Answer) -> Option<Vec<u8>> {
     let frame = packet::Frame::parse(delivered)?;
     let ip = match frame.kind {
@@ -355,14 +355,14 @@ fn answered(host: usize, delivered: &[u8], answer: Answer) -> Option<Vec<u8>> {
     let transport = Transport::parse(protocol, ip.behind(at))?;
     let ports = (transport.destination, transport.source);
     let carries = match transport.protocol {
-        TCP => Carries::Tcp {
+        TCP => Payload::Tcp {
             ports,
             flags: if transport.opens() { SYN | ACK } else { ACK },
             numbers: (transport.acknowledgement, transport.sequence.wrapping_add(1)),
             options: vec![],
             data: vec![],
         },
-        UDP => Carries::Udp { ports, checked: true, data: b"answer".to_vec() },
+        UDP => Payload::Udp { ports, checked: true, data: b"answer".to_vec() },
         _ => return None,
     };
     let body = Body::Ip(Ip::new(ip.destination, ip.source, carries));

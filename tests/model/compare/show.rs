@@ -1,4 +1,4 @@
-//! Frames for people.
+//! Formats frames and mismatches for failure reports.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
@@ -11,7 +11,7 @@ pub(crate) fn mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// One line that says what it is, and its bytes.
+/// A summary line and a hex dump.
 pub(crate) fn frame(bytes: &[u8]) -> String {
     let mut text = format!("\n    {}", line(bytes));
     for (row, bytes) in bytes.chunks(16).take(10).enumerate() {
@@ -24,7 +24,7 @@ pub(crate) fn frame(bytes: &[u8]) -> String {
     text
 }
 
-/// One line.
+/// A one-line summary of a frame.
 pub(crate) fn line(bytes: &[u8]) -> String {
     let Some(frame) = Frame::parse(bytes) else { return "less than a frame".into() };
     let mut link = format!("{} > {}", mac(frame.from), mac(frame.to));
@@ -82,7 +82,6 @@ fn transport(protocol: u8, segment: &[u8]) -> String {
     }
 }
 
-/// Where two frames part.
 pub(crate) fn first_difference(a: &[u8], b: &[u8]) -> String {
     let at = (0..a.len().max(b.len())).find(|at| a.get(*at) != b.get(*at));
     match at {
@@ -91,7 +90,7 @@ pub(crate) fn first_difference(a: &[u8], b: &[u8]) -> String {
     }
 }
 
-/// What the two have under different values.
+/// Lists the entries in which two maps differ.
 pub(crate) fn compare<K: Ord + Debug, V: PartialEq + Debug>(
     text: &mut String,
     what: &str,

@@ -1,16 +1,16 @@
-//! A sequence that still shows a difference with as little in it as possible.
+//! Shrinks a failing sequence to a minimal one.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use super::run::{Difference, Rig};
 use super::show;
-use crate::generate::frame::{Body, Carries, Frame};
+use crate::generate::frame::{Body, Payload, Frame};
 use crate::generate::{Answer, Sequence, Step};
 use crate::reference::host::{Configuration, Hop};
 use crate::reference::packet::{ACK, SYN};
 
-/// Most runs, and the most time, that are spent on it.
+/// Run and time budgets for shrinking.
 const RUNS: usize = 4000;
 const TIME: Duration = Duration::from_secs(60);
 
@@ -25,7 +25,7 @@ impl Left {
     }
 }
 
-/// Makes it smaller while it differs.
+/// Shrinks the sequence as long as it still fails.
 pub(crate) fn shrink(
     rig: &mut Rig,
     sequence: Sequence,
@@ -113,8 +113,7 @@ fn simplify(rig: &mut Rig, best: &mut (Sequence, Difference), left: &mut Left) -
     better
 }
 
-/// The simplification of that number: nothing behind the last one, nothing inside where it changes
-/// nothing.
+/// The nth simplification of a step: `None` past the last one, `Some(None)` if it changes nothing.
 fn simpler_step(step: &Step, number: usize) -> Option<Option<Step>> {
     let simpler = match step {
         Step::Arrive { host, frame, answer } => {
@@ -168,16 +167,16 @@ fn simpler_frame(frame: &Frame, number: usize) -> Option<Frame> {
     Some(frame)
 }
 
-fn simpler_carries(carries: &mut Carries, number: usize) {
+fn simpler_carries(carries: &mut Payload, number: usize) {
     match (carries, number) {
-        (Carries::Tcp { data, .. } | Carries::Udp { data, .. } | Carries::Sctp { data, .. }, 0) => {
+        (Payload::Tcp { data, .. } | Payload::Udp { data, .. } | Payload::Sctp { data, .. }, 0) => {
             data.clear();
         }
-        (Carries::Tcp { numbers, .. }, 1) => *numbers = (1, 1),
-        (Carries::Tcp { options, .. }, 2) => options.clear(),
-        (Carries::Tcp { flags, .. }, 3) => *flags = ACK,
-        (Carries::Tcp { flags, .. }, 4) => *flags = SYN,
-        (Carries::Udp { checked, .. }, 1) => *checked = true,
+        (Payload::Tcp { numbers, .. }, 1) => *numbers = (1, 1),
+        (Payload::Tcp { options, .. }, 2) => options.clear(),
+        (Payload::Tcp { flags, .. }, 3) => *flags = ACK,
+        (Payload::Tcp { flags, .. }, 4) => *flags = SYN,
+        (Payload::Udp { checked, .. }, 1) => *checked = true,
         _ => {}
     }
 }
@@ -195,7 +194,7 @@ fn simpler_configuration(configuration: &Configuration, number: usize) -> Option
             }
         }
         1 => {
-            // One without a table is sized by its id all the same.
+            // A frontend's id determines its table size, even if it has no table.
             let port = simpler.frontends.keys().next().copied()?;
             simpler.frontends.retain(|other, _| *other == port);
         }
@@ -212,7 +211,7 @@ fn simpler_configuration(configuration: &Configuration, number: usize) -> Option
     Some(simpler)
 }
 
-/// The sequence and its difference, as one reads them.
+/// Formats the sequence and its mismatch.
 pub(crate) fn told(sequence: &Sequence, difference: &Difference) -> String {
     let mut text = String::new();
     let named = |host: usize| {
@@ -222,7 +221,7 @@ pub(crate) fn told(sequence: &Sequence, difference: &Difference) -> String {
             | Step::Configure { host: at, .. } => *at == host,
         })
     };
-    // Where more than one is shown, the others may have been on the way.
+    // With several steps, frames may have passed through any host.
     let all = sequence.steps.len() > 1;
     for (host, configuration) in sequence.hosts.iter().enumerate() {
         if !all && !named(host) {

@@ -1,4 +1,4 @@
-//! Keys and values of the maps, from those of the model and back.
+//! Converts between model types and eBPF map keys and values.
 
 use std::net::IpAddr;
 
@@ -60,7 +60,7 @@ pub(super) fn frontend_of(frontend: &host::Frontend) -> Frontend {
     Frontend { seed: frontend.seed, id: frontend.id, slots, flags, interval: 0 }
 }
 
-/// The range that may use a frontend, where it is not for everybody.
+/// The frontend's allowed source range, or `None` if unrestricted.
 pub(super) fn source_of(frontend: &host::Frontend) -> Option<trie::Key<Source>> {
     let (network, prefix) = frontend.only?;
     let source = Source { frontend: frontend.id, address: Address::from(network).octets };
@@ -167,7 +167,7 @@ pub(super) fn endpoint_of(
         direct: flags & DIRECT != 0,
         client_port,
         answer: (flags & ANSWERED != 0).then_some(stamp),
-        ends: host::Ends {
+        ends: host::Teardown {
             client_done: flags & CLIENT_DONE != 0,
             backend_done: flags & BACKEND_DONE != 0,
             reset: flags & RESET != 0,

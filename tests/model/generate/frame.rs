@@ -1,4 +1,4 @@
-//! Frames as structures, with right checksums, and what is done to them afterwards.
+//! Structured frames, serialized with valid checksums and then optionally corrupted.
 
 use std::net::IpAddr;
 
@@ -37,11 +37,11 @@ pub(crate) struct Ip {
     pub(crate) options: Vec<u8>,
     /// Extension headers of IPv6: kind and content, which is filled up to whole units.
     pub(crate) extensions: Vec<(u8, Vec<u8>)>,
-    pub(crate) carries: Carries,
+    pub(crate) carries: Payload,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Carries {
+pub(crate) enum Payload {
     Tcp {
         ports: (u16, u16),
         flags: u8,
@@ -54,14 +54,14 @@ pub(crate) enum Carries {
         checked: bool,
         data: Vec<u8>,
     },
-    /// The control messages of the version: kind, code, the second word, and what follows.
+    /// ICMP or `ICMPv6`: type, code, second word and payload.
     Icmp {
         kind: u8,
         code: u8,
         word: [u8; 4],
         data: Vec<u8>,
     },
-    /// An error, with as much of the packet it is about.
+    /// An ICMP error that quotes part of a packet.
     Error {
         kind: u8,
         code: u8,
@@ -75,19 +75,19 @@ pub(crate) enum Carries {
         chunk: u8,
         data: Vec<u8>,
     },
-    /// A packet in a packet.
+    /// IP-in-IP.
     Inner(Box<Ip>),
     Other(u8, Vec<u8>),
 }
 
-/// Done to the bytes.
+/// Corruption of the serialized frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// Cut off behind so many bytes.
+    /// Truncate to this length.
     Cut(usize),
-    /// So many bytes behind the end.
+    /// Append this many bytes.
     Padding(usize),
-    /// These bits of a byte are turned.
+    /// Flip these bits of a byte.
     Turn(usize, u8),
     /// A byte is set.
     Set(usize, u8),
@@ -95,7 +95,7 @@ pub(crate) enum Damage {
 
 pub(crate) const SCTP: u8 = 132;
 
-impl Carries {
+impl Payload {
     fn protocol(&self, v4: bool) -> u8 {
         match self {
             Self::Tcp { .. } => TCP,
@@ -159,7 +159,7 @@ impl Carries {
 }
 
 impl Ip {
-    pub(crate) fn new(source: IpAddr, destination: IpAddr, carries: Carries) -> Self {
+    pub(crate) fn new(source: IpAddr, destination: IpAddr, carries: Payload) -> Self {
         Self {
             source,
             destination,
@@ -258,7 +258,7 @@ impl Frame {
                 }
             }
         }
-        // A shorter one does not exist.
+        // A frame has at least an Ethernet header.
         bytes.resize(bytes.len().max(14), 0);
         bytes
     }

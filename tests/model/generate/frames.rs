@@ -1,8 +1,8 @@
-//! Frames of every kind, from so few addresses and ports that they meet one another's flows.
+//! Generates frames of every kind, from few addresses and ports so that their flows collide.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::frame::{Body, Carries, Damage, Frame, Ip};
+use super::frame::{Body, Payload, Damage, Frame, Ip};
 use super::random::Random;
 use super::world::{CLOSED_PORT, DIGEST, HOSTS, PROBE_PORT, ROUTER, World, address, mac, pod, vip};
 use crate::reference::checksum;
@@ -17,7 +17,7 @@ const NOBODY: Mac = [0; 6];
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// Who speaks to whom.
+/// The endpoints between which traffic is generated.
 pub(crate) struct Traffic {
     ports: Vec<Port>,
     vips: Vec<IpAddr>,
@@ -83,11 +83,11 @@ fn tcp_flags(random: &mut Random) -> u8 {
     ])
 }
 
-fn tcp(ports: (u16, u16), random: &mut Random) -> Carries {
-    // Often so that a handshake's last segment acknowledges what the backend chose.
+fn tcp(ports: (u16, u16), random: &mut Random) -> Payload {
+    // Favour numbers that let the final ACK match the backend's sequence number.
     let numbers = [random.next(), random.next()].map(|any| random.one_of(&[0, 1, any as u32]));
     let words = random.weighted(&[(10, 0), (2, 1), (1, 5), (1, 10)]);
-    Carries::Tcp {
+    Payload::Tcp {
         ports,
         flags: tcp_flags(random),
         numbers: numbers.into(),
@@ -96,11 +96,11 @@ fn tcp(ports: (u16, u16), random: &mut Random) -> Carries {
     }
 }
 
-fn udp(ports: (u16, u16), random: &mut Random) -> Carries {
-    Carries::Udp { ports, checked: random.percent(90), data: data(random) }
+fn udp(ports: (u16, u16), random: &mut Random) -> Payload {
+    Payload::Udp { ports, checked: random.percent(90), data: data(random) }
 }
 
-fn transport(protocol: u8, ports: (u16, u16), random: &mut Random) -> Carries {
+fn transport(protocol: u8, ports: (u16, u16), random: &mut Random) -> Payload {
     match protocol {
         TCP => tcp(ports, random),
         SCTP => sctp(ports, random),
@@ -108,22 +108,22 @@ fn transport(protocol: u8, ports: (u16, u16), random: &mut Random) -> Carries {
     }
 }
 
-/// With few tags, so that many are what a backend has answered.
-fn sctp(ports: (u16, u16), random: &mut Random) -> Carries {
+/// Uses few verification tags, so that they often match the backend's.
+fn sctp(ports: (u16, u16), random: &mut Random) -> Payload {
     let (chunk, tag) = (random.one_of(&[0, 1, 1, 2, 6]), random.one_of(&[0, 1]));
     let mut data = data(random);
     if random.percent(80) {
         data = [u32::to_be_bytes(random.one_of(&[0, 1])).to_vec(), data].concat();
     }
-    Carries::Sctp { ports, tag, chunk, data }
+    Payload::Sctp { ports, tag, chunk, data }
 }
 
-/// A datagram whose checksum comes out as zero once it is between these two, with these ports.
-fn vanishing(source: IpAddr, to: IpAddr, ports: (u16, u16), then: (u16, u16)) -> Carries {
+/// A datagram whose checksum computes to zero after it is rewritten.
+fn vanishing(source: IpAddr, to: IpAddr, ports: (u16, u16), then: (u16, u16)) -> Payload {
     let segment = [then.0, then.1, 10, 0, 0].map(u16::to_be_bytes).concat();
-    // What the rest lacks to all ones.
+    // Choose the payload that makes the sum all ones.
     let data = checksum(&pseudo(source, to, UDP, &segment)).to_be_bytes().to_vec();
-    Carries::Udp { ports, checked: true, data }
+    Payload::Udp { ports, checked: true, data }
 }
 
 /// IPv4 options or IPv6 extension headers.
@@ -196,7 +196,7 @@ impl Traffic {
         frame
     }
 
-    /// Between whom on the link, and with which TTL.
+    /// Picks the frame's MAC addresses and TTL.
     fn link(&self, frame: &mut Frame, host: usize, random: &mut Random) {
         frame.from = match random.below(20) {
             0..12 => random.one_of(&CLIENTS),
@@ -261,7 +261,7 @@ impl Traffic {
         let kind = random.weighted(&[(10, request), (1, request + 1), (1, any)]);
         let code = random.weighted(&[(10, 0), (1, 1)]);
         let word = [0x11, 0x22, 0x33, random.next() as u8];
-        let carries = Carries::Icmp { kind, code, word, data: data(random) };
+        let carries = Payload::Icmp { kind, code, word, data: data(random) };
         frame(NOBODY, NOBODY, Body::Ip(Ip::new(client(v4, random), vip, carries)))
     }
 
@@ -290,7 +290,7 @@ impl Traffic {
         let word = [0, 0, 5, 0];
         let quoted = random.weighted(&[(4, 28), (6, 600), (2, 48), (1, 20), (1, 10), (1, 40)]);
         let about = Box::new(about);
-        let carries = Carries::Error { kind, code, word, about, quoted };
+        let carries = Payload::Error { kind, code, word, about, quoted };
         let source = match random.below(5) {
             0 | 1 => client(v4, random),
             2 | 3 => address(HOSTS + 1, v4),
@@ -305,10 +305,10 @@ impl Traffic {
         let source = client(vip.is_ipv4(), random);
         let carries = match random.below(4) {
             0 | 1 => sctp((client_port(random), port), random),
-            2 => Carries::Other(random.one_of(&[2, 47, 50, 59, 255]), data(random)),
+            2 => Payload::Other(random.one_of(&[2, 47, 50, 59, 255]), data(random)),
             _ => {
                 let inner = Ip::new(source, vip, udp((client_port(random), port), random));
-                Carries::Inner(Box::new(inner))
+                Payload::Inner(Box::new(inner))
             }
         };
         frame(NOBODY, NOBODY, Body::Ip(Ip::new(source, vip, carries)))
@@ -338,11 +338,11 @@ impl Traffic {
         if to.is_ipv4() != v4 {
             return self.elsewhere(random);
         }
-        let carries = Carries::Inner(Box::new(inner));
+        let carries = Payload::Inner(Box::new(inner));
         frame(NOBODY, NOBODY, Body::Ip(Ip::new(address(from, v4), to, carries)))
     }
 
-    /// Another agent's question.
+    /// A health probe from another agent.
     fn probe(&self, host: usize, random: &mut Random) -> Frame {
         let v4 = random.percent(50);
         let mut data = b"kvip\x01\x01\x00\x01".to_vec();
@@ -363,7 +363,7 @@ impl Traffic {
         let port = random.weighted(&[(15, PROBE_PORT), (1, 0), (1, 80)]);
         let ports = (random.one_of(&[10000, 40000]), port);
         let from = address(random.below(HOSTS + 3), v4);
-        let carries = Carries::Udp { ports, checked: true, data };
+        let carries = Payload::Udp { ports, checked: true, data };
         frame(NOBODY, NOBODY, Body::Ip(Ip::new(from, address(host, v4), carries)))
     }
 
@@ -459,7 +459,7 @@ impl Traffic {
         let word = [random.one_of(&[0, 0x20, 0x60]), 0, 0, 0];
         let code = random.weighted(&[(30, 0), (1, 1)]);
         let data = [&target6.octets()[..], &options].concat();
-        let mut ip = Ip::new(source, destination, Carries::Icmp { kind, code, word, data });
+        let mut ip = Ip::new(source, destination, Payload::Icmp { kind, code, word, data });
         ip.ttl = random.weighted(&[(30, 255), (1, 254), (1, 64)]);
         let to = random.one_of(&[[0x33, 0x33, 0xff, a, b, c], GROUP, mac(host)]);
         let mut frame = frame(from, to, Body::Ip(ip));
@@ -513,12 +513,12 @@ impl Traffic {
     }
 }
 
-/// Of what follows the fixed part of a probe: as it should be, too short, longer.
+/// A length for a probe's variable part: correct, too short or too long.
 fn random_length(random: &mut Random) -> usize {
     random.weighted(&[(10, 24), (1, 23), (1, 0), (3, 600)])
 }
 
-/// Some frames are cut short, lie about their length, or have met a bit error.
+/// Randomly truncates a frame, corrupts its length fields or flips bits.
 fn spoil(frame: &mut Frame, random: &mut Random) {
     if random.percent(2) {
         let tag = |random: &mut Random| {
@@ -530,7 +530,7 @@ fn spoil(frame: &mut Frame, random: &mut Random) {
         return;
     }
     let length = frame.bytes().len();
-    // Where the headers are, mostly.
+    // Mostly corrupt the headers.
     let end = if random.percent(80) { length.min(78) } else { length };
     let at = random.below(end);
     frame.damage.push(match random.below(8) {

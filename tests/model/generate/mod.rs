@@ -1,4 +1,4 @@
-//! Sequences of what happens to a few hosts, out of a number.
+//! Generates sequences of packets and configuration changes from a seed.
 
 pub(crate) mod frame;
 pub(crate) mod frames;
@@ -11,23 +11,23 @@ use self::random::Random;
 use self::world::{HOSTS, World};
 use crate::reference::host::Configuration;
 
-/// What a backend sends when a packet has reached it.
+/// A backend's response to a delivered packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Nothing,
-    /// What the protocol asks for.
+    /// The protocol's normal reply.
     Ordinary,
-    /// The same, cut short by so many bytes.
+    /// The normal reply, truncated by this many bytes.
     Cut(usize),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
-    /// A frame arrives at a host. What the host sends on arrives where it is sent.
+    /// A frame arrives at a host. Forwarded frames are followed to the next host.
     Arrive { host: usize, frame: Frame, answer: Answer },
     /// A frame leaves a host.
     Leave { host: usize, frame: Frame },
-    /// The agent of a host writes something else.
+    /// A host's agent updates its maps.
     Configure { host: usize, configuration: Box<Configuration> },
 }
 
@@ -38,7 +38,6 @@ pub(crate) struct Sequence {
 }
 
 impl Sequence {
-    /// The sequence of that number.
     pub(crate) fn random(seed: u64, steps: usize) -> Self {
         let random = &mut Random::new(seed);
         let mut world = World::random(random);
@@ -48,7 +47,7 @@ impl Sequence {
         while all.len() < steps {
             if random.percent(1) {
                 world = world.changed(random);
-                // Not all hosts learn of it.
+                // Only some hosts receive the change.
                 for host in 0..HOSTS {
                     if random.percent(75) {
                         let configuration = Box::new(world.configuration(host, random));

@@ -1,4 +1,4 @@
-//! Numbers that a seed repeats: `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014).
+//! A seeded PRNG: `SplitMix64` (Steele, Lea and Flood, OOPSLA 2014).
 
 pub(crate) struct Random(u64);
 
@@ -15,12 +15,10 @@ impl Random {
         z ^ z >> 31
     }
 
-    /// Below `end`.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         (self.next() % end as u64) as usize
     }
 
-    /// True so many times in a hundred.
     pub(crate) fn percent(&mut self, percent: u64) -> bool {
         self.next() % 100 < percent
     }
@@ -29,7 +27,7 @@ impl Random {
         of[self.below(of.len())].clone()
     }
 
-    /// One of these, in proportion to the numbers.
+    /// Picks an item with probability proportional to its weight.
     pub(crate) fn weighted<T: Clone>(&mut self, of: &[(usize, T)]) -> T {
         let mut at = self.below(of.iter().map(|(weight, _)| weight).sum());
         for (weight, value) in of {

@@ -1,4 +1,4 @@
-//! Configurations: hosts that mostly agree, as agents make them do, and sometimes do not.
+//! Generates host configurations that are mostly, but not always, consistent with each other.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,10 +24,10 @@ pub(crate) const PROBE_PORT: u16 = 10000;
 /// The digest of most hosts, which path probes must know.
 pub(super) const DIGEST: u64 = 0x0123_4567_89ab_cdef;
 
-/// Leads to hosts in other networks.
+/// The router to other subnets.
 pub(crate) const ROUTER: Mac = [2, 0, 0, 0, 0, 0xf0];
 
-/// Ethernet address of a host; those behind the last one run no programs.
+/// A host's MAC address. Hosts numbered `HOSTS` and above run no programs.
 pub(crate) const fn mac(host: usize) -> Mac {
     [2, 0, 0, 0, 0, host as u8 + 1]
 }
@@ -58,16 +58,16 @@ pub(crate) fn vip(n: u8, v4: bool) -> IpAddr {
     }
 }
 
-/// What all hosts should agree on.
+/// The cluster state from which each host's configuration is derived.
 #[derive(Clone, Debug)]
 pub(crate) struct World {
     pub(crate) vips: Vec<IpAddr>,
     pub(crate) frontends: Vec<(Port, Frontend)>,
-    /// Where each runs; those on a host of ours answer.
+    /// Each backend and its host; only those on simulated hosts reply.
     pub(crate) backends: Vec<(Backend, usize)>,
     owner: Option<usize>,
     tables: u64,
-    /// Who shares a link, for good.
+    /// Determines which hosts share a link; never changes.
     links: u64,
 }
 
@@ -121,12 +121,12 @@ impl World {
         Self { vips, frontends, backends, owner, tables: random.next(), links: random.next() }
     }
 
-    /// Something happens to it.
+    /// Returns a copy with a random change.
     pub(crate) fn changed(&self, random: &mut Random) -> Self {
         let mut world = self.clone();
         match random.below(5) {
             0 if !world.backends.is_empty() => {
-                // A number once given stays, so that no other backend takes it over unnoticed.
+                // Backend ids are stable, so that none is silently reused.
                 let at = random.below(world.backends.len());
                 world.backends[at].1 = usize::MAX;
             }
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// What the agent of a host writes.
+    /// The map contents of `host`.
     pub(crate) fn configuration(&self, host: usize, random: &mut Random) -> Configuration {
         let mut leases = vec![Lease::Never; LEASES];
         let mut vips = BTreeMap::new();
@@ -236,7 +236,7 @@ impl World {
         configuration
     }
 
-    /// Some clients' connections are said to be somewhere, or nowhere.
+    /// Random stray entries, some of which name no valid node.
     fn strays(&self, random: &mut Random) -> BTreeMap<Tuple, u32> {
         if self.frontends.is_empty() || random.percent(50) {
             return BTreeMap::new();
@@ -310,7 +310,7 @@ impl World {
                 .zip(&self.backends)
                 .filter(|(_, (backend, at))| {
                     let family = backend.address.is_ipv4() == port.0.is_ipv4();
-                    // SCTP's port stays as it is, which every plan minds.
+                    // SCTP ports cannot be rewritten, so plans only use backends with the frontend's port.
                     let reached = port.2 != SCTP || backend.port == port.1;
                     *at != usize::MAX && family && backend.protocol == port.2 && reached
                 })
@@ -318,7 +318,7 @@ impl World {
                     (Slot { backend: id, node: Self::node(host, *at), past: [0; 4] }, *at)
                 })
                 .collect();
-            // The same on all hosts, unless they disagree.
+            // Usually all hosts use the same seed.
             let seed = if random.percent(15) { random.next() } else { self.tables ^ frontend.seed };
             let mut dice = Random::new(seed);
             let empty = members.is_empty() || random.percent(3);

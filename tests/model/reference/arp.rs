@@ -6,7 +6,7 @@ use kube_vip_common::stats::Reason;
 
 use super::host::Host;
 use super::packet::{Frame, Mac, take};
-use super::{Conflict, End, Verdict};
+use super::{Conflict, Action, Verdict};
 
 /// Ethernet, IPv4, and their lengths.
 pub(crate) const TYPES: [u8; 6] = [0, 1, 8, 0, 6, 4];
@@ -35,28 +35,28 @@ impl Arp {
     }
 }
 
-pub(super) fn judge(host: &Host, frame: &Frame) -> End {
-    let Some(arp) = Arp::parse(&frame.rest) else { return End::Untouched };
+pub(super) fn handle(host: &Host, frame: &Frame) -> Action {
+    let Some(arp) = Arp::parse(&frame.rest) else { return Action::Untouched };
     let (mac, sender) = (arp.sender.0, IpAddr::from(Ipv4Addr::from(arp.sender.1)));
-    // Whatever the message is: its sender says that this address is at its place.
+    // Any ARP operation claims the sender's address.
     if let Some(vip) = host.virtual_ip(sender) {
         if host.may_speak(vip, mac) {
-            return End::Untouched;
+            return Action::Untouched;
         }
-        return End::Conflict(Conflict { by_nd: false, address: sender, mac });
+        return Action::Conflict(Conflict { by_nd: false, address: sender, mac });
     }
     let wanted = Ipv4Addr::from(arp.target.1).into();
-    let (1, Some(vip)) = (arp.operation, host.virtual_ip(wanted)) else { return End::Untouched };
+    let (1, Some(vip)) = (arp.operation, host.virtual_ip(wanted)) else { return Action::Untouched };
     let (Some(own), true) = (host.is.uplink, host.owns(vip)) else {
-        return End::Dropped(Reason::ArpSwallowed);
+        return Action::Dropped(Reason::ArpSwallowed);
     };
     let answer =
         Arp { operation: 2, sender: (own, arp.target.1), target: arp.sender, rest: arp.rest };
     let frame = Frame { to: mac, from: own, rest: answer.bytes(), ..frame.clone() };
-    End::Changed(Verdict::Transmit, frame, vec![Reason::ArpAnswered])
+    Action::Changed(Verdict::Transmit, frame, vec![Reason::ArpAnswered])
 }
 
-/// Who an ARP message of any kind says it is from.
+/// The sender IP of an ARP message.
 pub(super) fn sender(frame: &Frame) -> Option<IpAddr> {
     let address = frame.rest.get(14..18).filter(|_| frame.rest.len() >= 28)?;
     Some(Ipv4Addr::new(address[0], address[1], address[2], address[3]).into())

@@ -1,34 +1,34 @@
-//! A packet for a frontend.
+//! Models load balancing of packets addressed to a frontend.
 
 use kube_vip_common::stats::Reason;
 
-use super::host::{Endpoint, Ends, Frontend, Host, Node, Slot, THIS, Tuple, add};
+use super::host::{Endpoint, Teardown, Frontend, Host, Node, Slot, THIS, Tuple, add};
 use super::packet::{ACK, FIN, Frame, IP6IP6, IPIP, Ip, RST, SCTP, TCP, Transport, UDP, octets};
 use super::refuse::{self, Refusal};
-use super::{End, LAST, Verdict, marked, nat, position};
+use super::{Action, LAST, Verdict, marked, nat, position};
 
 /// TTL of a frame that an agent sends on at position 0.
 pub(super) const FIRST: u8 = 240;
 
-/// The mark of an agent's own look at a backend, which is not balanced.
-const LOOK: u8 = 239;
+/// TTL mark of an agent's health checks, which are not balanced.
+const HEALTH_CHECK_TTL: u8 = 239;
 
-/// What the kernel is given where a mark was.
-pub(super) const ORDINARY: u8 = 64;
+/// TTL that replaces a mark before the kernel sees the packet.
+pub(super) const DEFAULT_TTL: u8 = 64;
 
-/// TTL of what an agent has sent on and is delivered, and the position of what had no more left before that.
+/// TTL of a forwarded packet on delivery, and the position for packets whose original TTL was no higher.
 const DELIVERED: u8 = 16;
-const WORN: u8 = 7;
+const LOW_TTL_POSITION: u8 = 7;
 
-pub(super) fn judge(
+pub(super) fn handle(
     host: &mut Host,
     frame: &Frame,
     ip: &Ip,
     frontend: Frontend,
     transport: Transport,
-) -> End {
-    if frontend.host_address && ip.ttl == LOOK {
-        return End::Untouched;
+) -> Action {
+    if frontend.host_address && ip.ttl == HEALTH_CHECK_TTL {
+        return Action::Untouched;
     }
     add(&mut host.has.arrived, frontend.id, frame.length(ip));
     let position = position(host, frame.from, ip);
@@ -36,15 +36,15 @@ pub(super) fn judge(
     let hash = hash(&frontend, ip, &transport);
     let slot = choose(host, &frontend, ip, &transport);
     let table = host.is.tables.get(&frontend.id);
-    // Of an agent's frame some backend here, if not the table's own.
+    // A frame from an agent gets a local backend even if the table selects a remote one.
     let local = table.map(|table| pick(&table.locals, hash)).unwrap_or_default();
     let settling = table.is_some_and(|table| table.settling);
     // The slot has moved, or another host has looked elsewhere already.
     let elsewhere = slot.past != [0; 4] || position.is_some_and(|position| position > 0);
-    // Another agent's choice of node counts. Without any backend connections go on until they end.
+    // Honour the sending agent's choice of node. Existing connections continue even without backends.
     let ours = from_agent || slot.node == THIS || slot.node == 0;
     if !ours && slot.was_here() && transport.opens() {
-        // The client has none here any more.
+        // The client's local connection is over.
         host.has.flows.remove(&flow(ip, &transport));
     }
     if (ours || slot.was_here())
@@ -52,7 +52,7 @@ pub(super) fn judge(
     {
         return deliver(host, frame, ip, endpoint, from_agent);
     }
-    let way = nat::Way { slot, from_agent, sought: matches!(position, Some(1..)) };
+    let way = nat::NatContext { slot, from_agent, sought: matches!(position, Some(1..)) };
     let node = host.is.nodes.get(&slot.node).copied().unwrap_or_default();
     // The reply would never leave the client's own host.
     let client_there = slot.node != THIS && slot.node != 0 && node.address(ip.is_v4()) == ip.source;
@@ -60,19 +60,19 @@ pub(super) fn judge(
     if !ours {
         let hop = node.hop(ip.is_v4());
         if hop.interface == 0 {
-            return End::Dropped(Reason::NoNextHop);
+            return Action::Dropped(Reason::NoNextHop);
         }
-        // Its kernel has sent back what an agent sent there.
+        // The peer's kernel has routed a forwarded packet back.
         if hop.tunnel.is_none() && frame.from == hop.mac && ip.ttl == FIRST - 1 {
-            return End::Dropped(Reason::BackToSender);
+            return Action::Dropped(Reason::BackToSender);
         }
         if !client_there && (hop.tunnel.is_some() || frame.from != hop.mac) {
-            // It may have begun while that host had no agent, or take the place of one that did.
+            // The connection may date from when that host had no agent, or replace one that does.
             let may_be_here = slot.was_here() && transport.protocol == TCP;
             if may_be_here && let Some(end) = nat::known(host, frame, ip, &transport, way) {
                 return end;
             }
-            // Or here a moment ago, and nothing but its handshake is known.
+            // It may also have just started here and still be half-open.
             let has_begun = settling && host.has.half.contains_key(&flow(ip, &transport));
             if !(may_be_here && transport.goes_on() && has_begun) {
                 return forward(host, frame, ip, slot);
@@ -82,7 +82,7 @@ pub(super) fn judge(
         }
         if translated && transport.protocol == SCTP {
             if frontend.host_address {
-                return End::Untouched;
+                return Action::Untouched;
             }
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
             return refuse::refuse(host, frame, ip, refusal);
@@ -128,12 +128,12 @@ pub(super) fn judge(
         if let Some(backend) = host.is.backends.get(&slot.backend).filter(|_| slot.node != 0) {
             let backend = Endpoint::new(backend.address, backend.port, slot.backend);
             let Some((endpoint, changed)) = begin(host, backend, flow(ip, &transport)) else {
-                return End::Dropped(Reason::FlowTableFull);
+                return Action::Dropped(Reason::FlowTableFull);
             };
             let end = deliver(host, frame, ip, endpoint, from_agent);
             return if changed { end.and(Reason::PortChanged) } else { end };
         }
-        // Of the agent's table and this host's one is the newer: perhaps it is this one.
+        // The sender's table and the local one differ, and the local one may be newer.
         let elsewhere = from_agent && tables.node != 0 && slot.node == 0;
         if elsewhere {
             let only = Slot { past: [0; 4], ..tables };
@@ -141,7 +141,7 @@ pub(super) fn judge(
             if let Some(end) = second_chance(host, frame, ip, only, None, position) {
                 return end;
             }
-            // Its table says that somebody has a backend. Once it is asked whether it is the one.
+            // The sender's table has a backend; return the packet once, in case that backend is on the sender.
             if position == 0
                 && let Some(end) = back(host, frame, ip, tables.node)
             {
@@ -157,16 +157,16 @@ pub(super) fn judge(
     };
     // On a host's own address the kernel may have a connection of its own.
     if frontend.host_address && !from_agent {
-        return End::Untouched;
+        return Action::Untouched;
     }
     refuse::refuse(host, frame, ip, refusal)
 }
 
-/// The client may not use the frontend.
-pub(super) fn excluded(host: &Host, frame: &Frame) -> End {
+/// Handles a client outside the frontend's source ranges.
+pub(super) fn excluded(host: &Host, frame: &Frame) -> Action {
     match host.is_anothers(frame.to) {
-        true => End::Dropped(Reason::Flooded),
-        false => End::Dropped(Reason::SourceExcluded),
+        true => Action::Dropped(Reason::Flooded),
+        false => Action::Dropped(Reason::SourceExcluded),
     }
 }
 
@@ -176,14 +176,14 @@ pub(super) fn choose(host: &Host, frontend: &Frontend, ip: &Ip, transport: &Tran
     table.map(|table| pick(&table.slots, hash(frontend, ip, transport))).unwrap_or_default()
 }
 
-/// The slot of a hash among these: its upper half, scaled.
+/// Selects a slot by scaling the upper half of the hash.
 fn pick(slots: &[Slot], hash: u64) -> Slot {
     let index = (u128::from(hash >> 32) * slots.len() as u128) >> 32;
     slots.get(index as usize).copied().unwrap_or_default()
 }
 
-/// What hosts must agree on to the bit: `MurmurHash3`'s finisher over the seed and the words of the
-/// tuple, or of the client alone.
+/// The flow hash, identical on all hosts: `MurmurHash3`'s finalizer over the seed and the tuple, or the client
+/// address alone.
 fn hash(frontend: &Frontend, ip: &Ip, transport: &Transport) -> u64 {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |n: u128, byte| n << 8 | u128::from(*byte));
     let (client, vip) = (number(&octets(ip.source)), number(&octets(ip.destination)));
@@ -207,27 +207,27 @@ fn hash(frontend: &Frontend, ip: &Ip, transport: &Transport) -> u64 {
     })
 }
 
-/// To a peer.
-pub(super) fn forward(host: &mut Host, frame: &Frame, ip: &Ip, slot: Slot) -> End {
+/// Forwards a packet to a peer.
+pub(super) fn forward(host: &mut Host, frame: &Frame, ip: &Ip, slot: Slot) -> Action {
     let node = host.is.nodes.get(&slot.node).copied().unwrap_or_default();
     let hop = node.hop(ip.is_v4());
     if hop.interface == 0 {
-        return End::Dropped(Reason::NoNextHop);
+        return Action::Dropped(Reason::NoNextHop);
     }
     let same_link = hop.interface == 1;
     let flooded = if same_link { frame.to != hop.own } else { host.is_anothers(frame.to) };
     if flooded {
-        // The host it was for forwards it.
-        return End::Dropped(Reason::Flooded);
+        // The host that the frame was addressed to forwards it.
+        return Action::Dropped(Reason::Flooded);
     }
     if ip.ttl <= 1 {
-        return End::Dropped(Reason::NatTtlExceeded);
+        return Action::Dropped(Reason::NatTtlExceeded);
     }
     if hop.tunnel.is_some() {
         return tunnel(host, frame, ip, (slot, onward(ip)));
     }
     if frame.from == hop.mac {
-        return End::Dropped(Reason::BackToSender);
+        return Action::Dropped(Reason::BackToSender);
     }
     add(&mut host.has.sent, slot.backend, frame.length(ip));
     towards(host, frame, ip, &node, onward(ip))
@@ -237,23 +237,23 @@ pub(super) fn forward(host: &mut Host, frame: &Frame, ip: &Ip, slot: Slot) -> En
 fn onward(ip: &Ip) -> u8 {
     match marked(ip) {
         Some(_) => LAST,
-        None if ip.ttl <= DELIVERED => WORN,
+        None if ip.ttl <= DELIVERED => LOW_TTL_POSITION,
         None => 0,
     }
 }
 
-/// The TTL of what an agent has sent here, where it is delivered.
+/// The TTL with which a forwarded packet is delivered.
 pub(super) fn delivered(ttl: u8) -> u8 {
-    if ttl == FIRST + WORN { 2 } else { DELIVERED }
+    if ttl == FIRST + LOW_TTL_POSITION { 2 } else { DELIVERED }
 }
 
-/// To a peer behind a router, which gets the packet at that position.
-pub(super) fn tunnel(host: &mut Host, frame: &Frame, ip: &Ip, (slot, position): (Slot, u8)) -> End {
+/// Tunnels a packet to a peer behind a router, marked with `position`.
+pub(super) fn tunnel(host: &mut Host, frame: &Frame, ip: &Ip, (slot, position): (Slot, u8)) -> Action {
     host.has.onward = Some((slot, position));
     let node = host.is.nodes.get(&slot.node).copied().unwrap_or_default();
     let hop = node.hop(ip.is_v4());
     let Some(mtu) = hop.tunnel.filter(|_| hop.interface != 0) else {
-        return End::Dropped(Reason::NoNextHop);
+        return Action::Dropped(Reason::NoNextHop);
     };
     if let Some(most) = too_big(ip, mtu) {
         return refuse::refuse(host, frame, ip, Refusal::TooBig(most));
@@ -262,15 +262,14 @@ pub(super) fn tunnel(host: &mut Host, frame: &Frame, ip: &Ip, (slot, position): 
     towards(host, frame, ip, &node, position)
 }
 
-/// The largest packet that fits into a tunnel, where this one does not.
+/// The maximum inner packet size, if this packet exceeds it.
 fn too_big(ip: &Ip, mtu: u32) -> Option<u16> {
     let room = if ip.is_v4() { 20 } else { 40 };
     (ip.total() as u32 + room > mtu).then(|| mtu.saturating_sub(room) as u16)
 }
 
-/// Out to a node, which gets the packet at that position: with new Ethernet addresses and the mark;
-/// if it is behind a router in another packet.
-fn towards(host: &Host, frame: &Frame, ip: &Ip, node: &Node, position: u8) -> End {
+/// Sends a packet to `node`: rewrites the MAC addresses, marks it with `position`, and encapsulates it if needed.
+fn towards(host: &Host, frame: &Frame, ip: &Ip, node: &Node, position: u8) -> Action {
     let (v4, hop) = (ip.is_v4(), node.hop(ip.is_v4()));
     let mut ip = ip.clone();
     ip.change(|ip| ip.ttl = FIRST + position);
@@ -284,11 +283,11 @@ fn towards(host: &Host, frame: &Frame, ip: &Ip, node: &Node, position: u8) -> En
     }
     let frame = Frame { to: hop.mac, from: hop.own, rest, ..frame.clone() };
     let verdict = if hop.interface == 1 { Verdict::Transmit } else { Verdict::Redirect };
-    End::Changed(verdict, frame, counted)
+    Action::Changed(verdict, frame, counted)
 }
 
-/// To a host that may know the connection: the one that is said to have it, or of those that the slot
-/// leads or led to the next one in the order of all hosts.
+/// Forwards to a host that may have the connection: the one in its stray entry, or else the next by rank among the
+/// slot's current and past nodes.
 fn second_chance(
     host: &mut Host,
     frame: &Frame,
@@ -296,14 +295,14 @@ fn second_chance(
     slot: Slot,
     told: Option<u32>,
     position: u8,
-) -> Option<End> {
-    // Of a number only so much is a node's.
+) -> Option<Action> {
+    // Only the low byte is the node id.
     let told = told.map(|id| id & 0xff).filter(|id| *id != 0);
     if slot.node == THIS && slot.past == [0; 4] && told.is_none() {
         return None;
     }
     if host.is_anothers(frame.to) {
-        return Some(End::Dropped(Reason::Flooded));
+        return Some(Action::Dropped(Reason::Flooded));
     }
     let v4 = ip.is_v4();
     let sender = host.is.peers.get(&frame.from).copied().filter(|id| *id != 0);
@@ -312,9 +311,9 @@ fn second_chance(
     let reached = |id: &u32| {
         ![0, THIS].contains(id)
             && node(*id).hop(v4).interface != 0
-            // By another way it is the same host.
+            // Equal rank means the same host over another path.
             && sender.is_none_or(|sender| node(sender).rank != node(*id).rank)
-            // What a client on that host sends is never delivered there.
+            // A packet is never delivered on its client's own host.
             && node(*id).address(v4) != ip.source
     };
     if position >= LAST {
@@ -331,7 +330,7 @@ fn second_chance(
     };
     let node = node(id);
     let end = if node.hop(v4).tunnel.is_some() {
-        // Whose backend it is nobody knows here.
+        // The backend is unknown here.
         tunnel(host, frame, ip, (Slot { node: id, ..Slot::default() }, position + 1))
     } else {
         towards(host, frame, ip, &node, position + 1)
@@ -339,8 +338,8 @@ fn second_chance(
     Some(end.and(reason))
 }
 
-/// A new flow's packet to the agent that has sent it here, for the last time.
-fn back(host: &mut Host, frame: &Frame, ip: &Ip, id: u32) -> Option<End> {
+/// Returns a new flow's packet to the sending agent, marked as the last hop.
+fn back(host: &mut Host, frame: &Frame, ip: &Ip, id: u32) -> Option<Action> {
     let node = host.is.nodes.get(&id).copied().unwrap_or_default();
     let hop = node.hop(ip.is_v4());
     if id == THIS || hop.interface == 0 || node.address(ip.is_v4()) == ip.source {
@@ -364,9 +363,8 @@ pub(super) fn flow(ip: &Ip, transport: &Transport) -> Tuple {
     }
 }
 
-/// Where a flow goes that was delivered here before. A SYN begins anew; UDP has no end of its own,
-/// so it moves when its backend is gone or down. That records of connections that have ended count
-/// no more after a while needs a clock.
+/// Looks up a locally delivered flow. A SYN starts a new one; a UDP flow moves if its backend is removed or down.
+/// Expiry of closed connections needs a clock and is not modelled.
 fn known(host: &mut Host, ip: &Ip, transport: &Transport, elsewhere: bool) -> Option<Endpoint> {
     let flow = flow(ip, transport);
     let endpoint = *host.has.flows.get(&flow)?;
@@ -374,40 +372,38 @@ fn known(host: &mut Host, ip: &Ip, transport: &Transport, elsewhere: bool) -> Op
         return Some(endpoint).filter(|endpoint| is_there(host, endpoint));
     }
     if transport.opens() {
-        let Ends { client_done, backend_done, reset } = endpoint.ends;
+        let Teardown { client_done, backend_done, reset } = endpoint.ends;
         if elsewhere && (reset || client_done && backend_done) {
             host.has.flows.remove(&flow);
         }
         return None;
     }
-    if transport.has(FIN) || transport.has(RST) || endpoint.ends != Ends::default() {
+    if transport.has(FIN) || transport.has(RST) || endpoint.ends != Teardown::default() {
         host.has.ends(&flow, transport, true);
     }
     Some(endpoint)
 }
 
-/// Whether the backend of a flow still is one.
+/// Whether a flow's backend is still available.
 fn is_there(host: &Host, endpoint: &Endpoint) -> bool {
     host.is.backends.get(&endpoint.backend).is_some_and(|backend| {
         !backend.down && (backend.address, backend.port) == (endpoint.address, endpoint.port)
     })
 }
 
-/// Where the handshake's last segment goes. It proves that its sender exists by what it
-/// acknowledges; then the flow is a whole one. Where the connection may have begun again elsewhere,
-/// nothing else counts.
+/// Looks up a half-open flow. A correct acknowledgment proves that the client is not spoofed and establishes the
+/// flow. If the connection may have restarted elsewhere, only replies to the local backend match.
 fn half_open(host: &mut Host, ip: &Ip, transport: &Transport, elsewhere: bool) -> Option<Endpoint> {
     let flow = flow(ip, transport);
     let endpoint = *host.has.half.get(&flow)?;
     let answers = |answer| transport.acknowledged() == Some(answer);
     confirm(host, flow, endpoint, answers);
-    // An answer to what the backend here has made of a SYN.
+    // The client rejects the local backend's response to a SYN.
     let declines = transport.has(RST) && !transport.has(ACK);
     Some(endpoint).filter(|_| !elsewhere || declines || host.has.flows.contains_key(&flow))
 }
 
-/// Where a further UDP packet goes of a flow that is not yet a whole one; the backend's answer makes
-/// it one.
+/// Looks up a half-open UDP flow, which is established once the backend has replied.
 fn again(host: &mut Host, ip: &Ip, transport: &Transport) -> Option<Endpoint> {
     let flow = flow(ip, transport);
     if transport.protocol != UDP || host.has.flows.contains_key(&flow) {
@@ -432,7 +428,7 @@ fn confirm(host: &mut Host, flow: Tuple, endpoint: Endpoint, proved: impl Fn(u32
     }
 }
 
-/// Remembers both directions of a flow that begins; whether the client's port had to change.
+/// Records both directions of a new flow, and reports whether the client port was remapped.
 fn begin(host: &mut Host, backend: Endpoint, flow: Tuple) -> Option<(Endpoint, bool)> {
     let same = |other: &&Endpoint| {
         (other.address, other.port, other.backend)
@@ -440,10 +436,9 @@ fn begin(host: &mut Host, backend: Endpoint, flow: Tuple) -> Option<(Endpoint, b
     };
     if let Some(old) = host.has.flows.get(&flow).copied() {
         if flow.protocol != UDP && same(&&old) {
-            // A SYN out of the blue must not harm a connection. What the backend answers it comes
-            // from the VIP.
+            // A spurious SYN must not break a connection. The backend's response still comes from the VIP.
             host.has.not_direct(&Tuple::reply_to(&flow, &old));
-            host.has.flows.insert(flow, Endpoint { ends: Ends::default(), ..old });
+            host.has.flows.insert(flow, Endpoint { ends: Teardown::default(), ..old });
             return Some((old, false));
         }
         host.has.flows.remove(&flow);
@@ -486,8 +481,7 @@ fn begin(host: &mut Host, backend: Endpoint, flow: Tuple) -> Option<(Endpoint, b
     None
 }
 
-/// Whether no flow has these replies, or one that goes on at another backend. Those that have ended need a
-/// clock.
+/// Whether the reply tuple is unused, or its flow has moved to another backend. Expiry is not modelled.
 fn is_free(host: &mut Host, reply: &Tuple, hurries: bool) -> bool {
     if let Some(vip) = host.has.half.get(reply).copied() {
         if !hurries {
@@ -520,8 +514,8 @@ fn another_port(flow: &Tuple, turn: u32) -> u16 {
     (1024 + (ports.wrapping_mul(0x9e37_79b1) >> 16) % 64512) as u16
 }
 
-/// To a backend here: its address and port become the destination.
-fn deliver(host: &mut Host, frame: &Frame, ip: &Ip, endpoint: Endpoint, from_agent: bool) -> End {
+/// Delivers to a local backend by DNAT.
+fn deliver(host: &mut Host, frame: &Frame, ip: &Ip, endpoint: Endpoint, from_agent: bool) -> Action {
     add(&mut host.has.sent, endpoint.backend, frame.length(ip));
     let mut ip = ip.clone();
     ip.change(|ip| {
@@ -535,5 +529,5 @@ fn deliver(host: &mut Host, frame: &Frame, ip: &Ip, endpoint: Endpoint, from_age
         }
     });
     let counted = if from_agent { vec![Reason::DeliveredForPeer] } else { vec![] };
-    End::Delivered(Frame { rest: ip.bytes(), ..frame.clone() }, counted)
+    Action::Delivered(Frame { rest: ip.bytes(), ..frame.clone() }, counted)
 }

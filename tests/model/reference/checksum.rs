@@ -1,4 +1,4 @@
-//! The Internet checksum as RFC 1071 §4.1 has it: over everything, each time.
+//! The Internet checksum (RFC 1071 §4.1), always computed in full.
 
 /// The one's complement sum.
 fn sum(bytes: &[u8]) -> u32 {
@@ -21,8 +21,8 @@ pub(crate) fn checksum(bytes: &[u8]) -> u16 {
 /// The checksum of a message that was `before` and had the checksum `old`, and is `after` now; both
 /// with zeros in the field.
 ///
-/// If it was right it is computed anew. If it was wrong it must stay wrong, by just as much: nobody
-/// on the way may repair what was damaged before (RFC 1624 §3).
+/// A valid checksum is recomputed. An invalid one must stay wrong by the same amount, so that earlier corruption
+/// remains detectable (RFC 1624 §3).
 pub(crate) fn follow(old: u16, before: &[u8], after: &[u8]) -> u16 {
     if checksum(before) == old {
         return checksum(after);
@@ -31,8 +31,7 @@ pub(crate) fn follow(old: u16, before: &[u8], after: &[u8]) -> u16 {
     complement(fold(complement(old.into()) + complement(sum(before)) + sum(after))) as u16
 }
 
-/// As [`follow`], for UDP over either version: zero means that there is none and stays; what comes
-/// out as zero is all ones (RFC 768).
+/// Like [`follow`], for UDP: zero (no checksum) is preserved, and a computed zero becomes all ones (RFC 768).
 pub(crate) fn follow_udp(old: u16, before: &[u8], after: &[u8]) -> u16 {
     match old {
         0 => 0,

@@ -8,9 +8,9 @@ use super::balance::{choose, delivered, forward};
 use super::checksum::follow;
 use super::host::{Host, THIS, Tuple, add};
 use super::packet::{Content, Frame, ICMPV6, Ip, SCTP, TCP, Transport, UDP, pseudo};
-use super::{End, Verdict, is_from_agent, nat};
+use super::{Action, Verdict, is_from_agent, nat};
 
-/// Bytes of an error before what it quotes, and of what is behind the quoted header.
+/// Length of the ICMP header, and of the payload quoted after the inner IP header.
 const HEAD: usize = 8;
 const QUOTED: usize = 8;
 
@@ -19,7 +19,7 @@ struct Error {
     /// Where the message begins.
     at: usize,
     quoted: Ip,
-    /// Where its ports are, behind its header.
+    /// Offset of the quoted ports after the quoted IP header.
     ports_at: usize,
     protocol: u8,
     ports: (u16, u16),
@@ -37,7 +37,7 @@ fn parse(ip: &Ip) -> Option<Error> {
     let (content, ports_at) = quoted.content();
     let protocol = content.protocol().filter(|p| matches!(*p, TCP | UDP | SCTP))?;
     let head = quoted.behind(ports_at).first_chunk::<QUOTED>()?;
-    // Beyond the packet's end by its own word there is nothing.
+    // Ignore bytes beyond the IP length field.
     if ip.header_length() + at + HEAD + quoted.header_length() + ports_at + QUOTED > ip.total() {
         return None;
     }
@@ -46,8 +46,8 @@ fn parse(ip: &Ip) -> Option<Error> {
     Some(Error { at, quoted, ports_at, protocol, ports })
 }
 
-/// Writes the quotation anew, and the addresses before it, with right checksums but for that of a
-/// quoted TCP header, at which nobody looks.
+/// Rewrites the quoted packet and the outer addresses. Updates all checksums except the quoted TCP one, which
+/// receivers ignore.
 fn rewritten(
     ip: &Ip,
     error: &Error,
@@ -83,8 +83,8 @@ fn rewritten(
     after
 }
 
-/// An error arrives; nothing where it is about no packet of a frontend.
-pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<End> {
+/// Handles an incoming ICMP error; `None` if it does not concern a frontend.
+pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<Action> {
     let error = parse(ip)?;
     let (client, vip) = (error.quoted.destination, error.quoted.source);
     if vip != ip.destination {
@@ -93,7 +93,7 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<End> {
     if let Some(end) = translated(host, frame, ip, &error) {
         return Some(end);
     }
-    // The packet turned round is the client's.
+    // Reversing the quoted tuple gives the client's flow.
     let (vip_port, client_port) = error.ports;
     let frontend = *host.is.frontends.get(&(vip, vip_port, error.protocol))?;
     let transport = Transport {
@@ -129,20 +129,19 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<End> {
         add(&mut host.has.sent, endpoint.backend, frame.length(ip));
         let counted = if from_agent { vec![Reason::DeliveredForPeer] } else { vec![] };
         let frame = Frame { rest: after.bytes(), ..frame.clone() };
-        return Some(End::Changed(Verdict::Pass, frame, counted));
+        return Some(Action::Changed(Verdict::Pass, frame, counted));
     }
     if !ours {
         return Some(forward(host, frame, ip, slot));
     }
     if frontend.host_address && !from_agent || host.is_anothers(frame.to) {
-        return Some(End::Untouched);
+        return Some(Action::Untouched);
     }
-    Some(End::Dropped(Reason::ErrorUnmatched))
+    Some(Action::Dropped(Reason::ErrorUnmatched))
 }
 
-/// An error about a packet that was translated here goes on as the flow's packets of its own
-/// direction do.
-fn translated(host: &mut Host, frame: &Frame, ip: &Ip, error: &Error) -> Option<End> {
+/// Translates an ICMP error for a NAT flow like the flow's packets in the same direction.
+fn translated(host: &mut Host, frame: &Frame, ip: &Ip, error: &Error) -> Option<Action> {
     if !host.is.vips.values().any(|vip| vip.owner == THIS) {
         return None;
     }
@@ -155,7 +154,7 @@ fn translated(host: &mut Host, frame: &Frame, ip: &Ip, error: &Error) -> Option<
     };
     let to = *host.has.translations.get(&way)?;
     if to.link.interface == 0 {
-        return Some(End::Dropped(Reason::NatClientUnknown));
+        return Some(Action::Dropped(Reason::NatClientUnknown));
     }
     if let Some(end) = nat::unfit(host, frame, ip, to.link) {
         return Some(end);
@@ -166,8 +165,8 @@ fn translated(host: &mut Host, frame: &Frame, ip: &Ip, error: &Error) -> Option<
     Some(nat::sent(host, frame, &after, to))
 }
 
-/// An error leaves; nothing where it is about nothing that was delivered here.
-pub(super) fn leave(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
+/// Handles an outgoing ICMP error; `None` if it does not concern a locally delivered flow.
+pub(super) fn leave(host: &Host, frame: &Frame, ip: &Ip) -> Option<Action> {
     let error = parse(ip)?;
     let (client, backend) = (error.quoted.source, error.quoted.destination);
     let (client_port, backend_port) = error.ports;
@@ -185,5 +184,5 @@ pub(super) fn leave(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
     let (ends, quoted) = ((vip.address, ip.destination), (client, vip.address));
     let after = rewritten(ip, &error, ends, quoted, (vip.clients(client_port), vip.port));
     let frame = Frame { rest: after.bytes(), ..frame.clone() };
-    Some(End::Changed(Verdict::Pass, frame, vec![]))
+    Some(Action::Changed(Verdict::Pass, frame, vec![]))
 }

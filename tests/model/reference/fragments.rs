@@ -3,13 +3,13 @@
 use kube_vip_common::stats::Reason;
 
 use super::balance::tunnel;
-use super::host::{Fate, Host, Parts, add};
+use super::host::{Fate, Host, FragmentId, add};
 use super::packet::{Frame, Ip};
-use super::{End, Verdict};
+use super::{Action, Verdict};
 
-pub(super) fn parts(ip: &Ip, leaves: bool) -> Parts {
+pub(super) fn parts(ip: &Ip, leaves: bool) -> FragmentId {
     let (source, destination) = (ip.source, ip.destination);
-    Parts { leaves, source, destination, id: ip.identification() }
+    FragmentId { leaves, source, destination, id: ip.identification() }
 }
 
 /// Whether the reason is of a packet that goes on as it was.
@@ -17,24 +17,23 @@ fn is_sent_on(reason: &Reason) -> bool {
     matches!(reason, Reason::SecondChance | Reason::StrayLed)
 }
 
-/// What has become of a first fragment that arrived. One that was refused or dropped leaves the
-/// others without a way.
-pub(super) fn remember(host: &mut Host, frame: &Frame, ip: &Ip, end: &End) {
+/// Records a first fragment's outcome. A rejected or dropped one leaves no entry for later fragments.
+pub(super) fn remember(host: &mut Host, frame: &Frame, ip: &Ip, end: &Action) {
     if host.is_anothers(frame.to) {
         return;
     }
     let tunnel = host.has.onward;
     let (verdict, after) = match end {
-        // As it came: each gets a header of its own, and is too big by itself.
+        // Record the original frame: each fragment is encapsulated and checked against the MTU separately.
         _ if tunnel.is_some() => (Verdict::Transmit, frame),
-        End::Untouched | End::Counted(_) | End::Many(_, Verdict::Pass) => (Verdict::Pass, frame),
-        End::Delivered(after, _) => (Verdict::Pass, after),
-        // An answer is counted as such.
-        End::Changed(verdict, after, counted) if counted.iter().all(is_sent_on) => {
+        Action::Untouched | Action::Counted(_) | Action::Many(_, Verdict::Pass) => (Verdict::Pass, frame),
+        Action::Delivered(after, _) => (Verdict::Pass, after),
+        // The counters distinguish a generated reply from a forwarded packet.
+        Action::Changed(verdict, after, counted) if counted.iter().all(is_sent_on) => {
             (*verdict, after)
         }
         _ => {
-            // Nor do others go where an earlier packet's went.
+            // Remove any stale entry of an earlier packet.
             host.has.fragments.remove(&parts(ip, false));
             return;
         }
@@ -60,21 +59,21 @@ pub(super) fn remember(host: &mut Host, frame: &Frame, ip: &Ip, end: &End) {
     host.has.fragments.insert(parts(ip, false), fate);
 }
 
-/// Another fragment arrives.
-pub(super) fn follow(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
+/// Handles a non-first fragment at ingress.
+pub(super) fn follow(host: &mut Host, frame: &Frame, ip: &Ip) -> Action {
     if host.is_anothers(frame.to) {
-        return End::Untouched;
+        return Action::Untouched;
     }
     let Some(fate) = host.has.fragments.get(&parts(ip, false)).copied() else {
         return match host.virtual_ip(ip.destination) {
-            Some(_) => End::Dropped(Reason::Fragment),
-            None => End::Untouched,
+            Some(_) => Action::Dropped(Reason::Fragment),
+            None => Action::Untouched,
         };
     };
     let mut frame = frame.clone();
     if fate.verdict != Verdict::Pass {
         if fate.to == frame.from {
-            return End::Dropped(Reason::BackToSender);
+            return Action::Dropped(Reason::BackToSender);
         }
         (frame.to, frame.from) = (fate.to, fate.from);
     }
@@ -87,16 +86,16 @@ pub(super) fn follow(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
         return tunnel(host, &frame, &ip, to).and(Reason::FragmentFollowed);
     }
     frame.rest = ip.bytes();
-    End::Changed(fate.verdict, frame, vec![Reason::FragmentFollowed])
+    Action::Changed(fate.verdict, frame, vec![Reason::FragmentFollowed])
 }
 
-/// Another fragment leaves.
-pub(super) fn leave(host: &mut Host, frame: &Frame, mut ip: Ip) -> End {
+/// Handles a non-first fragment at egress.
+pub(super) fn leave(host: &mut Host, frame: &Frame, mut ip: Ip) -> Action {
     let Some(fate) = host.has.fragments.get(&parts(&ip, true)).copied() else {
-        return End::Untouched;
+        return Action::Untouched;
     };
     ip.change(|ip| ip.source = fate.source);
     add(&mut host.has.replied, fate.backend, 14 + frame.rest.len());
     let frame = Frame { rest: ip.bytes(), ..frame.clone() };
-    End::Changed(Verdict::Pass, frame, vec![Reason::FragmentFollowed])
+    Action::Changed(Verdict::Pass, frame, vec![Reason::FragmentFollowed])
 }

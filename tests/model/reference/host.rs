@@ -1,4 +1,4 @@
-//! A host: what its agent has written, and what its programs remember.
+//! A modelled host: its configuration and flow state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +24,7 @@ pub(crate) enum Lease {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Vip {
-    /// Its neighbours are answered by us.
+    /// The data plane answers ARP and NDP for this address.
     pub(crate) is_virtual: bool,
     /// The kernel has it as a local address.
     pub(crate) held: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Vip {
     pub(crate) served: bool,
     /// Other agents know this host by it: their probes and tunnels end here.
     pub(crate) own: bool,
-    /// Nothing but frontends is reached by it.
+    /// Only frontend ports are reachable at this address.
     pub(crate) guarded: bool,
     /// Routers send its packets to any host.
     pub(crate) routed: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Frontend {
     pub(crate) host_address: bool,
     /// A client that finds no backend is not answered.
     pub(crate) silent: bool,
-    /// It is for clients alone whose addresses begin like this one, with so many bits.
+    /// The allowed source prefix.
     pub(crate) only: Option<(IpAddr, u8)>,
 }
 
@@ -65,13 +65,12 @@ impl Frontend {
     }
 }
 
-/// A backend and the node it is on; node 0 is nowhere.
+/// A backend and its node; node 0 means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slot {
     pub(crate) backend: u32,
     pub(crate) node: u32,
-    /// Nodes it led to before, most recent first, 0 behind the last; connections of its may still be
-    /// there.
+    /// The slot's previous nodes, which may still have connections; most recent first, zero-padded.
     pub(crate) past: [u32; 4],
 }
 
@@ -86,7 +85,7 @@ pub(crate) struct Table {
     pub(crate) slots: Vec<Slot>,
     /// Backends on this host.
     pub(crate) locals: Vec<Slot>,
-    /// It has just changed.
+    /// The table changed recently.
     pub(crate) settling: bool,
 }
 
@@ -95,20 +94,20 @@ pub(crate) struct Backend {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
     pub(crate) protocol: u8,
-    /// It fails its checks.
+    /// The backend fails its health checks.
     pub(crate) down: bool,
 }
 
-/// The way of one version's packets to a node.
+/// The next hop to a node for one IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hop {
     /// The node's, or a router's.
     pub(crate) mac: Mac,
-    /// This host's own on the way there.
+    /// The source MAC address.
     pub(crate) own: Mac,
-    /// Interface it is reached through, 0 while there is no way.
+    /// The outgoing interface; 0 if unreachable.
     pub(crate) interface: u32,
-    /// It is behind a router: in a tunnel, whose packets are at most so long.
+    /// The tunnel MTU, if the node is behind a router.
     pub(crate) tunnel: Option<u32>,
 }
 
@@ -118,7 +117,7 @@ pub(crate) struct Node {
     pub(crate) hop6: Hop,
     pub(crate) v4: Option<[u8; 4]>,
     pub(crate) v6: Option<[u8; 16]>,
-    /// Its place in the order of all.
+    /// The node's position in the cluster-wide order.
     pub(crate) rank: u8,
 }
 
@@ -142,7 +141,7 @@ pub(crate) const fn tunnelled(node: u32) -> Mac {
 /// Address, port, protocol.
 pub(crate) type Port = (IpAddr, u16, u8);
 
-/// What the agent has written.
+/// The map contents that the agent writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Configuration {
     pub(crate) vips: BTreeMap<IpAddr, Vip>,
@@ -155,17 +154,17 @@ pub(crate) struct Configuration {
     pub(crate) peers: BTreeMap<Mac, u32>,
     /// By IP address, for what comes out of tunnels and for probes.
     pub(crate) peer_ips: BTreeMap<IpAddr, u32>,
-    /// Connections that are said to be elsewhere, and on which node.
+    /// Connections reported to be on another node, and that node.
     pub(crate) strays: BTreeMap<Tuple, u32>,
     /// Own Ethernet address of the interface that everything arrives on.
     pub(crate) uplink: Option<Mac>,
     /// Addresses and ports whose replies are looked for.
     pub(crate) served: Vec<(IpAddr, u16)>,
-    /// A port that the kernel refuses, 0 without.
+    /// A closed port used for TCP resets; 0 if none.
     pub(crate) closed_port: u16,
-    /// Where probes come to, 0 without.
+    /// The probe port; 0 if none.
     pub(crate) probe_port: u16,
-    /// What answers to them say of the seeds.
+    /// The digest of the hash seeds, reported in probe replies.
     pub(crate) digest: u64,
 }
 
@@ -209,19 +208,18 @@ pub(crate) struct Endpoint {
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
     pub(crate) backend: u32,
-    /// The client has begun to speak to the backend straight.
+    /// The client has opened a direct connection to the backend.
     pub(crate) direct: bool,
-    /// The client's port as the other side knows it, where that is another one; 0 where not.
+    /// The remapped client port; 0 if unchanged.
     pub(crate) client_port: u16,
-    /// What the client will acknowledge, once the backend has answered.
+    /// The expected acknowledgment number, once the backend has replied.
     pub(crate) answer: Option<u32>,
-    /// Of a flow: what has been said of its end.
-    pub(crate) ends: Ends,
+    pub(crate) ends: Teardown,
 }
 
-/// How a connection ends.
+/// A connection's teardown state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ends {
+pub(crate) struct Teardown {
     pub(crate) client_done: bool,
     pub(crate) backend_done: bool,
     pub(crate) reset: bool,
@@ -236,27 +234,27 @@ impl Endpoint {
             direct: false,
             client_port: 0,
             answer: None,
-            ends: Ends::default(),
+            ends: Teardown::default(),
         }
     }
 
-    /// The client's port as the other side knows it, which is `port` on this one.
+    /// The remapped client port, or `port` if unchanged.
     pub(crate) fn clients(&self, port: u16) -> u16 {
         if self.client_port == 0 { port } else { self.client_port }
     }
 }
 
-/// What all fragments of a packet have in common, and whether it leaves.
+/// Identifies the fragments of one packet in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Parts {
+pub(crate) struct FragmentId {
     pub(crate) leaves: bool,
     pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
-    /// Of IPv4 with the protocol.
+    /// The IP identification, plus the protocol for IPv4.
     pub(crate) id: (u32, u8),
 }
 
-/// What the first of them became.
+/// The outcome of a first fragment, applied to later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fate {
     pub(crate) verdict: Verdict,
@@ -265,9 +263,9 @@ pub(crate) struct Fate {
     pub(crate) to: Mac,
     pub(crate) from: Mac,
     pub(crate) ttl: u8,
-    /// Of a reply.
+    /// The backend id, for replies.
     pub(crate) backend: u32,
-    /// Whose host it went to through a tunnel, and at which position.
+    /// The slot and position, if the fragment was tunnelled.
     pub(crate) tunnel: Option<(Slot, u8)>,
 }
 
@@ -280,7 +278,7 @@ pub(crate) struct Link {
     pub(crate) own: Mac,
 }
 
-/// What packets of a translated flow become.
+/// The rewrite for one direction of a NAT flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Translation {
     pub(crate) source: IpAddr,
@@ -288,7 +286,7 @@ pub(crate) struct Translation {
     pub(crate) destination: IpAddr,
     pub(crate) destination_port: u16,
     pub(crate) backend: u32,
-    /// They are the backend's.
+    /// This is the backend-to-client direction.
     pub(crate) reply: bool,
     pub(crate) link: Link,
     pub(crate) state: u16,
@@ -310,21 +308,21 @@ impl Translation {
 /// Packets and bytes.
 pub(crate) type Traffic = (u64, u64);
 
-/// What the programs remember.
+/// The state that the programs write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memory {
     /// Client → VIP: the backend.
     pub(crate) flows: BTreeMap<Tuple, Endpoint>,
     /// Backend → client: the VIP.
     pub(crate) replies: BTreeMap<Tuple, Endpoint>,
-    pub(crate) fragments: BTreeMap<Parts, Fate>,
-    /// Where the packet that is looked at was to go through a tunnel, and at which position.
+    pub(crate) fragments: BTreeMap<FragmentId, Fate>,
+    /// The slot and position, if the current packet is to be tunnelled.
     pub(crate) onward: Option<(Slot, u8)>,
     /// Both directions of flows that this host translates.
     pub(crate) translations: BTreeMap<Tuple, Translation>,
-    /// Number of the next try to find a port for one.
+    /// Attempt counter for NAT port allocation.
     pub(crate) next_try: u32,
-    /// Both of flows whose client has not proved that it exists.
+    /// Both directions of half-open flows.
     pub(crate) half: BTreeMap<Tuple, Endpoint>,
     pub(crate) arrived: BTreeMap<u32, Traffic>,
     pub(crate) sent: BTreeMap<u32, Traffic>,
@@ -332,7 +330,7 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// The client speaks to the VIP again.
+    /// Clears the `direct` flag when the client uses the VIP again.
     pub(crate) fn not_direct(&mut self, reply: &Tuple) {
         for records in [&mut self.replies, &mut self.half] {
             if let Some(vip) = records.get_mut(reply) {
@@ -341,7 +339,7 @@ impl Memory {
         }
     }
 
-    /// A segment of the client, or of the backend, that says something of a flow's end.
+    /// Updates a flow's teardown state from a client or backend segment.
     pub(crate) fn ends(&mut self, flow: &Tuple, transport: &Transport, client: bool) {
         let Some(record) = self.flows.get_mut(flow) else { return };
         if transport.has(RST) {
@@ -367,8 +365,7 @@ impl Memory {
 pub(crate) struct Host {
     pub(crate) is: Configuration,
     pub(crate) has: Memory,
-    /// Seconds since the agent's last sign of life, as the program has just said: only it knows when
-    /// it looked at the clock.
+    /// The agent's heartbeat age in seconds, copied from the program's reply because it depends on timing.
     pub(crate) age: u32,
 }
 
@@ -383,14 +380,14 @@ impl Host {
         matches!(lease, Lease::Now | Lease::Forever)
     }
 
-    /// Whether that Ethernet address may speak for the VIP: the owner's, or while the owner is not
-    /// known any agent's. Where it may be a host that is not known here, anybody may.
+    /// Whether `mac` may claim the VIP: the owner may, or any agent while the owner is unknown. Any address may if
+    /// the owner could be an unknown host.
     pub(crate) fn may_speak(&self, vip: Vip, mac: Mac) -> bool {
         let known = self.is.peers.get(&mac);
         vip.owner == ANYONE || known.is_some_and(|node| vip.owner == 0 || vip.owner == *node)
     }
 
-    /// The frame was for another host alone and is seen here because a switch did not know it.
+    /// Whether the frame is another host's unicast, flooded by a switch.
     pub(crate) fn is_anothers(&self, to: Mac) -> bool {
         to[0] & 1 == 0 && self.is.uplink.is_some_and(|own| own != to)
     }

@@ -1,4 +1,4 @@
-//! What leaves through the uplink: the fence, then replies.
+//! Models the egress program: fencing, then reply rewriting.
 
 use std::net::IpAddr;
 
@@ -8,15 +8,14 @@ use super::host::{Endpoint, Fate, Host, Tuple, add};
 use super::packet::{
     self, ACK, Content, FIN, Frame, INIT_ACK, Ip, RST, SCTP, SYN, TCP, Transport, UDP,
 };
-use super::{End, Outcome, Verdict, arp, errors, fragments, nd};
+use super::{Action, Outcome, Verdict, arp, errors, fragments, nd};
 
-/// A frame leaves.
 pub(crate) fn leave(host: &mut Host, bytes: &[u8]) -> Outcome {
-    judge(host, bytes).outcome(bytes)
+    handle(host, bytes).outcome(bytes)
 }
 
-fn judge(host: &mut Host, bytes: &[u8]) -> End {
-    let Some(frame) = Frame::parse(bytes) else { return End::Untouched };
+fn handle(host: &mut Host, bytes: &[u8]) -> Action {
+    let Some(frame) = Frame::parse(bytes) else { return Action::Untouched };
     let ip = match frame.kind {
         packet::ARP => {
             return fence(host, [arp::sender(&frame)], Reason::ArpFenced);
@@ -25,13 +24,13 @@ fn judge(host: &mut Host, bytes: &[u8]) -> End {
         packet::IPV6 => Ip::parse_v6(&frame.rest),
         _ => None,
     };
-    let Some(ip) = ip else { return End::Untouched };
+    let Some(ip) = ip else { return Action::Untouched };
     match nd::kind(&ip) {
-        // Too short for its fixed part it fills nobody's cache.
+        // A truncated message cannot update a neighbour cache.
         Some(nd::ROUTER_SOLICITATION | nd::SOLICITATION | nd::ADVERTISEMENT)
             if ip.payload.len() < 8 =>
         {
-            End::Untouched
+            Action::Untouched
         }
         Some(nd::ADVERTISEMENT) => {
             let target = nd::target(&ip).map(IpAddr::from);
@@ -50,21 +49,21 @@ fn judge(host: &mut Host, bytes: &[u8]) -> End {
     }
 }
 
-/// Nothing is said in the name of a VIP that is not owned.
-fn fence<const N: usize>(host: &Host, names: [Option<IpAddr>; N], reason: Reason) -> End {
+/// Drops ARP and NDP messages that claim a VIP which this host does not own.
+fn fence<const N: usize>(host: &Host, names: [Option<IpAddr>; N], reason: Reason) -> Action {
     let vips = names.into_iter().flatten().filter_map(|name| host.virtual_ip(name));
     if vips.into_iter().any(|vip| !host.owns(vip)) {
-        return End::Dropped(reason);
+        return Action::Dropped(reason);
     }
-    End::Untouched
+    Action::Untouched
 }
 
 /// The source of a backend's reply becomes the VIP again.
-fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> End {
+fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> Action {
     let (content, at) = ip.content();
-    let Some(protocol @ (TCP | UDP | SCTP)) = content.protocol() else { return End::Untouched };
+    let Some(protocol @ (TCP | UDP | SCTP)) = content.protocol() else { return Action::Untouched };
     let segment = ip.behind(at);
-    let Some([s0, s1, d0, d1]) = segment.first_chunk::<4>() else { return End::Untouched };
+    let Some([s0, s1, d0, d1]) = segment.first_chunk::<4>() else { return Action::Untouched };
     let reply = Tuple {
         source: ip.source,
         source_port: u16::from_be_bytes([*s0, *s1]),
@@ -73,15 +72,15 @@ fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> End {
         protocol,
     };
     if !host.is.served.contains(&(reply.source, reply.source_port)) {
-        return End::Untouched;
+        return Action::Untouched;
     }
     let transport = Transport::parse(protocol, segment);
     let opening = transport.and_then(|transport| answer(&transport, segment));
-    let Some(vip) = origin(host, &reply, opening) else { return End::Untouched };
+    let Some(vip) = origin(host, &reply, opening) else { return Action::Untouched };
     if vip.direct && opening.is_some() {
-        // To a client that spoke straight to the backend.
+        // The reply belongs to a direct connection to the backend.
         host.has.forget(&Tuple::flow_of(&reply, &vip), &reply);
-        return End::Counted(Reason::FlowReplaced);
+        return Action::Counted(Reason::FlowReplaced);
     }
     let plain =
         frame.tags.is_empty() && matches!(content, Content::Whole(_)) && (ip.is_v4() || at == 0);
@@ -90,14 +89,14 @@ fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> End {
     {
         host.has.ends(&Tuple::flow_of(&reply, &vip), &transport, false);
     }
-    // A checksum that is not there cannot follow.
+    // A checksum that was cut off cannot be updated.
     let end = match protocol {
         TCP => 18,
         UDP => 8,
         _ => 0,
     };
     if segment.len() < end {
-        return End::Dropped(Reason::ReplyFailed);
+        return Action::Dropped(Reason::ReplyFailed);
     }
     if matches!(content, Content::First(_)) {
         let fate = Fate {
@@ -120,11 +119,10 @@ fn reply(host: &mut Host, frame: &Frame, mut ip: Ip) -> End {
         }
     });
     add(&mut host.has.replied, vip.backend, 14 + frame.rest.len());
-    End::Changed(Verdict::Pass, Frame { rest: ip.bytes(), ..frame.clone() }, vec![])
+    Action::Changed(Verdict::Pass, Frame { rest: ip.bytes(), ..frame.clone() }, vec![])
 }
 
-/// What the client of a connection that opens will acknowledge: the number behind a SYN-ACK's, the
-/// tag in an INIT ACK.
+/// The value that the client must echo: a SYN-ACK's sequence number plus one, or an INIT ACK's tag.
 fn answer(transport: &Transport, segment: &[u8]) -> Option<u32> {
     if transport.chunk == Some(INIT_ACK) {
         return segment.get(16..20)?.first_chunk().map(|tag| u32::from_be_bytes(*tag));
@@ -133,8 +131,8 @@ fn answer(transport: &Transport, segment: &[u8]) -> Option<u32> {
     opens.then(|| transport.sequence.wrapping_add(1))
 }
 
-/// The VIP that a reply belongs to. A connection that opens may have the tuple of one that is
-/// closing, and what the backend says first the client will have to acknowledge.
+/// Finds a reply's VIP and records the expected acknowledgment. A new connection may share its tuple with a closing
+/// one.
 fn origin(host: &mut Host, reply: &Tuple, opening: Option<u32>) -> Option<Endpoint> {
     let known = host.has.replies.get(reply).copied();
     if opening.is_none() && known.is_some() {

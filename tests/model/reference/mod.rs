@@ -1,5 +1,5 @@
-//! The data plane as the documents have it (DESIGN §4, the RFCs), in plain and slow code: a frame in,
-//! the verdict, the frame that comes out, counters, events and changed state.
+//! A simple, slow model of the data plane, following `docs/design.md` and the RFCs. It maps a frame to a verdict, an
+//! output frame, counters, events and state changes.
 //!
 //! Nothing here is shared with the programs but the names of the counters. Frames are parsed into
 //! structures, changed and written again; checksums are computed over everything.
@@ -35,13 +35,13 @@ use self::packet::{Content, Frame, Ip, Mac, Transport};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Drop,
-    /// On its way, to the kernel or to the next program.
+    /// Pass to the kernel or the next program.
     Pass,
     Transmit,
     Redirect,
 }
 
-/// Somebody at `mac` claims a VIP.
+/// Another host, at `mac`, claims a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Conflict {
     pub(crate) by_nd: bool,
@@ -49,36 +49,34 @@ pub(crate) struct Conflict {
     pub(crate) mac: Mac,
 }
 
-/// What becomes of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) verdict: Verdict,
-    /// As it goes on; of a dropped one nobody sees it.
+    /// The output frame; irrelevant if dropped.
     pub(crate) frame: Vec<u8>,
     pub(crate) counted: Vec<Reason>,
     pub(crate) conflict: Option<Conflict>,
-    /// It is on its way to a backend here.
+    /// The frame is delivered to a local backend.
     pub(crate) delivered: bool,
 }
 
-/// An end without a frame of its own.
+/// A handler's result, which carries a frame only if it was modified.
 #[derive(Clone, Debug)]
-pub(crate) enum End {
-    /// As it came.
+pub(crate) enum Action {
     Untouched,
-    /// As it came, and counted.
+    /// Passed unmodified, and counted.
     Counted(Reason),
     Dropped(Reason),
     Conflict(Conflict),
-    /// Up to a backend here, changed.
+    /// Rewritten and delivered to a local backend.
     Delivered(Frame, Vec<Reason>),
     Changed(Verdict, Frame, Vec<Reason>),
-    /// As it came.
+    /// Unmodified, with several counters.
     Many(Vec<Reason>, Verdict),
 }
 
-impl End {
-    /// Something else was counted too.
+impl Action {
+    /// Adds a counter.
     fn and(self, reason: Reason) -> Self {
         match self {
             Self::Untouched => Self::Counted(reason),
@@ -128,40 +126,40 @@ impl End {
 
 /// A frame arrives on the uplink.
 pub(crate) fn arrive(host: &mut Host, bytes: &[u8]) -> Outcome {
-    judge(host, bytes).outcome(bytes)
+    handle(host, bytes).outcome(bytes)
 }
 
-fn judge(host: &mut Host, bytes: &[u8]) -> End {
-    let Some(frame) = Frame::parse(bytes) else { return End::Untouched };
+fn handle(host: &mut Host, bytes: &[u8]) -> Action {
+    let Some(frame) = Frame::parse(bytes) else { return Action::Untouched };
     let ip = match frame.kind {
-        packet::ARP => return arp::judge(host, &frame),
+        packet::ARP => return arp::handle(host, &frame),
         packet::IPV4 => Ip::parse_v4(&frame.rest),
         packet::IPV6 => Ip::parse_v6(&frame.rest),
         _ => None,
     };
-    let Some(ip) = ip else { return End::Untouched };
+    let Some(ip) = ip else { return Action::Untouched };
     if nd::names_a_target(&ip) {
-        return nd::judge(host, &frame, &ip);
+        return nd::handle(host, &frame, &ip);
     }
-    // Before any judgement on its form: what is not for an address of ours goes on as it is.
+    // Packets for unmanaged addresses pass before any validation.
     if !host.is.vips.contains_key(&ip.destination) {
-        return End::Untouched;
+        return Action::Untouched;
     }
     match (ip.content(), frame.kind) {
         ((Content::Whole(packet::IPIP), _), packet::IPV4)
-        | ((Content::Whole(packet::IP6IP6), 0), packet::IPV6) => tunnel::judge(host, &frame, &ip),
+        | ((Content::Whole(packet::IP6IP6), 0), packet::IPV6) => tunnel::handle(host, &frame, &ip),
         _ => ours(host, &frame, &ip),
     }
 }
 
-/// For an address of ours.
-fn ours(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
+/// Handles a packet for a managed address.
+fn ours(host: &mut Host, frame: &Frame, ip: &Ip) -> Action {
     host.has.onward = None;
     let (content, at) = ip.content();
     if content == Content::Later {
         return fragments::follow(host, frame, ip);
     }
-    if let Some(end) = errors::judge(host, frame, ip) {
+    if let Some(end) = errors::handle(host, frame, ip) {
         return end;
     }
     let end = if let Some(protocol) = content.protocol()
@@ -169,9 +167,9 @@ fn ours(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
         && let Some(frontend) =
             host.is.frontends.get(&(ip.destination, transport.destination, protocol)).copied()
     {
-        balance::judge(host, frame, ip, frontend, transport)
+        balance::handle(host, frame, ip, frontend, transport)
     } else {
-        unbalanced::judge(host, frame, ip)
+        unbalanced::handle(host, frame, ip)
     };
     if matches!(content, Content::First(_)) {
         fragments::remember(host, frame, ip, &end);
@@ -179,7 +177,7 @@ fn ours(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
     end
 }
 
-/// Whoever has a frame with this position knows that nobody follows.
+/// The last position: the receiver must not forward the frame again.
 const LAST: u8 = 4;
 
 /// The position that a TTL of 240 to 247 names.
@@ -187,9 +185,8 @@ fn marked(ip: &Ip) -> Option<u8> {
     ip.ttl.checked_sub(240).filter(|position| *position < 8)
 }
 
-/// The mark between agents says "from an agent, position 0 to 7". It is believed from a known agent's
-/// Ethernet address only, for a client that is not that host. Who is not the owner believes the last
-/// one from anybody, so that no frame goes round.
+/// The position (0 to 7) in a TTL mark. The mark is trusted only from a known agent's MAC address, if that host is
+/// not the client. To prevent loops, a non-owner accepts the last position from any sender.
 fn position(host: &Host, from: Mac, ip: &Ip) -> Option<u8> {
     let position = marked(ip)?;
     let number = host.is.peers.get(&from).copied().filter(|number| *number != host::THIS);

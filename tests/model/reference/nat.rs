@@ -1,43 +1,42 @@
-//! Address translation, for a client on the host that its backend runs on: the owner rewrites both
-//! addresses and both ports (DESIGN §4, step 5).
+//! Models full NAT for a client on its backend's host: the owner rewrites both addresses and both ports.
 
 use std::net::IpAddr;
 
 use kube_vip_common::stats::Reason;
 
-use super::balance::{ORDINARY, excluded, flow, forward};
+use super::balance::{DEFAULT_TTL, excluded, flow, forward};
 use super::host::{Host, Link, Slot, THIS, Translation, Tuple, add};
 use super::packet::{ACK, FIN, Frame, Ip, RST, SYN, TCP, Transport};
 use super::refuse::{Refusal, refuse};
-use super::{End, Verdict, owned};
+use super::{Action, Verdict, owned};
 
-/// What the tests' interface is numbered.
+/// The ingress interface index of test runs.
 const ARRIVED_ON: u32 = 1;
 
-/// How far a connection has come.
+/// Connection state flags.
 const REPLIED: u16 = 1;
 const ESTABLISHED: u16 = 2;
 const CLIENT_DONE: u16 = 4;
 const BACKEND_DONE: u16 = 8;
 const RESET: u16 = 16;
 
-/// Of a packet to a backend, what balancing says of it.
+/// The balancer's context for a packet to a backend.
 #[derive(Clone, Copy)]
-pub(super) struct Way {
+pub(super) struct NatContext {
     pub(super) slot: Slot,
     pub(super) from_agent: bool,
     /// Another host has looked for the connection in vain.
     pub(super) sought: bool,
 }
 
-/// A packet of a flow that was translated before; nothing where there is none.
+/// Handles a packet of an existing NAT flow; `None` if there is no such flow.
 pub(super) fn known(
     host: &mut Host,
     frame: &Frame,
     ip: &Ip,
     transport: &Transport,
-    way: Way,
-) -> Option<End> {
+    way: NatContext,
+) -> Option<Action> {
     let key = flow(ip, transport);
     let to = *host.has.translations.get(&key)?;
     let backend = host.is.backends.get(&to.backend);
@@ -54,7 +53,7 @@ pub(super) fn known(
         host.has.translations.remove(&key);
         return None;
     }
-    // The VIP's new owner asks for a connection to its own server, which would answer the owner itself.
+    // The VIP's new owner is looking for a connection to its own backend, whose replies would stay on that host.
     let back = way.sought && !to.reply && to.link.mac == frame.from && !owned(host, ip);
     if back && transport.protocol == TCP && !transport.opens() {
         return Some(refuse(host, frame, ip, Refusal::Closed(Reason::NoFlowReset)));
@@ -62,11 +61,11 @@ pub(super) fn known(
     translate(host, frame, ip, transport, to, Some(way))
 }
 
-/// What a backend sends back to a port of the VIP.
-pub(super) fn reply(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transport) -> Option<End> {
+/// Handles a backend's reply to a NAT port of the VIP.
+pub(super) fn reply(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transport) -> Option<Action> {
     let to = *host.has.translations.get(&flow(ip, transport)).filter(|to| to.reply)?;
     if to.link.interface == 0 {
-        return Some(End::Dropped(Reason::NatClientUnknown));
+        return Some(Action::Dropped(Reason::NatClientUnknown));
     }
     translate(host, frame, ip, transport, to, None)
 }
@@ -77,8 +76,8 @@ fn translate(
     ip: &Ip,
     transport: &Transport,
     to: Translation,
-    way: Option<Way>,
-) -> Option<End> {
+    way: Option<NatContext>,
+) -> Option<Action> {
     if let Some(end) = unfit(host, frame, ip, to.link) {
         return Some(end);
     }
@@ -97,7 +96,7 @@ fn translate(
         let link = way
             .filter(|way| way.slot.backend == to.backend)
             .map(|way| link(host, way.slot, ip.is_v4()));
-        // Once it is known where a client is, no packet says that it is elsewhere: the agent does.
+        // Once the client's next hop is known, only the agent may change it.
         let known = host.has.translations.get(&other).is_some_and(|to| to.link.interface != 0);
         let client = way.filter(|_| !known).map(|way| client_link(frame, way.from_agent));
         for (key, link) in [(key, link), (other, client)] {
@@ -107,7 +106,7 @@ fn translate(
             }
         }
     }
-    // The packet that brings the connection a step further takes the renewed link already.
+    // A packet that advances the connection state already uses the updated next hop.
     let to = host.has.translations.get(&key).copied().unwrap_or(to);
     Some(send(host, frame, ip, to))
 }
@@ -118,10 +117,10 @@ pub(super) fn open(
     frame: &Frame,
     ip: &Ip,
     transport: &Transport,
-    Way { slot, from_agent, .. }: Way,
-) -> End {
+    NatContext { slot, from_agent, .. }: NatContext,
+) -> Action {
     if host.is_anothers(frame.to) {
-        return End::Dropped(Reason::Flooded);
+        return Action::Dropped(Reason::Flooded);
     }
     let vip = host.is.vips.get(&ip.destination);
     let (owner, routed) = vip.map_or((0, false), |vip| (vip.owner, vip.routed));
@@ -130,7 +129,7 @@ pub(super) fn open(
     }
     let there = link(host, slot, ip.is_v4());
     if there.interface == 0 {
-        return End::Dropped(Reason::NoNextHop);
+        return Action::Dropped(Reason::NoNextHop);
     }
     if let Some(end) = unfit(host, frame, ip, there) {
         return end;
@@ -140,10 +139,10 @@ pub(super) fn open(
         return excluded(host, frame);
     }
     let Some(backend) = host.is.backends.get(&slot.backend).copied() else {
-        return End::Many(vec![], Verdict::Drop);
+        return Action::Many(vec![], Verdict::Drop);
     };
     let Some(port) = port(host, ip, transport, backend.address, backend.port) else {
-        return End::Dropped(Reason::NatPortsExhausted);
+        return Action::Dropped(Reason::NatPortsExhausted);
     };
     let key = flow(ip, transport);
     let to = Translation {
@@ -178,19 +177,19 @@ fn hand_over(
     slot: Slot,
     owner: u32,
     from_agent: bool,
-) -> End {
+) -> Action {
     let node = host.is.nodes.get(&owner).copied().unwrap_or_default();
     if from_agent {
-        End::Dropped(Reason::NatNotOwner)
+        Action::Dropped(Reason::NatNotOwner)
     } else if owner == 0 || node.hop(ip.is_v4()).interface == 0 {
-        End::Dropped(Reason::NatNoOwner)
+        Action::Dropped(Reason::NatNoOwner)
     } else {
         forward(host, frame, ip, Slot { node: owner, ..slot })
     }
 }
 
-/// The client's own port, else the next of a row that scatters over those from 1024 on, which is
-/// neither a frontend's nor taken; 64 are tried.
+/// Allocates a NAT port: the client's own, or else the first of 64 pseudo-random ports from 1024 up that is neither
+/// in use nor a frontend's.
 fn port(
     host: &mut Host,
     ip: &Ip,
@@ -242,15 +241,15 @@ fn next(state: u16, reply: bool, transport: &Transport) -> u16 {
     }
 }
 
-pub(super) fn unfit(host: &Host, frame: &Frame, ip: &Ip, link: Link) -> Option<End> {
+pub(super) fn unfit(host: &Host, frame: &Frame, ip: &Ip, link: Link) -> Option<Action> {
     let flooded = match link.interface {
         ARRIVED_ON => link.own != frame.to,
         _ => host.is_anothers(frame.to),
     };
     if flooded {
-        return Some(End::Dropped(Reason::Flooded));
+        return Some(Action::Dropped(Reason::Flooded));
     }
-    (ip.ttl <= 1).then_some(End::Dropped(Reason::NatTtlExceeded))
+    (ip.ttl <= 1).then_some(Action::Dropped(Reason::NatTtlExceeded))
 }
 
 fn link(host: &Host, slot: Slot, v4: bool) -> Link {
@@ -263,7 +262,7 @@ fn client_link(frame: &Frame, from_agent: bool) -> Link {
     Link { interface, mac: frame.from, own: frame.to }
 }
 
-fn send(host: &mut Host, frame: &Frame, ip: &Ip, to: Translation) -> End {
+fn send(host: &mut Host, frame: &Frame, ip: &Ip, to: Translation) -> Action {
     let (_, at) = ip.content();
     let mut ip = ip.clone();
     ip.change(|ip| {
@@ -275,22 +274,22 @@ fn send(host: &mut Host, frame: &Frame, ip: &Ip, to: Translation) -> End {
     sent(host, frame, &ip, to)
 }
 
-/// What leaves is no agent's frame.
+/// The outgoing TTL, which must not look like an agent's mark.
 pub(super) fn next_ttl(ttl: u8) -> u8 {
     let marked = |ttl: u8| (240..248).contains(&ttl);
-    if marked(ttl) || marked(ttl - 1) { ORDINARY } else { ttl - 1 }
+    if marked(ttl) || marked(ttl - 1) { DEFAULT_TTL } else { ttl - 1 }
 }
 
-/// A packet as it leaves.
-pub(super) fn sent(host: &mut Host, frame: &Frame, ip: &Ip, to: Translation) -> End {
+/// Applies the translation and transmits the packet.
+pub(super) fn sent(host: &mut Host, frame: &Frame, ip: &Ip, to: Translation) -> Action {
     let counter = if to.reply { &mut host.has.replied } else { &mut host.has.sent };
     add(counter, to.backend, frame.length(ip));
     out(frame, ip, to.link)
 }
 
-fn out(frame: &Frame, ip: &Ip, link: Link) -> End {
+fn out(frame: &Frame, ip: &Ip, link: Link) -> Action {
     let frame = Frame { to: link.mac, from: link.own, rest: ip.bytes(), ..frame.clone() };
     let same_link = link.interface == ARRIVED_ON;
     let verdict = if same_link { Verdict::Transmit } else { Verdict::Redirect };
-    End::Changed(verdict, frame, vec![])
+    Action::Changed(verdict, frame, vec![])
 }

@@ -7,18 +7,18 @@ use kube_vip_common::stats::Reason;
 use super::checksum::checksum;
 use super::host::Host;
 use super::packet::{Frame, ICMPV6, Ip, Mac, pseudo, take};
-use super::{Conflict, End, Verdict};
+use super::{Conflict, Action, Verdict};
 
 pub(crate) const ROUTER_SOLICITATION: u8 = 133;
 pub(crate) const SOLICITATION: u8 = 135;
 pub(crate) const ADVERTISEMENT: u8 = 136;
 
-/// Most units of eight bytes with options that are looked at.
+/// Maximum option length parsed, in 8-byte units.
 const OPTIONS: usize = 8;
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// The kind of a control message that is not behind an extension header.
+/// The `ICMPv6` type, if no extension header precedes it.
 pub(super) fn kind(ip: &Ip) -> Option<u8> {
     let is_icmp = !ip.is_v4() && ip.protocol == ICMPV6;
     ip.payload.first().copied().filter(|_| is_icmp)
@@ -34,8 +34,8 @@ pub(super) fn target(ip: &Ip) -> Option<Ipv6Addr> {
     Some(bytes.into())
 }
 
-pub(super) fn judge(host: &Host, frame: &Frame, ip: &Ip) -> End {
-    let Some(target) = target(ip) else { return End::Untouched };
+pub(super) fn handle(host: &Host, frame: &Frame, ip: &Ip) -> Action {
+    let Some(target) = target(ip) else { return Action::Untouched };
     let advertises = kind(ip) == Some(ADVERTISEMENT);
     // An advertisement speaks for its target, a solicitation for its sender: neighbours take the
     // link-layer address out of its first option, or the frame's where there is none.
@@ -47,19 +47,19 @@ pub(super) fn judge(host: &Host, frame: &Frame, ip: &Ip) -> End {
             _ => frame.from,
         };
         if host.may_speak(vip, mac) {
-            return End::Untouched;
+            return Action::Untouched;
         }
-        return End::Conflict(Conflict { by_nd: true, address: speaks_for, mac });
+        return Action::Conflict(Conflict { by_nd: true, address: speaks_for, mac });
     }
     let (false, Some(vip)) = (advertises, host.virtual_ip(target.into())) else {
-        return End::Untouched;
+        return Action::Untouched;
     };
     let asker = asker(frame, ip).filter(|_| host.owns(vip));
     let (Some(own), Some(asker)) = (host.is.uplink, asker) else {
-        return End::Dropped(Reason::NdSwallowed);
+        return Action::Dropped(Reason::NdSwallowed);
     };
     let (to, flags) = if ip.source == Ipv6Addr::UNSPECIFIED {
-        // Duplicate address detection has no address yet: everybody is told (RFC 4861 §7.2.4).
+        // Duplicate address detection has no source address, so reply to all nodes (RFC 4861 §7.2.4).
         (ALL_NODES.into(), 0x20)
     } else {
         (ip.source, 0x60)
@@ -72,7 +72,7 @@ pub(super) fn judge(host: &Host, frame: &Frame, ip: &Ip) -> End {
     let mut answer = Ip::new(target.into(), to, ICMPV6, message);
     answer.ttl = 255;
     let frame = Frame { to: asker, from: own, rest: answer.bytes(), ..frame.clone() };
-    End::Changed(Verdict::Transmit, frame, vec![Reason::NdAnswered])
+    Action::Changed(Verdict::Transmit, frame, vec![Reason::NdAnswered])
 }
 
 /// The Ethernet address that a valid solicitation is to be answered to (RFC 4861 §7.1.1).

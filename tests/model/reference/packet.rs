@@ -1,5 +1,4 @@
-//! Bytes ↔ structure. What is parsed and serialised again is the same to the last byte, whatever it
-//! was; what is not there is not invented.
+//! Packet parsing and serialization. Round trips are lossless, even for malformed input.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -23,7 +22,7 @@ pub(crate) const IPV4: u16 = 0x0800;
 pub(crate) const ARP: u16 = 0x0806;
 pub(crate) const IPV6: u16 = 0x86dd;
 
-/// Takes bytes from the front, or nothing where there are not as many.
+/// Takes `N` bytes from the front; `None` if there are fewer.
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     let (head, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
@@ -57,8 +56,8 @@ impl Frame {
         [&self.to[..], &self.from, &tags, &self.kind.to_be_bytes(), &self.rest].concat()
     }
 
-    /// Length without tags: what is counted. Of a frame in several buffers the packet's own word says
-    /// how long it is, and it is believed where there seems to be less.
+    /// The length for byte counters, without VLAN tags. Uses the IP length field if that is larger, as in
+    /// multi-buffer frames.
     pub(crate) fn length(&self, ip: &Ip) -> usize {
         14 + self.rest.len().max(ip.total())
     }
@@ -68,18 +67,17 @@ impl Frame {
         self.rest.len() >= ip.total()
     }
 
-    /// Whether it was for one host alone.
     pub(crate) fn is_unicast(&self) -> bool {
         self.to[0] & 1 == 0
     }
 
-    /// Back to where it came from, with something else in it.
+    /// A reply frame with the payload `rest`.
     pub(crate) fn returned(&self, rest: Vec<u8>) -> Self {
         Self { to: self.from, from: self.to, rest, ..self.clone() }
     }
 }
 
-/// What the two versions have for themselves.
+/// Header fields specific to IPv4 or IPv6.
 #[derive(Clone, Debug)]
 pub(crate) enum Version {
     V4 { vihl: u8, tos: u8, length: u16, id: u16, fragment: u16, check: u16, options: Vec<u8> },
@@ -97,14 +95,14 @@ pub(crate) struct Ip {
     pub(crate) payload: Vec<u8>,
 }
 
-/// What lies behind the IP header.
+/// The kind of payload after the IP header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     /// A whole packet of this protocol.
     Whole(u8),
     /// The first fragment of one.
     First(u8),
-    /// Another fragment.
+    /// A non-first fragment.
     Later,
     Malformed,
 }
@@ -153,13 +151,13 @@ impl Ip {
         })
     }
 
-    /// A packet as a host makes it that has nothing to say of its own.
+    /// A packet with default header fields.
     pub(crate) fn new(source: IpAddr, destination: IpAddr, protocol: u8, payload: Vec<u8>) -> Self {
         let length = payload.len();
         Self { payload, ..Self::around(source, destination, protocol, length) }
     }
 
-    /// The header of one, of a payload of that length.
+    /// A default header for a payload of `length` bytes.
     pub(crate) fn around(source: IpAddr, destination: IpAddr, protocol: u8, length: usize) -> Self {
         let (length, payload) = (length as u16, vec![]);
         let version = if source.is_ipv4() {
@@ -182,7 +180,7 @@ impl Ip {
         self.source.is_ipv4()
     }
 
-    /// The version's control messages.
+    /// The ICMP protocol number of this IP version.
     pub(crate) fn icmp(&self) -> u8 {
         if self.is_v4() { ICMP } else { ICMPV6 }
     }
@@ -222,7 +220,7 @@ impl Ip {
         }
     }
 
-    /// Bytes of the packet, by its own word.
+    /// Total length according to the header.
     pub(crate) fn total(&self) -> usize {
         match self.version {
             Version::V4 { length, .. } => length.into(),
@@ -230,7 +228,7 @@ impl Ip {
         }
     }
 
-    /// Bytes behind the header, by its own word.
+    /// Payload length according to the header.
     pub(crate) fn length(&self) -> usize {
         match self.version {
             Version::V4 { length, .. } => usize::from(length).saturating_sub(self.header_length()),
@@ -238,7 +236,7 @@ impl Ip {
         }
     }
 
-    /// What it carries, and behind how many bytes of the payload: those of extension headers.
+    /// The payload kind, and the length of the extension headers before it.
     pub(crate) fn content(&self) -> (Content, usize) {
         match &self.version {
             Version::V4 { vihl, .. } if vihl & 0xf < 5 => (Content::Malformed, 0),
@@ -251,8 +249,7 @@ impl Ip {
         }
     }
 
-    /// RFC 8200 §4. More than five extension headers are not stepped over: what follows them is
-    /// nothing that is known.
+    /// Skips up to five extension headers (RFC 8200 §4); anything beyond them is unknown.
     fn behind_extensions(&self) -> (Content, usize) {
         let (mut next, mut at, mut part) = (self.protocol, 0, false);
         for _ in 0..5 {
@@ -280,7 +277,7 @@ impl Ip {
         (if part { Content::First(next) } else { Content::Whole(next) }, at)
     }
 
-    /// What tells its fragments from those of other packets between the same two.
+    /// The fragment identification, plus the protocol for IPv4.
     pub(crate) fn identification(&self) -> (u32, u8) {
         match self.version {
             Version::V4 { id, .. } => (id.into(), self.protocol),
@@ -298,7 +295,7 @@ impl Ip {
         }
     }
 
-    /// The bytes from there on.
+    /// The payload from offset `at`.
     pub(crate) fn behind(&self, at: usize) -> &[u8] {
         self.payload.get(at..).unwrap_or_default()
     }
@@ -306,13 +303,13 @@ impl Ip {
     /// Ports are at `at`.
     pub(crate) fn set_port(&mut self, at: usize, port: u16) {
         if self.content().0.protocol() == Some(SCTP) {
-            // Its checksum covers ports, so they stay.
+            // SCTP's checksum covers the ports, so they are not rewritten.
             return;
         }
         self.payload[at..at + 2].copy_from_slice(&port.to_be_bytes());
     }
 
-    /// Makes a change, and the checksums of IP, TCP and UDP follow it.
+    /// Applies `change` and updates the IP, TCP and UDP checksums.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Self)) {
         let before = self.clone();
         change(self);
@@ -338,8 +335,8 @@ impl Ip {
         self.payload[check..check + 2].copy_from_slice(&new.to_be_bytes());
     }
 
-    /// What a transport checksum covers (RFC 9293 §3.1, RFC 768, RFC 8200 §8.1) of a segment at `at`,
-    /// with zeros in its place, `check`. Padding of the frame is not covered.
+    /// The checksum input (RFC 9293 §3.1, RFC 768, RFC 8200 §8.1) for the segment at `at`, with the field at `check`
+    /// zeroed and without frame padding.
     fn covered(&self, protocol: u8, at: usize, check: usize) -> Vec<u8> {
         let end = self.length().clamp(check + 2, self.payload.len());
         let mut segment = self.payload[at..end].to_vec();
@@ -372,11 +369,11 @@ pub(crate) struct Transport {
     pub(crate) source: u16,
     pub(crate) destination: u16,
     pub(crate) sequence: u32,
-    /// Of SCTP, the verification tag: it too is known to the client only from the backend's answer.
+    /// For SCTP, the verification tag, which the client likewise learns only from the backend's reply.
     pub(crate) acknowledgement: u32,
     /// Type of an SCTP packet's first chunk.
     pub(crate) chunk: Option<u8>,
-    /// Bytes of a TCP header, by its own word.
+    /// TCP header length according to the data offset.
     pub(crate) header: u32,
     pub(crate) flags: u8,
 }
@@ -426,7 +423,7 @@ impl Transport {
         self.flags & flag != 0
     }
 
-    /// It belongs to no flow: a SYN by itself, an INIT.
+    /// Whether this opens a connection: a bare SYN or an INIT.
     pub(crate) fn opens(&self) -> bool {
         match self.protocol {
             SCTP => self.chunk == Some(INIT),
@@ -434,12 +431,12 @@ impl Transport {
         }
     }
 
-    /// It belongs to a connection that has begun with another segment.
+    /// Whether this continues an existing connection.
     pub(crate) fn goes_on(&self) -> bool {
         self.protocol != UDP && !self.opens()
     }
 
-    /// What it acknowledges of the backend's, if anything.
+    /// The acknowledgment number or verification tag, if any.
     pub(crate) fn acknowledged(&self) -> Option<u32> {
         let says = self.protocol == SCTP || self.has(ACK) && !self.has(SYN);
         says.then_some(self.acknowledgement)

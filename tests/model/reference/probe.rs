@@ -1,5 +1,4 @@
-//! Another agent asks whether the data plane works; the layout of questions and answers is in
-//! `kube-vip-common/src/probe.rs`.
+//! Models replies to peers' data-plane probes. The wire format is in `kube-vip-common/src/probe.rs`.
 
 use std::net::IpAddr;
 
@@ -9,7 +8,7 @@ use super::checksum::checksum;
 use super::host::Host;
 use super::packet::{Content, Frame, Ip, UDP, pseudo};
 use super::tunnel::LINKED;
-use super::{End, Verdict};
+use super::{Action, Verdict};
 
 const HASH_VERSION: [u8; 2] = [0, 1];
 
@@ -17,12 +16,12 @@ const HASH_VERSION: [u8; 2] = [0, 1];
 pub(crate) const AGE: [usize; 2] = [14 + 20 + 8 + 24, 14 + 40 + 8 + 24];
 
 /// A datagram for the port of probes at an address that agents know this host by.
-pub(super) fn judge(host: &Host, frame: &Frame, ip: &Ip) -> End {
-    answer(host, frame, ip).unwrap_or(End::Untouched)
+pub(super) fn handle(host: &Host, frame: &Frame, ip: &Ip) -> Action {
+    answer(host, frame, ip).unwrap_or(Action::Untouched)
 }
 
-/// Nothing where it is no question, or not a peer's.
-fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
+/// Returns `None` unless the packet is a probe request from a peer.
+fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<Action> {
     let plain = ip.header_length() == if ip.is_v4() { 20 } else { 40 };
     let ((Content::Whole(UDP), 0), true) = (ip.content(), plain) else { return None };
     let question: [u8; 32] = *ip.behind(8).first_chunk()?;
@@ -40,7 +39,7 @@ fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
         return None;
     }
     if !frame.is_complete(ip) {
-        return Some(End::Dropped(Reason::Malformed));
+        return Some(Action::Dropped(Reason::Malformed));
     }
     let mut segment = [&ip.payload[2..4], &ip.payload[..2], &[0, 40, 0, 0]].concat();
     segment.extend(b"kvip\x01\x02");
@@ -60,7 +59,7 @@ fn answer(host: &Host, frame: &Frame, ip: &Ip) -> Option<End> {
     if is_path_probe {
         let verdict = if hop.interface == 1 { Verdict::Transmit } else { Verdict::Redirect };
         let frame = Frame { to: hop.mac, from: hop.own, rest, ..frame.clone() };
-        return Some(End::Changed(verdict, frame, vec![Reason::ProbeAnswered]));
+        return Some(Action::Changed(verdict, frame, vec![Reason::ProbeAnswered]));
     }
-    Some(End::Changed(Verdict::Transmit, frame.returned(rest), vec![Reason::ProbeAnswered]))
+    Some(Action::Changed(Verdict::Transmit, frame.returned(rest), vec![Reason::ProbeAnswered]))
 }

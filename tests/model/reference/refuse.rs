@@ -1,16 +1,16 @@
-//! Nobody serves this client: it is told.
+//! Models rejection by TCP reset or ICMP error.
 
 use std::net::IpAddr;
 
 use kube_vip_common::stats::Reason;
 
-use super::balance::ORDINARY;
+use super::balance::DEFAULT_TTL;
 use super::checksum::checksum;
 use super::host::{Endpoint, Host, THIS, Tuple};
 use super::packet::{
     ACK, Content, FIN, Frame, ICMP, ICMPV6, Ip, RST, SYN, TCP, Transport, UDP, pseudo,
 };
-use super::{End, Verdict, is_from_agent};
+use super::{Action, Verdict, is_from_agent};
 
 /// Most bytes that an error quotes: a packet with more headers is not answered.
 const QUOTED: usize = 136;
@@ -19,10 +19,9 @@ const QUOTED: usize = 136;
 pub(super) enum Refusal {
     Reset(Reason),
     Unreachable(Reason),
-    /// Packets may be so big.
+    /// Report this MTU.
     TooBig(u16),
-    /// By a port of the kernel's that nobody listens on: an agent's frame does not say where its
-    /// client is on the link.
+    /// Let the kernel reject it at a closed port, because a forwarded frame lacks the client's MAC address.
     Closed(Reason),
     Dropped(Reason),
 }
@@ -33,29 +32,29 @@ impl Refusal {
     }
 }
 
-pub(super) fn refuse(host: &mut Host, frame: &Frame, ip: &Ip, refusal: Refusal) -> End {
+pub(super) fn refuse(host: &mut Host, frame: &Frame, ip: &Ip, refusal: Refusal) -> Action {
     if host.is_anothers(frame.to) {
-        return End::Dropped(Reason::Flooded);
+        return Action::Dropped(Reason::Flooded);
     }
     let (answer, reason) = match refusal {
         Refusal::Reset(reason) => (reset(frame, ip), reason),
         Refusal::Unreachable(reason) => (unreachable(host, frame, ip, 0), reason),
         Refusal::TooBig(mtu) => (unreachable(host, frame, ip, mtu), Reason::TooBig),
         Refusal::Closed(reason) => (closed(host, frame, ip), reason),
-        Refusal::Dropped(reason) => return End::Dropped(reason),
+        Refusal::Dropped(reason) => return Action::Dropped(reason),
     };
     match answer {
-        Some((verdict, frame)) => End::Changed(verdict, frame, vec![reason]),
-        None => End::Dropped(Reason::Unanswerable),
+        Some((verdict, frame)) => Action::Changed(verdict, frame, vec![reason]),
+        None => Action::Dropped(Reason::Unanswerable),
     }
 }
 
-/// Whether errors may be sent to this address: not to groups, nobody or oneself (RFC 1122 §3.2.2,
-/// RFC 4443 §2.4).
+/// Whether errors may be sent to this address: not multicast, unspecified or loopback (RFC 1122 §3.2.2, RFC 4443
+/// §2.4).
 fn is_answerable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => !matches!(v4.octets()[0], 0 | 127 | 224..),
-        // Nothing out of ::/64 either, where both special addresses are.
+        // Exclude `::/64`, which contains the unspecified and loopback addresses.
         IpAddr::V6(v6) => !v6.is_multicast() && v6.octets()[..8] != [0; 8],
     }
 }
@@ -74,7 +73,7 @@ fn reset(frame: &Frame, ip: &Ip) -> Option<(Verdict, Frame)> {
     let (sequence, acknowledgement, flags) = if tcp.has(ACK) {
         (tcp.acknowledgement, 0, RST)
     } else {
-        // Of lengths that contradict each other no sense is made.
+        // Inconsistent length fields simply wrap around.
         let text = (ip.total() as u32).wrapping_sub((ip.header_length() + at) as u32 + tcp.header);
         let marks = u32::from(tcp.has(SYN)) + u32::from(tcp.has(FIN));
         (0, tcp.sequence.wrapping_add(text).wrapping_add(marks), RST | ACK)
@@ -150,7 +149,7 @@ fn closed(host: &mut Host, frame: &Frame, ip: &Ip) -> Option<(Verdict, Frame)> {
     ip.change(|ip| {
         ip.destination = here;
         ip.set_port(at + 2, port);
-        ip.ttl = ORDINARY;
+        ip.ttl = DEFAULT_TTL;
     });
     Some((Verdict::Pass, Frame { rest: ip.bytes(), ..frame.clone() }))
 }

@@ -1,21 +1,21 @@
-//! What comes out of a tunnel: an agent's frame like any other, once the outer header is gone.
+//! Models decapsulation; the inner packet is then handled like any frame from an agent.
 
 use kube_vip_common::stats::Reason;
 
 use super::host::{Host, THIS, tunnelled};
 use super::packet::{Content, Frame, Ip};
-use super::{End, ours, unbalanced};
+use super::{Action, ours, unbalanced};
 
 /// In the upper bit of a peer's number: it is on a link with this host and has no need of tunnels.
 pub(crate) const LINKED: u32 = 0x8000_0000;
 
-/// An IP packet in one that is for an address of ours. Hosts may have other tunnels between them: ours
-/// is only what bears the mark and is for an address of ours inside.
-pub(super) fn judge(host: &mut Host, frame: &Frame, outer: &Ip) -> End {
+/// Handles IP-in-IP to a managed address. Hosts may run other tunnels, so only marked inner packets for managed
+/// addresses are decapsulated.
+pub(super) fn handle(host: &mut Host, frame: &Frame, outer: &Ip) -> Action {
     let first = host.is.nodes.get(&THIS).copied().unwrap_or_default().address(outer.is_v4());
     let is_own = host.is.vips.get(&outer.destination).is_some_and(|vip| vip.own);
     if outer.destination != first && !is_own {
-        return unbalanced::judge(host, frame, outer);
+        return unbalanced::handle(host, frame, outer);
     }
     let plain = outer.header_length() == if outer.is_v4() { 20 } else { 40 };
     let inner =
@@ -23,20 +23,20 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, outer: &Ip) -> End {
     let marked = |ip: &Ip| (240..248).contains(&ip.ttl);
     let inner = inner.filter(|ip| marked(ip) && is_ours(host, ip));
     let (Some(inner), true, false) = (inner, plain, host.is_anothers(frame.to)) else {
-        return End::Untouched;
+        return Action::Untouched;
     };
     let tunnels = |node: &&u32| **node & LINKED == 0;
     let Some(node) = host.is.peer_ips.get(&outer.source).filter(tunnels) else {
         if !is_own {
-            return unbalanced::judge(host, frame, outer);
+            return unbalanced::handle(host, frame, outer);
         }
-        return End::Dropped(Reason::TunnelRefused);
+        return Action::Dropped(Reason::TunnelRefused);
     };
-    // The router's address would say nothing of who sent it.
+    // The router's MAC address would not identify the sending node.
     let frame = Frame { from: tunnelled(*node), rest: inner.bytes(), ..frame.clone() };
     match ours(host, &frame, &inner) {
-        End::Untouched => End::Changed(super::Verdict::Pass, frame, vec![]),
-        End::Counted(reason) => End::Changed(super::Verdict::Pass, frame, vec![reason]),
+        Action::Untouched => Action::Changed(super::Verdict::Pass, frame, vec![]),
+        Action::Counted(reason) => Action::Changed(super::Verdict::Pass, frame, vec![reason]),
         end => end,
     }
     .and(Reason::Decapsulated)

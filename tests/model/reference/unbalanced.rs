@@ -1,16 +1,16 @@
-//! For an address of ours, but no frontend's.
+//! Models packets for a managed address that match no frontend.
 
 use kube_vip_common::stats::Reason;
 
-use super::balance::ORDINARY;
+use super::balance::DEFAULT_TTL;
 use super::checksum::follow;
 use super::host::{Host, THIS, Tuple, Vip};
 use super::packet::{Content, Frame, Ip, SCTP, TCP, Transport, UDP, pseudo};
 use super::refuse::{self, Refusal};
-use super::{End, Verdict, is_from_agent, nat, probe};
+use super::{Action, Verdict, is_from_agent, nat, probe};
 
-pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
-    let Some(vip) = host.is.vips.get(&ip.destination).copied() else { return End::Untouched };
+pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip) -> Action {
+    let Some(vip) = host.is.vips.get(&ip.destination).copied() else { return Action::Untouched };
     let owns = host.is.vips.values().any(|vip| vip.owner == THIS);
     let (content, at) = ip.content();
     if let (Some(protocol), true) = (content.protocol(), owns)
@@ -20,36 +20,36 @@ pub(super) fn judge(host: &mut Host, frame: &Frame, ip: &Ip) -> End {
         return end;
     }
     if host.is_anothers(frame.to) {
-        return End::Untouched;
+        return Action::Untouched;
     }
     let transport = match content.protocol() {
         Some(protocol @ (TCP | UDP | SCTP)) => Transport::parse(protocol, ip.behind(at)),
         _ => None,
     };
     if transport.is_some_and(|transport| vip.own && is_probe(host, &transport)) {
-        return probe::judge(host, frame, ip);
+        return probe::handle(host, frame, ip);
     }
     let direct = transport.is_some_and(|transport| vip.served && direct(host, ip, &transport));
     // The addresses that stand for hosts behind tunnels.
     let tunnelled = frame.from[..4] == *b"\x06kvi";
     let end = if is_from_agent(host, frame.from, ip) && (vip.is_virtual || !vip.held || tunnelled) {
-        // Not known here yet. Never up: the kernel would route it in circles, or serve whom it should not.
-        End::Dropped(Reason::UnknownFromAgent)
+        // The frontend is not configured here yet. Drop: the kernel would loop the packet or expose a host service.
+        Action::Dropped(Reason::UnknownFromAgent)
     } else if !vip.is_virtual && !vip.guarded {
-        End::Untouched
+        Action::Untouched
     } else if let Some(end) = echo(host, frame, ip, vip) {
         end
     } else if !vip.held {
         not_held(host, frame, ip, content)
     } else if vip.guarded && begins(ip, content, transport) {
-        End::Dropped(Reason::NotServed)
+        Action::Dropped(Reason::NotServed)
     } else {
-        End::Counted(Reason::PassedUp)
+        Action::Counted(Reason::PassedUp)
     };
     if direct { end.and(Reason::FlowReplaced) } else { end }
 }
 
-/// Whether it is no answer to this host, as far as it says so: no socket waits for any here.
+/// Whether the packet starts a connection, judging by its headers; the model has no sockets.
 fn begins(ip: &Ip, content: Content, transport: Option<Transport>) -> bool {
     match content.protocol() {
         Some(SCTP) => false,
@@ -63,8 +63,8 @@ fn is_probe(host: &Host, transport: &Transport) -> bool {
     transport.protocol == UDP && port != 0 && port == host.is.probe_port
 }
 
-/// The client speaks straight to a backend here, with a port that a balanced connection had before:
-/// the record of that one must not rewrite the backend's replies. Whether it ended at once.
+/// Handles a direct connection to a local backend that reuses a balanced flow's port, whose entry must not rewrite
+/// the replies. Returns whether that flow ended immediately.
 fn direct(host: &mut Host, ip: &Ip, transport: &Transport) -> bool {
     let reply = Tuple {
         source: ip.destination,
@@ -90,7 +90,7 @@ fn direct(host: &mut Host, ip: &Ip, transport: &Transport) -> bool {
 }
 
 /// Echo requests (RFC 792, RFC 4443 §4.1).
-fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<End> {
+fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<Action> {
     let (request, reply) = if ip.is_v4() { (8, 0) } else { (128, 129) };
     let (Content::Whole(protocol), at) = ip.content() else { return None };
     let message = ip.behind(at);
@@ -99,13 +99,13 @@ fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<End> {
         return None;
     }
     if !frame.is_unicast() || !vip.routed && !host.owns(vip) {
-        return Some(End::Dropped(Reason::EchoSwallowed));
+        return Some(Action::Dropped(Reason::EchoSwallowed));
     }
     let mut answer = ip.clone();
-    // Whom the header's checksum covers changes places, which it does not see.
+    // Swapping the addresses leaves the header checksum unchanged.
     answer.change(|ip| {
         (ip.source, ip.destination) = (ip.destination, ip.source);
-        ip.ttl = ORDINARY;
+        ip.ttl = DEFAULT_TTL;
     });
     let covered = |message: &[u8]| {
         let length = ip.length().saturating_sub(at).clamp(4, message.len());
@@ -117,7 +117,7 @@ fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<End> {
     answer.payload[at] = reply;
     let check = follow(u16::from_be_bytes(check), &old, &covered(answer.behind(at)));
     answer.payload[at + 2..at + 4].copy_from_slice(&check.to_be_bytes());
-    Some(End::Changed(
+    Some(Action::Changed(
         Verdict::Transmit,
         frame.returned(answer.bytes()),
         vec![Reason::EchoAnswered],
@@ -125,7 +125,7 @@ fn echo(host: &Host, frame: &Frame, ip: &Ip, vip: Vip) -> Option<End> {
 }
 
 /// The kernel has no such address and would route the packet out again.
-fn not_held(host: &mut Host, frame: &Frame, ip: &Ip, content: Content) -> End {
+fn not_held(host: &mut Host, frame: &Frame, ip: &Ip, content: Content) -> Action {
     let refusal = match content {
         Content::Whole(TCP) if frame.is_unicast() => Refusal::Reset(Reason::NoFrontendReset),
         Content::Whole(protocol) | Content::First(protocol)
@@ -133,9 +133,9 @@ fn not_held(host: &mut Host, frame: &Frame, ip: &Ip, content: Content) -> End {
         {
             Refusal::Unreachable(Reason::NoFrontendUnreachable)
         }
-        Content::Whole(_) | Content::First(_) => return End::Dropped(Reason::Unanswerable),
-        Content::Later => return End::Dropped(Reason::Fragment),
-        Content::Malformed => return End::Dropped(Reason::Malformed),
+        Content::Whole(_) | Content::First(_) => return Action::Dropped(Reason::Unanswerable),
+        Content::Later => return Action::Dropped(Reason::Fragment),
+        Content::Malformed => return Action::Dropped(Reason::Malformed),
     };
     refuse::refuse(host, frame, ip, refusal)
 }
