@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod btf;
 mod cow_map;
 mod cow_set;
 mod reuse;

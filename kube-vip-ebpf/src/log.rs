@@ -1,7 +1,7 @@
-//! Log lines for people, on rare paths only, switched by the agent at run time.
+//! `logDataPlane`: logs rare drops and conflicts.
 //!
-//! They travel as events. The records of `aya-log` have a size that is computed, over which the verifier of
-//! Linux 7.3 begins the whole program again eight times.
+//! The lines are sent as events, because this setting changes at run time. Reachable `aya-log` code slows the
+//! verifier, so only `ingress/trace.rs` uses it.
 
 use kube_vip_common::address::MacAddress;
 use kube_vip_common::event::{Event, LOG_LINE};
@@ -12,10 +12,10 @@ use crate::helpers::boot_time;
 use crate::hook::Hook;
 use crate::maps::{EVENTS, SETTINGS, unread_events};
 
-/// Bytes of `EVENTS` that log lines may fill: half, so that a flood of them displaces no other event.
-const ROOM: u64 = 32768;
+/// Log lines may fill half of `EVENTS`, so that a flood of them displaces no other event.
+const MAX_UNREAD_BYTES: u64 = 32768;
 
-/// Logs that a frame from `mac` met this end.
+/// Logs `reason` for a frame from `mac`.
 #[inline(always)]
 pub fn rare(ctx: impl Hook, reason: Reason, mac: [u8; 6]) {
     if SETTINGS.get(0).is_some_and(|settings| settings.flags & settings::LOG != 0) {
@@ -25,12 +25,12 @@ pub fn rare(ctx: impl Hook, reason: Reason, mac: [u8; 6]) {
     }
 }
 
-/// Writes the line; the address begins with the number's lowest byte.
+/// `mac` is packed in little-endian order.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn log_line(ifindex: u32, reason: u32, mac: u64) -> u32 {
     let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
-    if unread_events() < ROOM {
+    if unread_events() < MAX_UNREAD_BYTES {
         let mac = MacAddress::new([a, b, c, d, e, f]);
         let event =
             Event { time: boot_time(), kind: LOG_LINE | reason, ifindex, mac, ..Event::default() };

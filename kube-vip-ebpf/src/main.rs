@@ -1,11 +1,11 @@
-//! The programs as the agent loads them.
+//! The entry points of the eBPF programs.
 #![no_std]
 #![no_main]
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros hand the context over by value")]
 #![expect(
-    missing_docs,
+
     unreachable_pub,
-    reason = "aya's macros make the entry points public and undocumented"
+    reason = "aya's macros make the entry points public"
 )]
 
 use aya_ebpf::macros::{cgroup_sock_addr, classifier, xdp};
@@ -13,10 +13,7 @@ use aya_ebpf::programs::{SockAddrContext, TcContext, XdpContext};
 use kube_vip_ebpf as programs;
 use programs::packet::Packet;
 
-/// What arrives on an uplink. Frames in several buffers too: all that is read or written is in the
-/// first one, which has the headers.
-///
-/// Minimum kernel: 5.18; on older ones the agent loads it without such frames.
+/// The balancer at XDP. It accepts multi-buffer frames (Linux 5.18), since all headers are in the first buffer.
 #[xdp(frags)]
 #[inline(always)]
 pub fn kube_vip_xdp(mut ctx: XdpContext) -> u32 {
@@ -40,7 +37,7 @@ pub fn kube_vip_check(mut ctx: XdpContext) -> u32 {
     programs::next::answer(&ctx, programs::ingress::Action::Next)
 }
 
-/// What leaves through an uplink.
+/// The fence, and the rewriting of replies, at TC egress.
 #[classifier]
 #[inline(always)]
 pub fn kube_vip_egress(ctx: TcContext) -> i32 {
@@ -71,7 +68,7 @@ sockets! {
     getpeername: getpeername4, getpeername6;
 }
 
-/// No helper is used that the kernel keeps for GPL programs, so the string says what is true.
+/// The programs use no GPL-only helper.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 11] = *b"Apache-2.0\0";

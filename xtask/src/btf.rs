@@ -1,79 +1,45 @@
-//! The types in a compiled object, always in the same order.
+//! Sorts an object's BTF forward declarations, for reproducible builds.
 //!
-//! LLVM declares the structs that are only pointed to in the order of their places in its own memory
-//! (`FixupDerivedTypes` in llvm/lib/Target/BPF/BTFDebug.h), so two runs over one source differ.
+//! LLVM orders them by memory address (`FixupDerivedTypes` in llvm/lib/Target/BPF/BTFDebug.h).
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use kube_vip_base::btf::{Btf, kind};
 use object::{File, Object as _, ObjectSection as _};
 
 const SECTION: &str = ".BTF";
 
-// Linux Documentation/bpf/btf.rst §2.
-const MAGIC: u16 = 0xeb9f;
-const INT: u32 = 1;
-const ARRAY: u32 = 3;
-const STRUCT: u32 = 4;
-const UNION: u32 = 5;
-const ENUM: u32 = 6;
-const DECLARED: u32 = 7;
-const FUNCTION_TYPE: u32 = 13;
-const VARIABLE: u32 = 14;
-const VARIABLES: u32 = 15;
-const FLOAT: u32 = 16;
-const TAG: u32 = 17;
-const ENUM64: u32 = 19;
-
-/// Bytes before a type's own part: name, kind and number of elements, size or another type.
+/// The size of `struct btf_type`.
 const HEAD: usize = 12;
 
-/// Sorts the types that are only declared by their names, and these names too.
+/// Sorts the forward declarations by name, and their names in the string table.
 pub(crate) fn sort_declared(object: &mut [u8]) -> Result<()> {
     let file = File::parse(&*object)?;
     let section = file.section_by_name(SECTION).with_context(|| format!("no section {SECTION}"))?;
     let (at, length) = section.file_range().with_context(|| format!("{SECTION} is empty"))?;
     let (at, length) = (usize::try_from(at)?, usize::try_from(length)?);
-    sort(object.get_mut(at..at + length).with_context(|| format!("{SECTION} is cut short"))?)
+    sort(object.get_mut(at..at + length).with_context(|| format!("{SECTION} is truncated"))?)
 }
 
 fn sort(btf: &mut [u8]) -> Result<()> {
-    ensure!(btf.get(..2) == Some(&MAGIC.to_le_bytes()), "{SECTION} is laid out in another way");
+    let records = Btf::read(btf).with_context(|| format!("invalid {SECTION} section"))?.records;
     let header = number(btf, 4)? as usize;
     let first = header + number(btf, 8)? as usize;
-    let end = first + number(btf, 12)? as usize;
     let names = header + number(btf, 16)? as usize;
 
-    // What refers to a type, and what is declared: its number, and where it is.
+    // The offsets of all type references, and the id and offset of each forward declaration.
     let (mut references, mut declared) = (Vec::new(), Vec::new());
-    let (mut at, mut id) = (first, 1);
-    while at < end {
-        let info = number(btf, at + 4)?;
-        let (kind, elements) = (info >> 24 & 0x1f, (info & 0xffff) as usize);
-        let own = at + HEAD;
-        let every = |size: usize, from: usize| (0..elements).map(move |n| own + n * size + from);
-        at = own
-            + match kind {
-                INT | VARIABLE | TAG => 4,
-                ARRAY => 12,
-                STRUCT | UNION | VARIABLES | ENUM64 => elements * 12,
-                ENUM | FUNCTION_TYPE => elements * 8,
-                _ => 0,
-            };
-        match kind {
-            INT | ENUM | ENUM64 | FLOAT => {}
-            DECLARED => declared.push((id, own - HEAD)),
-            ARRAY => references.extend([own, own + 4]),
-            STRUCT | UNION => references.extend(every(12, 4)),
-            VARIABLES => references.extend(every(12, 0)),
-            _ => references.push(own - 4),
-        }
-        if kind == FUNCTION_TYPE {
-            references.extend(every(8, 4));
-        }
-        id += 1;
-    }
-    ensure!(at == end, "{SECTION} has a type of an unknown kind");
+    for (id, record) in (1_u32..).zip(records) {
+let data = first + record.data;
+let every = |size: usize, from: usize| (0..record.count).map(move |n| data + n * size + from);
+match record.kind { kind::INT | kind::ENUM | kind::ENUM64 | kind::FLOAT => {}
+kind::FWD => declared.push((id, data - HEAD)),
+kind::ARRAY => references.extend([data, data + 4]),
+kind::STRUCT | kind::UNION => references.extend(every(12, 4)),
+kind::DATASEC => references.extend(every(12, 0)),
+kind::FUNC_PROTO => references.extend(every(8, 4).chain([data - 4])),
+_ => references.push(data - 4), } }
 
     let places: Vec<usize> = declared.iter().map(|(_, at)| *at).collect();
     sort_names(btf, names, &places)?;
@@ -85,7 +51,7 @@ fn sort(btf: &mut [u8]) -> Result<()> {
     for at in references {
         let known = number(btf, at)?;
         let Some((name, bytes, _)) = sorted.iter().find(|(.., id)| *id == known) else { continue };
-        // Some are there twice, and nothing tells which of them is meant.
+        // Duplicate declarations are indistinguishable, so all references go to the first.
         let first = sorted.iter().position(|it| (&it.0, &it.1) == (name, bytes));
         if let Some((id, _)) = first.and_then(|first| declared.get(first)) {
             btf[at..at + 4].copy_from_slice(&id.to_le_bytes());
@@ -97,13 +63,13 @@ fn sort(btf: &mut [u8]) -> Result<()> {
     Ok(())
 }
 
-/// The name of the type at that place.
+/// The name of the type at offset `at`.
 fn name(btf: &[u8], names: usize, at: usize) -> Result<Vec<u8>> {
     let name = btf.get(names + number(btf, at)? as usize..).unwrap_or_default();
     Ok(name.split(|it| *it == 0).next().unwrap_or_default().to_vec())
 }
 
-/// Names that nothing but these types has are the last that LLVM writes, in the types' order.
+/// LLVM writes the names that only forward declarations use last, in the order of the types.
 fn sort_names(btf: &mut [u8], names: usize, types: &[usize]) -> Result<()> {
     let mut known = BTreeMap::new();
     for at in types {
@@ -133,7 +99,7 @@ fn sort_names(btf: &mut [u8], names: usize, types: &[usize]) -> Result<()> {
 }
 
 fn number(btf: &[u8], at: usize) -> Result<u32> {
-    let bytes = btf.get(at..at + 4).with_context(|| format!("{SECTION} is cut short"))?;
+    let bytes = btf.get(at..at + 4).with_context(|| format!("{SECTION} is truncated"))?;
     Ok(u32::from_le_bytes(bytes.try_into()?))
 }
 
@@ -141,23 +107,23 @@ fn number(btf: &[u8], at: usize) -> Result<u32> {
 mod tests {
     use super::*;
 
-    /// Pointers to the fourth, fifth and sixth type, which are structs of these names that are only declared.
+    /// BTF with three pointers to the forward declarations with ids 4 to 6.
     fn declared(pointers: [u32; 3], structs: [&str; 3]) -> Vec<u8> {
         let other = if structs[0] == "sock" { "keys" } else { "sock" };
         let names = format!("\0{}\0{other}\0", structs[0]);
         let name = |it: &str| if it == structs[0] { 1_u32 } else { 6 };
         let pointers = pointers.map(|to| [0, 2 << 24, to]);
-        let types = [pointers, structs.map(|it| [name(it), DECLARED << 24, 0])].concat();
+        let types = [pointers, structs.map(|it| [name(it), kind::FWD << 24, 0])].concat();
         let types: Vec<u8> = types.concat().into_iter().flat_map(u32::to_le_bytes).collect();
         let header = [24, 0, types.len() as u32, types.len() as u32, names.len() as u32];
-        let mut btf = [MAGIC.to_le_bytes(), [1, 0]].concat();
+        let mut btf = kube_vip_base::btf::MAGIC.to_le_bytes().to_vec();
         btf.extend(header.into_iter().flat_map(u32::to_le_bytes));
         [btf, types, names.into_bytes()].concat()
     }
 
     #[test]
     fn what_is_only_declared_comes_in_the_order_of_names() {
-        // Two to one of the names, one to the other.
+        // Two pointers refer to one name, and one to the other.
         for (pointers, structs) in [
             ([4, 5, 6], ["sock", "keys", "sock"]),
             ([6, 5, 4], ["sock", "keys", "sock"]),

@@ -7,8 +7,7 @@
 use std::path::Path;
 
 use aya::util::KernelVersion;
-
-use super::btf::{self, Btf, Record, kind};
+use kube_vip_base::btf::{self, Btf, Record, kind};
 
 const CONTEXTS: [&str; 2] = ["xdp_md", "__sk_buff"];
 const TAG: &[u8] = b"arg:ctx\0";
@@ -25,7 +24,7 @@ pub(crate) fn are_needed() -> bool {
         && KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(6, 8, 0))
 }
 
-/// The object with its context parameters tagged; nothing where it has no BTF.
+/// The object with its context parameters tagged; `None` if it has no BTF.
 pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
     let btf = Btf::of(object)?;
     let (void_pointer, tag) = (btf.records.len() as u32 + 1, btf.names.len() as u32);

@@ -2,7 +2,6 @@
 
 pub(super) mod affinity;
 pub(super) mod attach;
-pub(super) mod btf;
 pub(crate) mod cgroup;
 pub(super) mod cleanup;
 pub(super) mod clock;
@@ -33,5 +32,6 @@ pub(super) mod sys;
 pub(super) mod table_pins;
 pub(super) mod tables;
 pub(super) mod takeover;
+mod trace;
 pub(super) mod vacated;
 pub(super) mod xdp_chain;

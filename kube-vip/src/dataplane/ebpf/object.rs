@@ -1,4 +1,4 @@
-//! The kernel programs this agent carries inside, and how they are loaded.
+//! Loads the embedded eBPF object.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,19 +19,17 @@ use super::layout::{Elements, Layout, Types};
 use super::maps::{self, MAP_NAMES, Maps, map_fd};
 use super::signal_mask::undisturbed;
 use super::sys::{self, MapInfo, map_info};
+use super::trace;
 use crate::config::Limits;
 use crate::host::memory;
 
-/// The ELF object, aligned as its parser needs.
+/// Aligned, as the ELF parser requires.
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("KUBE_VIP_EBPF_OBJECT"));
 
-/// Name of the XDP program.
 pub(crate) const XDP: &str = "kube_vip_xdp";
-/// Name of the small one that needs the same kernel features.
+/// A small XDP program that needs the same kernel features as the balancer.
 const CHECK: &str = "kube_vip_check";
-/// Name of the TC ingress program.
 const TC: &str = "kube_vip_tc";
-/// Name of the TC egress program.
 const EGRESS: &str = "kube_vip_egress";
 
 /// The hook whose balancer is verified at once. The other one is loaded when it is first used.
@@ -43,56 +41,44 @@ pub enum Hook {
     Tc,
 }
 
-/// One of the two TC programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     Ingress,
     Egress,
 }
 
-/// Why the programs could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The build had no object to embed.
     #[error(
-        "this kube-vip was built without its kernel programs: build it with `cargo xtask build`"
+        "this kube-vip was built without its eBPF programs; build it with `cargo xtask build`"
     )]
     Empty,
-    /// The kernel, or aya, refused them.
-    #[error("loading the kernel programs")]
+    #[error("failed to load the eBPF programs")]
     Aya(#[from] aya::EbpfError),
-    /// The kernel refused one.
-    #[error("loading program {name}: {said}")]
+    #[error("failed to load program {name}: {said}")]
     Program {
-        /// Which one.
         name: &'static str,
-        /// What the kernel said; of the verifier's log, its conclusion.
+        /// The kernel's error, with the verifier's conclusion.
         said: String,
     },
-    /// The kernel does not know programs for frames in several buffers.
-    #[error("loading program {XDP}: the kernel knows no frames in several buffers (xdp.frags)")]
+    #[error("failed to load program {XDP}: the kernel lacks multi-buffer XDP (xdp.frags)")]
     Frames,
-    /// The kernel lets no program with functions end in another one.
-    #[error("loading program {XDP}: the kernel knows no tail calls in programs with functions")]
+    #[error("failed to load program {XDP}: the kernel cannot combine tail calls and subprograms")]
     TailCalls,
     /// The kernel cannot verify global functions.
     #[error(
-        "loading program {0}: the kernel has no BTF; use one with CONFIG_DEBUG_INFO_BTF=y, or a 64-bit \
-         Linux 6.8 or later"
+        "failed to load program {0}: the kernel has no BTF; use one with \
+         CONFIG_DEBUG_INFO_BTF=y, or a 64-bit Linux 6.8 or later"
     )]
     NoBtf(&'static str),
-    /// The object has no such program or map: it is of another version.
-    #[error("the kernel programs have no {0}")]
+    /// The object is from another version.
+    #[error("the eBPF object has no {0}")]
     Missing(&'static str),
-    /// What is in the maps cannot be followed.
-    #[error("following the maps")]
+    #[error("failed to read the eBPF maps")]
     Mirror(#[source] crate::dataplane::SyncError),
-    /// A map is of another type.
-    #[error("map {name}")]
+    #[error("map {name} has an unexpected type")]
     Map {
-        /// Which one.
         name: &'static str,
-        /// What is wrong with it.
         source: MapError,
     },
 }
@@ -101,29 +87,24 @@ pub enum LoadError {
 pub struct Object {
     /// The programs; the maps have been taken out.
     pub programs: Ebpf,
-    /// The maps.
     pub maps: Maps,
-    /// Whether the XDP program hands on to the next instance's.
+    /// Whether the XDP program can tail-call the next instance's program.
     pub(crate) hands_on: bool,
 }
 
 impl Object {
-    /// Loads the programs and makes their maps, or takes maps over that are pinned in `pins`.
+    /// Loads the programs, reusing the maps that are pinned in `pins`.
     ///
-    /// Minimum kernel: 5.10 (maps of different length in one outer map).
+    /// Needs Linux 5.10, for inner maps of different sizes.
     ///
     /// # Errors
     ///
-    /// Whatever the kernel refuses; nothing stays behind but pins, which the caller removes.
+    /// The kernel rejected a map or program. The caller must remove any new pins.
     pub fn load(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
         Self::load_for(Hook::Xdp, limits, pins)
     }
 
-    /// As [`load`](Self::load), beginning with the balancer for that hook.
-    ///
-    /// # Errors
-    ///
-    /// As [`load`](Self::load).
+    /// Like [`load`](Self::load), but verifies the balancer for `hook` first.
     pub fn load_for(
         hook: Hook,
         limits: &Limits,
@@ -137,20 +118,12 @@ impl Object {
         }
     }
 
-    /// As [`load`](Self::load), for kernels before 5.18, which know no frames in several buffers.
-    ///
-    /// # Errors
-    ///
-    /// As [`load`](Self::load).
+    /// Like [`load`](Self::load), for kernels before 5.18, which lack multi-buffer XDP.
     pub fn load_without_frags(limits: &Limits, pins: Option<&PathBuf>) -> Result<Self, LoadError> {
         Self::load_from(&without_frags(&object()?), limits, pins)
     }
 
-    /// As [`load`](Self::load), out of another ELF object that has the same programs and maps.
-    ///
-    /// # Errors
-    ///
-    /// As [`load`](Self::load).
+    /// Like [`load`](Self::load), from another ELF object with the same programs and maps.
     pub fn load_from(
         object: &[u8],
         limits: &Limits,
@@ -188,12 +161,13 @@ impl Object {
         }
         let mut programs = loader.load(object)?;
         undisturbed(|| load_both(&mut programs, hook))?;
+        trace::forward(&mut programs);
         let maps = Maps::take(&mut programs)?;
         memory::return_freed();
         Ok(Self { maps, programs, hands_on })
     }
 
-    /// The XDP program.
+    /// Loads the XDP program on first use.
     pub fn xdp(&mut self) -> Result<&mut Xdp, LoadError> {
         let program = xdp(&mut self.programs)?;
         if program.fd().is_err() {
@@ -202,12 +176,11 @@ impl Object {
         Ok(program)
     }
 
-    /// Whether the XDP program has been loaded.
     pub(crate) fn has_xdp(&self) -> bool {
         self.programs.program(XDP).is_some_and(|program| program.fd().is_ok())
     }
 
-    /// A program for sockets, loaded when it is first asked for: a host without cgroups does without.
+    /// Loads a socket program on first use, since a host without cgroups needs none.
     pub(crate) fn socket(&mut self, name: &'static str) -> Result<&mut CgroupSockAddr, LoadError> {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut CgroupSockAddr =
@@ -243,13 +216,13 @@ impl Object {
     }
 }
 
-/// What the verifier says where it knows no tail calls in programs with functions.
+/// The verifier's error if it cannot combine tail calls and subprograms.
 const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
 
-/// What it says where the kernel has no BTF (kernel/bpf/btf.c, `btf_is_prog_ctx_type`).
+/// The verifier's error if the kernel has no BTF (kernel/bpf/btf.c, `btf_is_prog_ctx_type`).
 const NO_BTF: &str = "btf_vmlinux is malformed";
 
-/// Loads the programs for interfaces; the kernel looks at each on a processor of its own.
+/// Loads the ingress and egress programs in parallel, to shorten verification.
 fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     let name = if hook == Hook::Xdp { XDP } else { CHECK };
     let (mut xdp, mut tc, mut egress) = (None, None, None);
@@ -276,8 +249,7 @@ fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     })
 }
 
-/// Loads the XDP program. A flag that the kernel does not know is refused before the verifier has
-/// said anything.
+/// An `EINVAL` without a verifier log means that the kernel does not know the multi-buffer flag.
 fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     program.load().map_err(|error| match &error {
         ProgramError::LoadError { io_error, verifier_log }
@@ -295,7 +267,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     })
 }
 
-/// Loads the XDP program alone, for frames in one buffer, with the maps that the loader gives it.
+/// Loads only the XDP program, without multi-buffer support.
 pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
     let mut programs = loader.load(&without_frags(&object()?))?;
     let program = xdp(&mut programs)?;
@@ -303,8 +275,7 @@ pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadEr
     Ok(programs)
 }
 
-/// The object with its XDP program for frames in one buffer only. The section's name says which, and
-/// names end with a zero.
+/// Turns off multi-buffer support by renaming the `xdp.frags` section in place.
 fn without_frags(object: &[u8]) -> Vec<u8> {
     const NAME: &[u8] = b"xdp.frags\0";
     const PLAIN: &[u8] = b"xdp\0\0\0\0\0\0\0";
@@ -325,10 +296,11 @@ fn object() -> Result<Cow<'static, [u8]>, LoadError> {
 
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
     let mut loader = sys::loader();
+    trace::configure(&mut loader);
     for (name, size) in maps::sizes(limits) {
         loader.map_max_entries(name, size);
     }
-    // Without them the verifier has half the work, and the host is ready half a second sooner.
+    // Leaving out IPv6 halves the verifier's work, which saves half a second at startup.
     loader.override_global("HAS_IPV6", if limits.ipv6 { &1_u8 } else { &0 }, false);
     let retval = is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
     let number = if retval.unwrap_or(false) { &1_u8 } else { &0 };
@@ -336,7 +308,7 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
     loader
 }
 
-/// What the maps consist of that this agent makes, given what the kernel says of them.
+/// The key and value fields of this build's maps.
 pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
     let types = Types::of(OBJECT);
     let elements = |name: &&str| {
@@ -348,15 +320,14 @@ pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
     Layout(MAP_NAMES.iter().filter_map(elements).collect())
 }
 
-/// New maps without programs, to compare pinned ones with. Each has room for one element: with as much as
-/// they would have they take most of the memory that an agent ever needs.
+/// This build's maps without programs, for comparison with pinned ones. Each has one element, because full-size
+/// copies would double the agent's memory.
 pub(crate) struct Unloaded {
     maps: Ebpf,
     sizes: BTreeMap<&'static str, u32>,
 }
 
 impl Unloaded {
-    /// Makes the maps.
     pub(crate) fn make(limits: &Limits) -> Result<Self, LoadError> {
         let sizes: BTreeMap<_, _> = maps::sizes(limits).collect();
         let mut loader = loader(limits);
@@ -366,26 +337,24 @@ impl Unloaded {
         Ok(Self { maps: loader.load(&object()?)?, sizes })
     }
 
-    /// What the kernel would say of the map of that name.
+    /// The map's properties at its configured size.
     pub(crate) fn info(&self, name: &str) -> Option<MapInfo> {
         let mut info = map_info(map_fd(&self.maps, name)?, "a new map").ok()?;
         info.max_entries = self.sizes.get(name).copied().unwrap_or(info.max_entries);
         Some(info)
     }
 
-    /// What they consist of.
     pub(crate) fn layout(&self) -> Layout {
         layout_of(|name| self.info(name))
     }
 }
 
-/// What the kernel said on one line: of a verifier's log, which has thousands, the last that is not
-/// statistics, and the whole of it in the debug log.
+/// Summarises a load error on one line. The full verifier log goes to the debug log.
 pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
     let said = match error {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
-            debug!("the verifier on {name}: {log}");
+            debug!(program = name, %log, "verification failed");
             if log.contains(NO_BTF) && !context_tags::are_needed() {
                 return LoadError::NoBtf(name);
             }
@@ -393,14 +362,13 @@ pub(crate) fn refused(name: &'static str, error: &ProgramError) -> LoadError {
             let conclusion = log
                 .lines()
                 .rfind(|line| !line.is_empty() && !statistics.iter().any(|s| line.starts_with(s)));
-            format!("{io_error}: {}", conclusion.unwrap_or("the verifier said nothing"))
+            format!("{io_error}: {}", conclusion.unwrap_or("no verifier log"))
         }
         error => error.to_string(),
     };
     LoadError::Program { name, said }
 }
 
-/// The XDP program.
 pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {
     let program = programs.program_mut(XDP).ok_or(LoadError::Missing(XDP))?;
     program.try_into().map_err(|error| refused(XDP, &error))
@@ -413,7 +381,7 @@ pub(crate) fn fingerprint() -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// Reads one event out of its bytes.
+/// Parses a record of the `EVENTS` ring buffer.
 pub fn event(bytes: &[u8]) -> Option<Event> {
     sys::read(bytes)
 }

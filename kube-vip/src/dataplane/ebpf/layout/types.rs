@@ -1,13 +1,12 @@
-//! The fields of the maps' types, out of the object that declares them.
+//! Reads the fields of map keys and values from the object's BTF.
 //!
-//! The kernel has them too, but opens them by number only for who may do everything.
+//! The kernel has the same BTF, but reading it by id needs `CAP_SYS_ADMIN`.
 
 use super::Field;
-use crate::dataplane::ebpf::btf::{Btf, Record, kind};
+use kube_vip_base::btf::{Btf, Record, kind};
 
-/// The types of an object.
 pub(crate) struct Types<'a> {
-    /// By number, less one.
+    /// Indexed by type id minus one.
     types: Vec<Type>,
     btf: Btf<'a>,
 }
@@ -19,19 +18,19 @@ enum Type {
     Other,
 }
 
-/// Of a structure or union.
+/// A member of a struct or union.
 struct Member {
     name: u32,
     of: u32,
-    /// In bytes.
+    /// The offset in bytes.
     at: usize,
 }
 
-/// Structures within each other; a type that has itself inside would go on for ever.
+/// Limits nesting, so that a recursive type cannot loop.
 const DEPTH: usize = 16;
 
 impl<'a> Types<'a> {
-    /// Those of an ELF object with 64 bits and this host's byte order; nothing where it has none.
+    /// Returns `None` if the ELF object has no BTF.
     pub(crate) fn of(object: &'a [u8]) -> Option<Self> {
         Self::read(Btf::of(object)?)
     }
@@ -41,7 +40,7 @@ impl<'a> Types<'a> {
             let size = record.size_or_type as usize;
             let member = |n: usize| {
                 let at = record.data + 12 * n;
-                // With the flag the upper byte is the width of a field of bits, of which we have none.
+                // With `kind_flag`, the high byte is a bitfield's width. The maps have no bitfields.
                 let place = btf.word(at + 8)? & if record.kind_flag { 0x00ff_ffff } else { !0 };
                 Some(Member { name: btf.word(at)?, of: btf.word(at + 4)?, at: place as usize / 8 })
             };
@@ -62,7 +61,7 @@ impl<'a> Types<'a> {
         Some(Self { types, btf })
     }
 
-    /// The fields of the type with that number; nothing where it has something else than numbers.
+    /// Flattens a type into its fields. Returns `None` if it contains anything but integers and arrays.
     pub(crate) fn fields(&self, of: u32) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
         self.add(of, "", 0, DEPTH, &mut fields)?;
@@ -102,9 +101,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::dataplane::ebpf::btf::MAGIC;
+    use kube_vip_base::btf::MAGIC;
 
-    /// `struct { a: u16, b: struct { c: u8, d: [u32; 3] } }` and what it is made of, by hand.
+    /// Hand-written BTF for `struct { a: u16, b: struct { c: u8, d: [u32; 3] } }`.
     fn example() -> Vec<u8> {
         let names = b"\0a\0b\0c\0d\0";
         let info = |kind: u32, count: u32| kind << 24 | count;

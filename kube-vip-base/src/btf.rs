@@ -1,56 +1,58 @@
-//! The raw type information of an ELF object with 64 bits and this host's byte order (BTF, Linux
-//! Documentation/bpf/btf.rst).
+//! Parses the BTF of a 64-bit ELF object in host byte order (Linux Documentation/bpf/btf.rst). aya keeps its own
+//! parser's records private.
 
 /// Kinds of types (`BTF_KIND_*`, include/uapi/linux/btf.h).
-pub(crate) mod kind {
-    pub(crate) const INT: u32 = 1;
-    pub(crate) const PTR: u32 = 2;
-    pub(crate) const ARRAY: u32 = 3;
-    pub(crate) const STRUCT: u32 = 4;
-    pub(crate) const UNION: u32 = 5;
-    pub(crate) const ENUM: u32 = 6;
-    pub(crate) const FUNC: u32 = 12;
-    pub(crate) const FUNC_PROTO: u32 = 13;
-    pub(crate) const VAR: u32 = 14;
-    pub(crate) const DATASEC: u32 = 15;
-    pub(crate) const DECL_TAG: u32 = 17;
-    pub(crate) const ENUM64: u32 = 19;
+pub mod kind {
+    pub const INT: u32 = 1;
+    pub const PTR: u32 = 2;
+    pub const ARRAY: u32 = 3;
+    pub const STRUCT: u32 = 4;
+    pub const UNION: u32 = 5;
+    pub const ENUM: u32 = 6;
+    pub const FWD: u32 = 7;
+    pub const FUNC: u32 = 12;
+    pub const FUNC_PROTO: u32 = 13;
+    pub const VAR: u32 = 14;
+    pub const DATASEC: u32 = 15;
+    pub const FLOAT: u32 = 16;
+    pub const DECL_TAG: u32 = 17;
+    pub const ENUM64: u32 = 19;
 }
 
 /// The first word of `struct btf_header`: magic, version and flags.
-pub(crate) const MAGIC: u32 = 0x0001_eb9f;
+pub const MAGIC: u32 = 0x0001_eb9f;
 
 /// Offsets of `sh_offset` and `sh_size` in `Elf64_Shdr` (elf(5)).
 const SECTION_OFFSET: usize = 0x18;
 const SECTION_SIZE: usize = 0x20;
 
 /// The two parts of a `.BTF` section.
-pub(crate) struct Btf<'a> {
-    pub(crate) types: &'a [u8],
-    pub(crate) names: &'a [u8],
-    /// By type id, less one.
-    pub(crate) records: Vec<Record>,
+pub struct Btf<'a> {
+    pub types: &'a [u8],
+    pub names: &'a [u8],
+    /// Indexed by type id minus one.
+    pub records: Vec<Record>,
 }
 
 /// A `struct btf_type`.
-pub(crate) struct Record {
-    pub(crate) name: u32,
-    pub(crate) kind: u32,
+pub struct Record {
+    pub name: u32,
+    pub kind: u32,
     /// `vlen`: the number of members or parameters, or a function's linkage.
-    pub(crate) count: usize,
-    pub(crate) kind_flag: bool,
-    pub(crate) size_or_type: u32,
+    pub count: usize,
+    pub kind_flag: bool,
+    pub size_or_type: u32,
     /// The offset in `types` of the data that follows it.
-    pub(crate) data: usize,
+    pub data: usize,
 }
 
 impl<'a> Btf<'a> {
-    /// That of an object; nothing where it has none.
-    pub(crate) fn of(object: &'a [u8]) -> Option<Self> {
+    /// Returns `None` if the ELF object has no valid BTF.
+    pub fn of(object: &'a [u8]) -> Option<Self> {
         Self::read(content(object, section_header(object)?)?)
     }
 
-    pub(crate) fn read(section: &'a [u8]) -> Option<Self> {
+    pub fn read(section: &'a [u8]) -> Option<Self> {
         let header = |n: usize| word(section, 4 * n);
         if header(0)? & 0x00ff_ffff != MAGIC {
             return None;
@@ -77,22 +79,22 @@ impl<'a> Btf<'a> {
     }
 
     /// Id 0 is `void`, which has no record.
-    pub(crate) fn get(&self, id: u32) -> Option<&Record> {
+    pub fn get(&self, id: u32) -> Option<&Record> {
         self.records.get((id as usize).checked_sub(1)?)
     }
 
     /// The word at an offset in `types`.
-    pub(crate) fn word(&self, at: usize) -> Option<u32> {
+    pub fn word(&self, at: usize) -> Option<u32> {
         word(self.types, at)
     }
 
-    pub(crate) fn name(&self, at: u32) -> Option<&'a str> {
+    pub fn name(&self, at: u32) -> Option<&'a str> {
         str::from_utf8(terminated(self.names, at)?).ok()
     }
 }
 
-/// The object with other types and names. The new section is appended, so that nothing else moves.
-pub(crate) fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
+/// Replaces an object's BTF. The new section is appended, so that nothing else moves.
+pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
     let (header, length) = (section_header(object)?, types.len() as u32);
     let mut new = object.to_vec();
     new.resize(object.len().next_multiple_of(8), 0);

@@ -1,0 +1,10 @@
+FROM rust:1.95-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN cargo xtask build --release
+
+FROM scratch
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /src/target/release/kube-vip /kube-vip
+ENV PATH=/
+ENTRYPOINT ["/kube-vip"]

@@ -1,0 +1,39 @@
+//! Turns on the programs' aya-log tracing if the log filter asks for it, and forwards their records to the log.
+
+use std::thread;
+use std::time::Duration;
+
+use aya::{Ebpf, EbpfLoader};
+use aya_log::EbpfLogger;
+use tracing::{Level, enabled, warn};
+
+const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
+
+fn is_enabled() -> bool {
+    enabled!(target: "kube_vip_ebpf::ingress::trace", Level::TRACE)
+}
+
+pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
+    if is_enabled() {
+        loader.override_global("TRACES", &1_u8, false);
+    } else {
+        // aya rounds a ring buffer's size up to one page.
+        loader.map_max_entries("AYA_LOGS", 1);
+    }
+}
+
+/// Uses a thread, because programs are loaded outside the async runtime.
+pub(super) fn forward(programs: &mut Ebpf) {
+    if !is_enabled() {
+        return;
+    }
+    match EbpfLogger::init(programs) {
+        Ok(mut logger) => drop(thread::spawn(move || {
+            loop {
+                logger.flush();
+                thread::sleep(FLUSH_INTERVAL);
+            }
+        })),
+        Err(error) => warn!(%error, "failed to read the eBPF trace"),
+    }
+}
