@@ -12,7 +12,7 @@ use crate::progress;
 use crate::report::Row;
 use crate::services::object;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ADDRESS: &str = "10.77.0.110";
 
 /// Target in milliseconds, from the API server's response to the new Pod's first reply.
@@ -55,7 +55,7 @@ pub(crate) fn measure(services: usize, changes: usize) -> Result<Vec<Row>> {
         let report = cluster.client.connect(Burst::new(target, 1))?;
         Ok::<_, anyhow::Error>(report.by_host.contains_key(name))
     };
-    eventually(PATIENCE, "all Services", || {
+    eventually(TIMEOUT, "all Services", || {
         let status = cluster.status_of("n1")?;
         let frontends = status["frontends"].as_array().map_or(0, Vec::len);
         ensure!(frontends > services, "{frontends} ports");
@@ -72,7 +72,7 @@ pub(crate) fn measure(services: usize, changes: usize) -> Result<Vec<Row>> {
         let from = Instant::now();
         let mut asked = from;
         while !is_there(name)? {
-            ensure!(from.elapsed() < PATIENCE, "timed out waiting for traffic to reach {name}");
+            ensure!(from.elapsed() < TIMEOUT, "timed out waiting for traffic to reach {name}");
             asked = Instant::now();
         }
         followed.add(milliseconds(from.elapsed()));

@@ -41,7 +41,7 @@ const REPORT: &str = "report ";
 const DONE: &str = "the guest is done";
 
 /// Timeout for a hung VM.
-const PATIENCE: Duration = Duration::from_mins(60);
+const TIMEOUT: Duration = Duration::from_mins(60);
 
 /// Runs a section on that kernel, and prints its report.
 pub(crate) fn section(kernel: &str, section: &str, options: &[String]) -> Result<()> {
@@ -77,7 +77,7 @@ pub(crate) fn run(
     mut handle: impl FnMut(&str) -> Option<Result<()>> + Send,
 ) -> Result<()> {
     let mut is_done = false;
-    machine.watch(arguments, PATIENCE, |line| {
+    machine.watch(arguments, TIMEOUT, |line| {
         if line == DONE {
             is_done = true;
             return Ok(());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Cluster, Host, Lab, Process, Questions, VIPS, electing, eventually, expect_one_answer, outage,
+    Cluster, Host, Lab, OwnerPoller, Process, VIPS, electing, eventually, expect_one_answer, outage,
 };
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use crate::progress;
 use crate::report::Row;
 
 /// Convergence timeout, for both kube-vip and keepalived.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Targets in milliseconds.
 const LOSS_MEDIAN: f64 = 350.0;
@@ -136,7 +136,7 @@ pub(crate) fn quantile(what: &str, samples: &Samples, part: f64, target: Option<
 
 /// Returns the VIP's downtime during `happen`. Probes are 10 ms apart, so that is the minimum.
 fn during(host: &Host, vip: IpAddr, happen: impl FnOnce() -> Result<()>) -> Result<Duration> {
-    let questions = Questions::start(host, vip)?;
+    let questions = OwnerPoller::start(host, vip)?;
     std::thread::sleep(Duration::from_millis(200));
     let from = Instant::now();
     happen()?;
@@ -148,7 +148,7 @@ fn during(host: &Host, vip: IpAddr, happen: impl FnOnce() -> Result<()>) -> Resu
 }
 
 fn other_owner(lab: &Lab, vip: IpAddr, than: &str) -> Result<()> {
-    eventually(PATIENCE, "another owner", || {
+    eventually(TIMEOUT, "another owner", || {
         let owner = lab.owner_of(vip)?;
         ensure!(owner != than, "{owner} still owns {vip}");
         Ok(())
@@ -162,10 +162,10 @@ fn place(cluster: &mut Cluster, vip: IpAddr, leads: bool) -> Result<String> {
     let names = ["n1", "n2", "n3"];
     let to = names.into_iter().find(|name| (*name == leader) == leads).context("three hosts")?;
     // A reconnected host is eligible only once its agent has seen the link come up.
-    eventually(PATIENCE, "a move", || {
+    eventually(TIMEOUT, "a move", || {
         cluster.agents.on("n1").cli(&["move", &vip.to_string(), to]).map(drop)
     })?;
-    eventually(PATIENCE, "the VIP to move", || {
+    eventually(TIMEOUT, "the VIP to move", || {
         let owner = cluster.lab.owner_of(vip)?;
         ensure!(owner == to, "{owner} owns {vip}");
         Ok(())
@@ -218,7 +218,7 @@ fn keepalived(losses: usize) -> Result<Samples> {
         })
         .collect::<Result<_>>()?;
     let said = || daemons.iter().map(Process::log).collect::<String>();
-    eventually(PATIENCE, "an owner", || lab.owner_of(vip)).with_context(said)?;
+    eventually(TIMEOUT, "an owner", || lab.owner_of(vip)).with_context(said)?;
     let mut samples = Samples::default();
     for round in 0..losses {
         if round.is_multiple_of(10) {

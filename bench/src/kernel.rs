@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use aya::maps::{Array, MapData};
 use aya::programs::{SchedClassifier, TestRun as _, TestRunOptions, Xdp};
-use kube_vip::dataplane::{Mirror, Object, Term};
+use kube_vip::dataplane::{MapSync, Object, Term};
 use kube_vip_common::address::MacAddress;
 use kube_vip_common::node::Uplink;
 
@@ -71,7 +71,7 @@ impl Kernel {
         xdp(&mut object, Variant::Resized)?.load()?;
         let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
         object.maps.uplinks.insert(IFINDEX, own, 0)?;
-        let (mut mirror, desired) = (Mirror::new(&object.maps, &LIMITS)?, configuration());
+        let (mut mirror, desired) = (MapSync::new(&object.maps, &LIMITS)?, configuration());
         mirror.apply(&mut object.maps, &desired, 0)?;
         let fence = object.maps.fence()?;
         for (index, vip, _) in mirror.number_leases(&desired)? {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kube_vip_kubernetes::lease::Timing;
 use lab::{
-    Agent, ApiServer, Lab, Questions, VIPS, eventually, expect_one_answer, managing, outage,
+    Agent, ApiServer, Lab, OwnerPoller, VIPS, eventually, expect_one_answer, managing, outage,
     program,
 };
 
@@ -18,7 +18,7 @@ use crate::report::Row;
 /// A dedicated host, so that the API server survives the loss of an owner.
 const SERVER: &str = "n4";
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Targets in milliseconds. `LOSS` is added to the lease duration and retry period.
 const LOSS: f64 = 100.0;
@@ -124,16 +124,16 @@ impl Cluster {
         }
         // Let restarted agents observe the Lease.
         std::thread::sleep(Duration::from_secs(1));
-        eventually(PATIENCE, "an owner", || self.lab.owner_of(VIPS[0]))
+        eventually(TIMEOUT, "an owner", || self.lab.owner_of(VIPS[0]))
     }
 
     /// Returns the VIP's downtime in milliseconds during the failover that `happen` causes.
     fn during(&mut self, owner: &str, happen: impl FnOnce(&mut Self) -> Result<()>) -> Result<f64> {
-        let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(200));
         let from = Instant::now();
         happen(self)?;
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             ensure!(self.lab.owner_of(VIPS[0])? != owner, "still {owner}");
             Ok(())
         })?;
@@ -149,11 +149,11 @@ impl Cluster {
         for agent in &mut self.agents {
             agent.stop()?;
         }
-        let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
         let from = Instant::now();
         let [first, others @ ..] = self.agents.as_mut_slice() else { unreachable!("three agents") };
         first.restart()?;
-        eventually(PATIENCE, "an owner", || self.lab.owner_of(VIPS[0]))?;
+        eventually(TIMEOUT, "an owner", || self.lab.owner_of(VIPS[0]))?;
         let asked = questions.finish()?;
         for agent in others {
             agent.restart()?;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use aya::maps::{Array, MapData, PerCpuArray};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunAttrs, TestRunOptions, Xdp};
-use kube_vip::dataplane::{Mirror, Object};
+use kube_vip::dataplane::{MapSync, Object};
 use kube_vip_common::address::MacAddress;
 use kube_vip_common::node::Uplink;
 use kube_vip_common::stats::Count;
@@ -169,7 +169,7 @@ pub(crate) fn attached(name: &str, ifindex: u32, mode: XdpMode) -> Result<Object
         Object::load_from(&object_bytes()?, &LIMITS, None).context("loading bench.o")?;
     let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
     object.maps.uplinks.insert(ifindex, own, 0)?;
-    Mirror::new(&object.maps, &LIMITS)?.apply(&mut object.maps, &configuration_on(ifindex), 0)?;
+    MapSync::new(&object.maps, &LIMITS)?.apply(&mut object.maps, &configuration_on(ifindex), 0)?;
     let program: &mut Xdp = object.programs.program_mut(name).context("no program")?.try_into()?;
     if program.fd().is_err() {
         program.load()?;

@@ -317,8 +317,7 @@ fn failover(quick: bool) -> Section {
 fn by_lease(quick: bool) -> Section {
     Section {
         key: "failoverByLease",
-        title: "Control-plane VIP downtime, by Lease timings"
-            .to_owned(),
+        title: "Control-plane VIP downtime, by Lease timings".to_owned(),
         rows: reason(lease::measure(quick)),
     }
 }

@@ -24,7 +24,7 @@ const PODS: usize = 3;
 /// Services in one transaction; etcd takes 128 operations.
 const BATCH: usize = 64;
 
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Delay from startup to reading peak memory; statuses and events are being written by then.
 const WARM_UP: Duration = Duration::from_secs(40);
@@ -45,7 +45,7 @@ pub(crate) fn measure() -> Result<Vec<Row>> {
         let cached = format!(
             "/apis/discovery.k8s.io/v1/endpointslices?resourceVersion=0&fieldSelector={last}"
         );
-        eventually(PATIENCE, "the API server's cache", || {
+        eventually(TIMEOUT, "the API server's cache", || {
             ensure!(admin.get(&cached)?["items"][0].is_object(), "it lacks {last}");
             Ok(())
         })?;
@@ -66,7 +66,7 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     let all: Vec<Ipv4Addr> = numbers.into_iter().map(address).collect();
     let (served, refused) = all.split_at(LEASES);
     let mut missing = served.to_vec();
-    let took = eventually(PATIENCE, "answers for as many as there is room for", || {
+    let took = eventually(TIMEOUT, "answers for as many as there is room for", || {
         let asked = if missing.len() == LEASES { &missing[..1] } else { &missing };
         let sweep = first_answers(client, asked)?;
         missing.retain(|it| sweep.owners.get(it).is_none_or(BTreeSet::is_empty));
@@ -76,14 +76,13 @@ fn round(lab: &Lab, server: &ApiServer, count: usize) -> Result<[Row; 4]> {
     let cpu = agent.process().cpu_time()?;
     let answered = first_answers(client, &refused[..1000])?.owners;
     ensure!(answered.values().all(BTreeSet::is_empty), "more than {LEASES} are answered for");
-    let status = eventually(PATIENCE, "the status", || {
-        agent.cli(&["status", "--service", "default/s9999"])
-    })?;
+    let status =
+        eventually(TIMEOUT, "the status", || agent.cli(&["status", "--service", "default/s9999"]))?;
     let settled = from.elapsed();
     ensure!(status.contains(&LEASES.to_string()), "the limit is not named:\n{status}");
     std::thread::sleep(WARM_UP.saturating_sub(from.elapsed()));
     let peak = agent.process().peak()? as f64 / f64::from(1 << 20);
-    agent.process().terminate(PATIENCE)?;
+    agent.process().terminate(TIMEOUT)?;
     let row =
         |what: &str, unit, value| Row::single(format!("{count} Services: {what}"), unit, value);
     Ok([

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kube_vip::config::{Backend, Config, Protocol, Service, TransportAddr, Vip};
-use kube_vip::plan::{Last, plan, replan};
-use kube_vip::view::{Hop, Link, Mac, Standing, View};
+use kube_vip::plan::{PreviousPlan, plan, replan};
+use kube_vip::view::{Hop, Link, Mac, View, VipRole};
 use kube_vip_kubernetes::services::Name;
 
 use crate::measure::Samples;
@@ -47,7 +47,7 @@ pub(crate) fn measure() -> Result<Samples> {
             let before = view.clone();
             change(&mut view);
             let begun = Instant::now();
-            let new = replan(&view, Some(Last { view: &before, desired: &desired }));
+            let new = replan(&view, Some(PreviousPlan { view: &before, desired: &desired }));
             times.add(begun.elapsed().as_secs_f64() * 1e3);
             desired = new;
         }
@@ -109,7 +109,7 @@ fn come(view: &mut View, number: u16) {
 }
 
 fn own(view: &mut View, number: u16) {
-    view.standings.insert(vip(number), Standing::Owner { epoch: 1 });
+    view.standings.insert(vip(number), VipRole::Owner { epoch: 1 });
     view.links.values_mut().for_each(|link| link.addresses.push(vip(number).into()));
 }
 

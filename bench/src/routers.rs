@@ -13,7 +13,7 @@ use crate::report::Row;
 type Part<'a> = &'a dyn Fn() -> Result<Vec<Row>>;
 
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parts whose name contains `only`. With `peer`, that program announces beside kube-proxy.
 pub(crate) fn measure(quick: bool, only: Option<&str>, peer: Option<&Path>) -> Result<Vec<Row>> {
@@ -97,7 +97,7 @@ fn withdrawal(daemon: &str, mut routed: Routed, samples: usize) -> Result<Vec<Ro
             let began = Instant::now();
             routed.disturb("n4", what)?;
             while routed.router.gateways(vip)?.len() == NODES.len() {
-                ensure!(began.elapsed() < PATIENCE, "the path stays");
+                ensure!(began.elapsed() < TIMEOUT, "the path stays");
             }
             times.add(began.elapsed().as_secs_f64() * 1000.0);
             routed.undo("n4", what)?;
@@ -154,7 +154,7 @@ fn many_services(count: u32) -> Result<Vec<Row>> {
             .sum())
     };
     let expect = |routed: &Routed, expected: u64| {
-        eventually(PATIENCE, "the router's paths", || {
+        eventually(TIMEOUT, "the router's paths", || {
             let found = paths(routed)?;
             ensure!(found == expected, "{found} of {expected}");
             Ok(())

@@ -15,7 +15,7 @@ use crate::failover::milliseconds;
 use crate::report::Row;
 use crate::{churn, overflow, plan, progress};
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Time for the API server to settle after all objects are created.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -169,7 +169,7 @@ impl Round {
         progress(&format!("{name}: making them"));
         let objects: Vec<String> = (0..self.services).flat_map(object).collect();
         // The API server cannot allocate cluster IPs right after startup.
-        eventually(PATIENCE, "a first Service", || admin.apply(&objects[0]))?;
+        eventually(TIMEOUT, "a first Service", || admin.apply(&objects[0]))?;
         std::thread::scope(|scope| {
             let some = objects.chunks(objects.len().div_ceil(WRITERS));
             let write = |some: &[String]| admin.apply(&some.join("\n---\n"));
@@ -224,7 +224,7 @@ impl Round {
         // Wait until statuses are written and each node has its share. An owner of thousands of VIPs may pause for
         // seconds between batches of status updates.
         let each = if self.election == "true" { self.services as f64 + 3.0 } else { 4.0 };
-        eventually(PATIENCE, "quiet", || {
+        eventually(TIMEOUT, "quiet", || {
             let before = cluster.admin.writes()?;
             std::thread::sleep(REST);
             let written = cluster.admin.writes()? - before;
@@ -296,7 +296,7 @@ impl Cluster {
     fn held(&self, from: Instant, ending: Option<Mac>) -> Result<Duration> {
         let client = self.lab.host("c1");
         let mut missing = self.addresses.clone();
-        let took = eventually(PATIENCE, "answers for all", || {
+        let took = eventually(TIMEOUT, "answers for all", || {
             // Probe one VIP at first: thousands of early ARP requests would slow the agents down.
             let is_first = missing.len() == self.addresses.len();
             let asked = if is_first { &missing[..1] } else { &missing };
@@ -370,7 +370,7 @@ fn synced(agent: &mut Agent) -> Result<Duration> {
     let at = |log: &str, what: &str| {
         second_of_day(log.lines().find(|line| line.contains(what)).context("not yet")?)
     };
-    let seconds = eventually(PATIENCE, "tables", || {
+    let seconds = eventually(TIMEOUT, "tables", || {
         let log = agent.log();
         Ok(at(&log, "data plane changed")? - at(&log, "has listed Services")?)
     })?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use kube_vip::config::{Affinity, Limits, Protocol, TableSize};
-use kube_vip::plan::{Backend, DataPlane, Frontend, NextHop, Node, Through, Vip, Way};
+use kube_vip::plan::{Backend, DataPlane, ForwardingPath, Frontend, HopKind, NextHop, Node, Vip};
 use kube_vip::view::Mac;
 
 /// Interface that test runs arrive on: the loopback of the namespace.
@@ -85,7 +85,7 @@ pub(crate) fn configuration_on(ifindex: u32) -> DataPlane {
     let mut desired = DataPlane::default();
     let node = |local, mac, host| {
         let hop =
-            NextHop { mac, interface: ifindex, through: Through::Link, mtu: 1500, full: 1500 };
+            NextHop { mac, interface: ifindex, through: HopKind::Link, mtu: 1500, full: 1500 };
         let addresses = vec![address(false, 0, host), address(true, 0, host)];
         Node {
             local,
@@ -103,11 +103,11 @@ pub(crate) fn configuration_on(ifindex: u32) -> DataPlane {
     }
     let mut far = node(false, peer(PEERS + 1), FAR);
     for hop in [&mut far.hop4, &mut far.hop6].into_iter().flatten() {
-        hop.through = Through::Tunnel;
+        hop.through = HopKind::Tunnel;
     }
     desired.nodes.insert("far".to_owned(), far);
     let mac = peer(PEERS + 2);
-    let plain = NextHop { mac, interface: ifindex, through: Through::Nat, mtu: 1500, full: 1500 };
+    let plain = NextHop { mac, interface: ifindex, through: HopKind::Nat, mtu: 1500, full: 1500 };
     desired.hops.insert(PLAIN.to_owned(), plain);
     for v6 in [false, true] {
         for number in 0..VIPS {
@@ -139,23 +139,27 @@ pub(crate) fn forwarded(v6: bool) -> Vec<(SocketAddr, Mac)> {
 }
 
 /// Numbers of backends with the node each is on.
-type Backends = Vec<(u8, Option<String>, Way)>;
+type Backends = Vec<(u8, Option<String>, ForwardingPath)>;
 
 fn here(count: u8) -> Backends {
-    (0..count).map(|number| (number, Some("here".to_owned()), Way::Here)).collect()
+    (0..count).map(|number| (number, Some("here".to_owned()), ForwardingPath::Here)).collect()
 }
 
 fn behind_a_router() -> Backends {
-    (0..BACKENDS).map(|number| (200 + number, Some("far".to_owned()), Way::Peer)).collect()
+    (0..BACKENDS)
+        .map(|number| (200 + number, Some("far".to_owned()), ForwardingPath::Peer))
+        .collect()
 }
 
 fn without_agent() -> Backends {
-    (0..BACKENDS).map(|number| (220 + number, None, Way::Nat(PLAIN.to_owned()))).collect()
+    (0..BACKENDS)
+        .map(|number| (220 + number, None, ForwardingPath::Nat(PLAIN.to_owned())))
+        .collect()
 }
 
 fn elsewhere() -> Backends {
     let peer = |number| format!("peer{}", 1 + number % PEERS);
-    let one = |number| (FIRST_ELSEWHERE + number, Some(peer(number)), Way::Peer);
+    let one = |number| (FIRST_ELSEWHERE + number, Some(peer(number)), ForwardingPath::Peer);
     (0..BACKENDS).map(one).collect()
 }
 

@@ -15,8 +15,8 @@ use anyhow::{Result, anyhow, ensure};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunOptions};
 use kube_vip::config::Protocol;
-use kube_vip::dataplane::{Mirror, Object};
-use kube_vip::plan::{Backend, DataPlane, Way};
+use kube_vip::dataplane::{MapSync, Object};
+use kube_vip::plan::{Backend, DataPlane, ForwardingPath};
 use kube_vip_common::mark;
 use lab::{Capture, Captured, Lab};
 use nix::net::if_::if_nametoindex;
@@ -47,7 +47,7 @@ pub(crate) fn rows(swaps: u32) -> Result<Vec<Row>> {
     let ifindex = sender.in_net(|| Ok(if_nametoindex("sendon")?))?;
     let mut object = sender.in_net(|| attached("kube_vip_xdp", ifindex, XdpMode::Driver))?;
     let tables = [0, 1].map(|which| desired(ifindex, which));
-    let mut mirror = Mirror::new(&object.maps, &LIMITS)?;
+    let mut mirror = MapSync::new(&object.maps, &LIMITS)?;
     let expected = Expected::of(&mut object, &mut mirror, &tables)?;
 
     let done = AtomicBool::new(false);
@@ -113,7 +113,10 @@ fn desired(ifindex: u32, which: u8) -> DataPlane {
     if let Some(frontend) = desired.frontends.get_mut(&key).map(Arc::make_mut) {
         let one = |number: u8| -> (SocketAddr, Backend) {
             let node = Some(format!("peer{}", 1 + (number + which) % 3));
-            (backend(false, 100 + number), Backend::new(node.map(Into::into), 1, Way::Peer))
+            (
+                backend(false, 100 + number),
+                Backend::new(node.map(Into::into), 1, ForwardingPath::Peer),
+            )
         };
         frontend.backends = (5 * which..10 + 5 * which).map(one).collect();
     }
@@ -135,7 +138,7 @@ struct Found {
 
 impl Expected {
     /// Records each flow's output by running the program with static tables.
-    fn of(object: &mut Object, mirror: &mut Mirror, tables: &[DataPlane; 2]) -> Result<Self> {
+    fn of(object: &mut Object, mirror: &mut MapSync, tables: &[DataPlane; 2]) -> Result<Self> {
         let mut all = BTreeMap::<[u8; 2], [Vec<u8>; 2]>::new();
         let first = forwarded_frame()?;
         for (which, table) in tables.iter().enumerate() {

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use aya::Ebpf;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use kube_vip::config::{Affinity, Limits, Protocol, TableSize};
-use kube_vip::dataplane::{Mirror, Object};
-use kube_vip::plan::{Backend, DataPlane, Frontend, Way};
+use kube_vip::dataplane::{MapSync, Object};
+use kube_vip::plan::{Backend, DataPlane, ForwardingPath, Frontend};
 use kube_vip::view::Mac;
 use kube_vip_base::CowMap;
 
@@ -21,7 +21,7 @@ use crate::kernel::{Hook, Variant, program};
 use crate::measure::Samples;
 use crate::setup::{CLIENT, HOST, LIMITS, address, client, configuration, peer, port, vip};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A sample is discarded if the observer thread stalled for longer than this.
 const MAX_POLL_GAP: Duration = Duration::from_millis(1);
@@ -41,7 +41,7 @@ pub(crate) struct Latency {
 /// looks where packets go.
 pub(crate) fn latency(changes: u32) -> Result<Latency> {
     let Object { mut programs, mut maps, .. } = Object::load(&LIMITS, None)?;
-    let mut mirror = Mirror::new(&maps, &LIMITS)?;
+    let mut mirror = MapSync::new(&maps, &LIMITS)?;
     let mut desired = configuration();
     move_to(&mut desired, 2)?;
     mirror.apply(&mut maps, &desired, 0)?;
@@ -82,7 +82,7 @@ fn move_to(desired: &mut DataPlane, number: u8) -> Result<()> {
     let key = (vip(false), port::FORWARD, Protocol::Tcp);
     let frontend = desired.frontends.get_mut(&key).context("the frontend is configured")?;
     let address = SocketAddr::new(address(false, 4, number.into()), port::BACKEND);
-    let backend = Backend::new(Some(format!("peer{number}").into()), 1, Way::Peer);
+    let backend = Backend::new(Some(format!("peer{number}").into()), 1, ForwardingPath::Peer);
     Arc::make_mut(frontend).backends = BTreeMap::from([(address, backend)]);
     Ok(())
 }
@@ -105,7 +105,7 @@ impl Seen {
     }
 
     fn wait(&self, mac: Mac) -> Result<(Duration, Duration)> {
-        let patience = Instant::now() + PATIENCE;
+        let patience = Instant::now() + TIMEOUT;
         while self.to.load(Ordering::Acquire) != number(&mac.0) {
             ensure!(Instant::now() < patience, "packets do not follow the change");
             thread::sleep(Duration::from_micros(100));
@@ -154,7 +154,7 @@ pub(crate) fn bulk(frontends: u16, backends: u8) -> Result<Duration> {
         let backends = (0..backends).map(|backend| {
             let address = SocketAddr::new(address(false, 10 + backend, number), port::BACKEND);
             let node = Some(format!("peer{}", 1 + backend % 3));
-            (address, Backend::new(node.map(Into::into), 1, Way::Peer))
+            (address, Backend::new(node.map(Into::into), 1, ForwardingPath::Peer))
         });
         desired.frontends.insert(
             (address_of, port::FORWARD, Protocol::Tcp),
@@ -170,7 +170,7 @@ pub(crate) fn bulk(frontends: u16, backends: u8) -> Result<Duration> {
         );
     }
     let mut object = Object::load(&limits, None)?;
-    let mut mirror = Mirror::new(&object.maps, &limits)?;
+    let mut mirror = MapSync::new(&object.maps, &limits)?;
     let start = Instant::now();
     let changes = mirror.apply(&mut object.maps, &desired, 0)?;
     let took = start.elapsed();

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use aya::programs::{Program, ProgramError};
 use aya::{EbpfLoader, VerifierLogLevel};
 use lab::machine::Kernel;
-use lab::verifier::{MOST_STACK, MOST_WALKED, look, look_elsewhere, release};
+use lab::verifier::{MAX_INSTRUCTIONS, MAX_STACK, look, look_elsewhere, release};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::kernel::{Hook, Variant, object_bytes, object_named, program};
@@ -68,9 +68,10 @@ fn programs(kernel: &str, all: &[lab::verifier::Figures]) -> Vec<Row> {
         // A rejected program misses its target.
         let walked = figures.refused.as_ref().map_or(f64::from(figures.walked), |_| f64::INFINITY);
         [
-            Row::single(format!("{name}: instructions"), "", walked).at_most(MOST_WALKED.into()),
+            Row::single(format!("{name}: instructions"), "", walked)
+                .at_most(MAX_INSTRUCTIONS.into()),
             Row::single(format!("{name}: stack"), "B", figures.stack.into())
-                .at_most(MOST_STACK.into()),
+                .at_most(MAX_STACK.into()),
         ]
     });
     rows.collect()

@@ -110,7 +110,8 @@ pub(crate) fn run_each_once(
 fn families(ways: &[PacketPath]) -> Vec<Row> {
     let is_v6 = |way: &&PacketPath| way.family == "IPv6" && way.target.is_some();
     let pair = |v6: &PacketPath| {
-        let is_same = |v4: &&PacketPath| v4.family == "IPv4" && (v4.name, v4.flows) == (v6.name, v6.flows);
+        let is_same =
+            |v4: &&PacketPath| v4.family == "IPv4" && (v4.name, v4.flows) == (v6.name, v6.flows);
         let v4 = ways.iter().find(is_same)?;
         let ratio = v6.ratio.median() / v4.ratio.median();
         let what = format!("IPv6 ÷ IPv4: {}", v6.title().replace("IPv6 ", ""));
@@ -162,7 +163,9 @@ fn all() -> Vec<PacketPath> {
             });
             ways.len() - 1
         };
-        for (flows, target) in [(FEW, Some(2.2)), (MANY, None), (VERY_MANY, Some(2.8)), (MAX_FLOWS, None)] {
+        for (flows, target) in
+            [(FEW, Some(2.2)), (MANY, None), (VERY_MANY, Some(2.8)), (MAX_FLOWS, None)]
+        {
             way(FORWARD, flows, to_vip(port::FORWARD, ACK), TRANSMIT, target);
         }
         let large = to_vip(port::FORWARD_LARGE, ACK);

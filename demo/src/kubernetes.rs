@@ -32,7 +32,7 @@ const AFTER: Duration = Duration::from_secs(5);
 /// Termination grace period of a Pod.
 const GRACE: Duration = Duration::from_secs(1);
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn run(connections: usize) -> Result<()> {
     lab::program()?;
@@ -82,7 +82,7 @@ fn serve(paint: &Paint, cluster: &mut Services) -> Result<IpAddr> {
     ))?;
     let began = Instant::now();
     cluster.serve_with(SERVICE, SERVICE, "labels: {}", "externalTrafficPolicy: Local")?;
-    let (address, owner) = eventually(PATIENCE, "a reachable VIP", || {
+    let (address, owner) = eventually(TIMEOUT, "a reachable VIP", || {
         let service = cluster.service(SERVICE)?;
         let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
         let address: IpAddr = told.as_str().context("no address yet")?.parse()?;
@@ -179,7 +179,7 @@ fn lose_owner(paint: &Paint, cluster: &Services, address: IpAddr) -> Result<()> 
         pause.as_secs_f64(),
     ));
     lab.plug_in(&owner)?;
-    eventually(PATIENCE, "the Service's status", || {
+    eventually(TIMEOUT, "the Service's status", || {
         let service = cluster.service(SERVICE)?;
         let host: &Value = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
         ensure!(*host == *next, "{host} instead of {next}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Connection, Lab, Question, Questions, VIPS, eventually, expect_one_answer, outage,
+    Agent, Connection, Lab, OwnerPoller, OwnerProbe, VIPS, eventually, expect_one_answer, outage,
 };
 
 use crate::paint::Paint;
@@ -21,7 +21,7 @@ const COLUMNS: u32 = 50;
 
 /// Bytes per repeated download.
 const TRANSFER: u64 = 500_000;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The owner's cable is pulled, while a transfer through another host goes on.
 pub(crate) fn lose_owner(paint: &Paint, lab: &Lab) -> Result<()> {
@@ -81,11 +81,11 @@ pub(crate) fn shown(
     after: Duration,
     happen: impl FnOnce() -> Result<()>,
 ) -> Result<String> {
-    let questions = Questions::start(lab.host("c1"), vip)?;
+    let questions = OwnerPoller::start(lab.host("c1"), vip)?;
     thread::sleep(BEFORE + Duration::from_millis(50));
     let from = Instant::now();
     happen()?;
-    let next = eventually(PATIENCE, "another owner", || {
+    let next = eventually(TIMEOUT, "another owner", || {
         let next = lab.owner_of(vip)?;
         ensure!(next != owner, "{next} still answers");
         Ok(next)
@@ -113,7 +113,7 @@ pub(crate) fn shown(
 /// One line per host, filled where it replied. A column without probes (on a busy machine) repeats the previous one.
 fn timeline(
     lab: &Lab,
-    questions: &[Question],
+    questions: &[OwnerProbe],
     at: Instant,
     after: Duration,
 ) -> Result<BTreeMap<String, String>> {

@@ -235,7 +235,8 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
             is_same
         });
         let (len, mut entries) = (entries.len(), entries.into_iter());
-        let page = || Some(Vec::from_iter(entries.by_ref().take(PAGE_SIZE))).filter(|it| !it.is_empty());
+        let page =
+            || Some(Vec::from_iter(entries.by_ref().take(PAGE_SIZE))).filter(|it| !it.is_empty());
         Self { pages: Arc::new(std::iter::from_fn(page).map(Arc::new).collect()), len }
     }
 }

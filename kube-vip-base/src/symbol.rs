@@ -177,7 +177,11 @@ mod tests {
             numbers.filter(|number| says(who, *number).is_some()).count()
         };
         assert_eq!(heard("one", 0..2 * MAX_PER_NAMESPACE), MAX_PER_NAMESPACE);
-        assert_eq!(heard("one", 0..MAX_PER_NAMESPACE), MAX_PER_NAMESPACE, "known strings need no quota");
+        assert_eq!(
+            heard("one", 0..MAX_PER_NAMESPACE),
+            MAX_PER_NAMESPACE,
+            "known strings need no quota"
+        );
         assert_eq!(heard("two", 0..9), 9, "quotas are per namespace");
         assert!(
             (0..10).all(

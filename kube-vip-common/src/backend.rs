@@ -19,7 +19,7 @@ pub struct Backend {
 }
 
 /// Reserved backend id for flows that are redirected to the closed port.
-pub const NOBODY: u32 = 0;
+pub const NO_BACKEND: u32 = 0;
 
 /// Flag of [`Backend`]: the id is allocated.
 pub const IN_USE: u16 = 1;
@@ -29,3 +29,6 @@ pub const IN_USE: u16 = 1;
 pub const DOWN: u16 = 1 << 2;
 
 assert_size!(Backend: 24);
+
+#[deprecated = "renamed to `NO_BACKEND`"]
+pub const NOBODY: u32 = NO_BACKEND;

@@ -14,7 +14,7 @@ assert_size!(Clock: 4);
 
 /// Seconds without a clock update after which the eBPF programs consider the agent dead. If it was only stalled, it
 /// reverts their changes when it resumes.
-pub const SILENCE: u32 = 5;
+pub const AGENT_TIMEOUT_SECONDS: u32 = 5;
 
 /// Seconds without a clock update after which the kernel has removed the agent's VIPs from the interfaces, if [they
 /// expire](crate::settings::ADDRESSES_EXPIRE).
@@ -23,3 +23,6 @@ pub const EXPIRY: u32 = 20;
 /// Seconds after which routers have dropped a dead agent's routes: the longest graceful restart, or the default hold
 /// time, plus a margin.
 pub const ROUTE_EXPIRY: u32 = 35;
+
+#[deprecated = "renamed to `AGENT_TIMEOUT_SECONDS`"]
+pub const SILENCE: u32 = AGENT_TIMEOUT_SECONDS;

@@ -79,7 +79,7 @@ pub struct Listed {
 }
 
 /// Number of elements in `FRONTEND_IDS`.
-pub const PLACES: usize = 1 << 16;
+pub const CACHE_BUCKETS: usize = 1 << 16;
 
 /// Hashes [`FrontendKey::words`] to an index into `FRONTEND_IDS`, whose elements hold the frontend id plus one.
 #[inline(always)]
@@ -116,6 +116,9 @@ pub const RESTRICTED: u32 = 8;
 pub const SILENT: u32 = 1 << 8;
 
 assert_size!(FrontendKey: 24, Frontend: 24, Listed: 48);
+
+#[deprecated = "renamed to `CACHE_BUCKETS`"]
+pub const PLACES: usize = CACHE_BUCKETS;
 
 #[cfg(test)]
 mod tests {

@@ -243,7 +243,8 @@ mod tests {
                 None if slots > 1 => Some((slots, mark::entry(ttl))),
                 position => {
                     let position = position.unwrap_or(mark::entry(ttl));
-                    let reporter = if reporter != 0 && place(reporter).is_some() { reporter } else { 0 };
+                    let reporter =
+                        if reporter != 0 && place(reporter).is_some() { reporter } else { 0 };
                     straight(position, reporter)
                         .or_else(|| next(position, here as u32, slots, past, place))
                 }

@@ -23,16 +23,16 @@ pub const POSITIONS: u8 = 8;
 pub const LAST: u8 = 4;
 
 /// The position for packets that arrived with a low TTL. They are not forwarded again.
-pub const WORN: u8 = POSITIONS - 1;
+pub const LOW_TTL_POSITION: u8 = POSITIONS - 1;
 
 /// TTL or hop limit set on delivery; enough to reach a backend inside the host.
 pub const DELIVERED_TTL: u8 = 16;
 
-/// TTL set on delivery at position [`WORN`]: one hop. In practice this affects only traceroute.
+/// TTL set on delivery at position [`LOW_TTL_POSITION`]: one hop. In practice this affects only traceroute.
 const MIN_DELIVERED_TTL: u8 = 2;
 
 /// Initial TTL of packets that the eBPF programs generate.
-pub const ORDINARY_TTL: u8 = 64;
+pub const DEFAULT_TTL: u8 = 64;
 
 /// TTL that exempts an agent's own packets to backends from balancing. Trusted only from a peer's MAC and IP address.
 /// It is below the mark range, so routers cannot decrement it into a mark.
@@ -68,7 +68,7 @@ pub const fn position(ttl: u8) -> Option<u8> {
 #[inline(always)]
 pub const fn entry(ttl: u8) -> u8 {
     match position(ttl) {
-        None if ttl <= DELIVERED_TTL => WORN,
+        None if ttl <= DELIVERED_TTL => LOW_TTL_POSITION,
         None => 0,
         Some(_) => LAST,
     }
@@ -78,7 +78,7 @@ pub const fn entry(ttl: u8) -> u8 {
 #[inline(always)]
 pub const fn delivered(ttl: u8) -> u8 {
     match position(ttl) {
-        Some(WORN) => MIN_DELIVERED_TTL,
+        Some(LOW_TTL_POSITION) => MIN_DELIVERED_TTL,
         _ => DELIVERED_TTL,
     }
 }
@@ -88,6 +88,11 @@ pub const fn delivered(ttl: u8) -> u8 {
 pub const fn is_spent(ttl: u8) -> bool {
     ttl < MIN_DELIVERED_TTL
 }
+
+#[deprecated = "renamed to `LOW_TTL_POSITION`"]
+pub const WORN: u8 = LOW_TTL_POSITION;
+#[deprecated = "renamed to `DEFAULT_TTL`"]
+pub const ORDINARY_TTL: u8 = DEFAULT_TTL;
 
 #[cfg(test)]
 mod tests {
@@ -101,7 +106,7 @@ mod tests {
                 None => assert!(!(240..248).contains(&value)),
             }
         }
-        for initial in [64, 128, 255, ORDINARY_TTL, DELIVERED_TTL, PROBE_TTL] {
+        for initial in [64, 128, 255, DEFAULT_TTL, DELIVERED_TTL, PROBE_TTL] {
             assert_eq!(position(initial), None);
         }
     }

@@ -94,7 +94,7 @@ pub mod idle {
 
 /// The TCP flags that affect connection state; all false for UDP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Signs {
+pub struct TcpFlags {
     pub syn: bool,
     pub ack: bool,
     pub fin: bool,
@@ -103,7 +103,7 @@ pub struct Signs {
 
 /// The state of a connection after a packet.
 #[inline(always)]
-pub const fn next(state: u16, reply: bool, signs: Signs) -> u16 {
+pub const fn next(state: u16, reply: bool, signs: TcpFlags) -> u16 {
     let mut state = state;
     if signs.rst {
         return state | RESET;
@@ -202,20 +202,23 @@ impl PortRange {
     }
 }
 
+#[deprecated = "renamed to `TcpFlags`"]
+pub type Signs = TcpFlags;
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
 
-    const SYN: Signs = Signs { syn: true, ack: false, fin: false, rst: false };
-    const SYN_ACK: Signs = Signs { ack: true, ..SYN };
-    const ACK: Signs = Signs { syn: false, ..SYN_ACK };
-    const FIN: Signs = Signs { fin: true, ..ACK };
-    const RST: Signs = Signs { rst: true, ..ACK };
+    const SYN: TcpFlags = TcpFlags { syn: true, ack: false, fin: false, rst: false };
+    const SYN_ACK: TcpFlags = TcpFlags { ack: true, ..SYN };
+    const ACK: TcpFlags = TcpFlags { syn: false, ..SYN_ACK };
+    const FIN: TcpFlags = TcpFlags { fin: true, ..ACK };
+    const RST: TcpFlags = TcpFlags { rst: true, ..ACK };
 
     /// Applies each packet and checks the resulting idle timeout.
-    fn run(packets: &[(bool, Signs, u32)]) {
+    fn run(packets: &[(bool, TcpFlags, u32)]) {
         let mut state = 0;
         for (index, (reply, signs, expected)) in packets.iter().enumerate() {
             state = next(state, *reply, *signs);
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn udp_is_kept_longer_once_it_was_answered() {
-        let udp = Signs::default();
+        let udp = TcpFlags::default();
         let state = next(0, false, udp);
         assert_eq!(patience(state, false), idle::UDP_UNANSWERED);
         assert_eq!(patience(next(state, true, udp), false), idle::UDP);

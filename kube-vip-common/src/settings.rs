@@ -7,8 +7,8 @@ use crate::nat::PortRange;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Any of [`LOG`], [`ALL_CLIENTS`], [`TRANSLATES`], [`REPLICATES`], [`TAKES_OVER`], [`LEADS_ALONE`],
-    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`CUT_OFF`], [`LEAVES_UDP`], [`VACATED`],
+    /// Any of [`LOG`], [`ALL_CLIENTS`], [`TRANSLATES`], [`REPLICATES`], [`MIGRATING_FLOWS`], [`REDIRECT_WITHOUT_AGENT`],
+    /// [`LIMITS_ERRORS`], [`HAS_AFFINITIES`], [`ADDRESSES_EXPIRE`], [`PARTITIONED`], [`SKIP_UDP_SOCKETS`], [`VACATED`],
     /// [`ROUTED_VIPS`], [`ROUTES_EXPIRE`], [`UNATTENDED`].
     pub flags: u32,
     /// A reserved local TCP port without a listener, used to generate RSTs. Host order; 0 if there is none.
@@ -41,10 +41,10 @@ pub const TRANSLATES: u32 = 4;
 /// Report NAT flow changes to the agent, which replicates them to peers for failover.
 pub const REPLICATES: u32 = 8;
 /// An upgrade is copying flow records from the old maps, so the newest may be missing.
-pub const TAKES_OVER: u32 = 16;
+pub const MIGRATING_FLOWS: u32 = 16;
 
 /// Keep redirecting local sockets without an agent: a VIP is local, so no other host would balance them.
-pub const LEADS_ALONE: u32 = 32;
+pub const REDIRECT_WITHOUT_AGENT: u32 = 32;
 
 /// Rate-limit ICMP errors. Tests turn this off to count them.
 pub const LIMITS_ERRORS: u32 = 64;
@@ -56,10 +56,10 @@ pub const HAS_AFFINITIES: u32 = 128;
 pub const ADDRESSES_EXPIRE: u32 = 256;
 
 /// This host is or recently was partitioned from all peers, while routers may still send it their connections.
-pub const CUT_OFF: u32 = 512;
+pub const PARTITIONED: u32 = 512;
 
 /// Do not redirect local UDP sockets; kube-proxy handles them.
-pub const LEAVES_UDP: u32 = 1024;
+pub const SKIP_UDP_SOCKETS: u32 = 1024;
 
 /// The agent has exited, and left no lease, address or route that attracts traffic for a VIP.
 pub const VACATED: u32 = 2048;
@@ -74,3 +74,12 @@ pub const ROUTES_EXPIRE: u32 = 8192;
 pub const UNATTENDED: u32 = 16384;
 
 assert_size!(Settings: 40);
+
+#[deprecated = "renamed to `REDIRECT_WITHOUT_AGENT`"]
+pub const LEADS_ALONE: u32 = REDIRECT_WITHOUT_AGENT;
+#[deprecated = "renamed to `SKIP_UDP_SOCKETS`"]
+pub const LEAVES_UDP: u32 = SKIP_UDP_SOCKETS;
+#[deprecated = "renamed to `MIGRATING_FLOWS`"]
+pub const TAKES_OVER: u32 = MIGRATING_FLOWS;
+#[deprecated = "renamed to `PARTITIONED`"]
+pub const CUT_OFF: u32 = PARTITIONED;

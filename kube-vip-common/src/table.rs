@@ -45,7 +45,7 @@ impl TableSize {
 
     /// Whether this is the default size, whose tables are stored in `TABLES`.
     pub const fn is_usual(self) -> bool {
-        self.slots() == USUAL_SLOTS
+        self.slots() == DEFAULT_TABLE_SLOTS
     }
 
     /// `None` if `slots` is not a supported size.
@@ -82,15 +82,16 @@ impl Header {
 pub const SLOTS_PER_LINE: u32 = 16;
 
 /// Slots of the tables in `TABLES`.
-pub const USUAL_SLOTS: u32 = TableSize::S4093.slots();
+pub const DEFAULT_TABLE_SLOTS: u32 = TableSize::S4093.slots();
 
 /// Maximum local backends listed in a default-size table. The list is only a fallback for new flows that a peer
 /// forwarded here by a different table, so unlisted backends still get their normal share.
-pub const USUAL_LOCALS: usize = 256;
+pub const DEFAULT_TABLE_LOCALS: usize = 256;
 
 /// Lines of each table in `TABLES`, histories included.
-pub const USUAL_LINES: u32 =
-    1 + 2 * USUAL_SLOTS.div_ceil(SLOTS_PER_LINE) + USUAL_LOCALS as u32 / SLOTS_PER_LINE;
+pub const DEFAULT_TABLE_LINES: u32 = 1
+    + 2 * DEFAULT_TABLE_SLOTS.div_ceil(SLOTS_PER_LINE)
+    + DEFAULT_TABLE_LOCALS as u32 / SLOTS_PER_LINE;
 
 /// Maximum number of backends in a table.
 pub const MAX_MEMBERS: usize = 0x7fff;
@@ -289,6 +290,13 @@ fn write_slots(lines: &mut [Line], slots: &[Slot]) {
     }
 }
 
+#[deprecated = "renamed to `DEFAULT_TABLE_SLOTS`"]
+pub const USUAL_SLOTS: u32 = DEFAULT_TABLE_SLOTS;
+#[deprecated = "renamed to `DEFAULT_TABLE_LOCALS`"]
+pub const USUAL_LOCALS: usize = DEFAULT_TABLE_LOCALS;
+#[deprecated = "renamed to `DEFAULT_TABLE_LINES`"]
+pub const USUAL_LINES: u32 = DEFAULT_TABLE_LINES;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -324,8 +332,12 @@ mod tests {
 
     #[test]
     fn a_usual_table_has_room_for_all_it_can_have() {
-        let full = Geometry { slots: USUAL_SLOTS, locals: USUAL_LOCALS as u32, histories: true };
-        assert_eq!(full.lines(), USUAL_LINES);
+        let full = Geometry {
+            slots: DEFAULT_TABLE_SLOTS,
+            locals: DEFAULT_TABLE_LOCALS as u32,
+            histories: true,
+        };
+        assert_eq!(full.lines(), DEFAULT_TABLE_LINES);
         assert_eq!(
             TableSize::ALL.map(TableSize::is_usual),
             [false, false, false, true, false, false]

@@ -8,16 +8,16 @@
 //! | answering for a VIP | at the lease deadline |
 //! | dropping conflicting claims | at [`AGENT_DEAD`] |
 //! | fencing a VIP, whose address the agent may have left | at [`ADDRESSES_GONE`], or when a local process announces that VIP |
-//! | redirecting local sockets | after [`SILENCE`]; on an owner, when its addresses expire |
+//! | redirecting local sockets | after [`AGENT_TIMEOUT_SECONDS`]; on an owner, when its addresses expire |
 //! | balancing by the last tables | when a successor claims a VIP or attracts its route, or after `abandoned_after` |
 //!
 //! Established flows never read the time. The packet that ends balancing empties `FILTER`, which a returning agent
 //! rewrites.
 
 use kube_vip_common::address::Address;
-use kube_vip_common::clock::{EXPIRY, ROUTE_EXPIRY, SILENCE};
+use kube_vip_common::clock::{AGENT_TIMEOUT_SECONDS, EXPIRY, ROUTE_EXPIRY};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, LEADS_ALONE, ROUTED_VIPS, ROUTES_EXPIRE, UNATTENDED, VACATED,
+    ADDRESSES_EXPIRE, REDIRECT_WITHOUT_AGENT, ROUTED_VIPS, ROUTES_EXPIRE, UNATTENDED, VACATED,
 };
 use kube_vip_common::vip::{CEDED, Vip};
 
@@ -66,7 +66,7 @@ fn check() -> u8 {
     // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
     let settings = unsafe { &mut *settings };
     let is_vacated = settings.flags & VACATED != 0;
-    if age < SILENCE {
+    if age < AGENT_TIMEOUT_SECONDS {
         return if is_vacated { ADDRESSES_GONE } else { AGENT_RUNNING };
     }
     if settings.abandoned_after != 0 && age >= settings.abandoned_after {
@@ -94,7 +94,7 @@ extern "C" fn stop_balancing() -> u32 {
 pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
     let (age, flags) = (heartbeat_age(), flags());
     let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY;
-    age < SILENCE || flags & LEADS_ALONE != 0 && !has_expired
+    age < AGENT_TIMEOUT_SECONDS || flags & REDIRECT_WITHOUT_AGENT != 0 && !has_expired
 }
 
 /// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
@@ -109,7 +109,7 @@ pub(crate) fn watches_routes(is_syn: bool) -> bool {
 #[inline(never)]
 pub(crate) extern "C" fn yield_routes() -> u32 {
     let (age, flags) = (heartbeat_age(), flags());
-    let are_withdrawn = flags & VACATED != 0 && age >= SILENCE;
+    let are_withdrawn = flags & VACATED != 0 && age >= AGENT_TIMEOUT_SECONDS;
     if are_withdrawn || flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY {
         stop_balancing();
         return 1;
@@ -155,7 +155,11 @@ pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSour
     }
     match abandoned() as u8 {
         AGENT_RUNNING => owned,
-        AGENT_DEAD | ADDRESSES_GONE if vip.flags & CEDED != 0 || claim_source == ClaimSource::Kernel && owned => true,
+        AGENT_DEAD | ADDRESSES_GONE
+            if vip.flags & CEDED != 0 || claim_source == ClaimSource::Kernel && owned =>
+        {
+            true
+        }
         AGENT_DEAD if claim_source == ClaimSource::Kernel => false,
         AGENT_DEAD | ADDRESSES_GONE => {
             cede(address);

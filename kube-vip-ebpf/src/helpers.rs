@@ -64,7 +64,11 @@ pub fn connection_refused() {
 ///
 /// Minimum kernel: 4.20.
 #[inline(always)]
-pub fn has_connected_socket<const WORDS: usize>(ctx: impl Hook, tuple: &[u64; WORDS], length: u32) -> bool {
+pub fn has_connected_socket<const WORDS: usize>(
+    ctx: impl Hook,
+    tuple: &[u64; WORDS],
+    length: u32,
+) -> bool {
     /// `BPF_F_CURRENT_NETNS`: the namespace of the receiving interface.
     const CURRENT_NETNS: u64 = u64::MAX;
     /// `TCP_ESTABLISHED`, also the state of connected UDP sockets (Linux net/ipv4/datagram.c).

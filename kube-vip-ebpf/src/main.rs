@@ -2,11 +2,7 @@
 #![no_std]
 #![no_main]
 #![expect(clippy::needless_pass_by_value, reason = "aya's macros hand the context over by value")]
-#![expect(
-
-    unreachable_pub,
-    reason = "aya's macros make the entry points public"
-)]
+#![expect(unreachable_pub, reason = "aya's macros make the entry points public")]
 
 use aya_ebpf::macros::{cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, TcContext, XdpContext};

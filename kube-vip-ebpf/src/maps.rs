@@ -19,16 +19,18 @@ use kube_vip_common::event::{Event, EventTime, KINDS};
 use kube_vip_common::filter::{FILTERS, Filter, WORDS};
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use kube_vip_common::fragment::{FRAGMENTS, Fate, FragmentKey};
-use kube_vip_common::frontend::{Frontend, FrontendKey, Listed, PLACES, place};
+use kube_vip_common::frontend::{CACHE_BUCKETS, Frontend, FrontendKey, Listed, place};
 use kube_vip_common::lease::{self, Lease};
 use kube_vip_common::nat::{Nat4, Nat6};
 use kube_vip_common::node::{Node, Peer, PeerKey, Uplink};
 use kube_vip_common::rate::{Allowance, Client};
-use kube_vip_common::settings::{CUT_OFF, HAS_AFFINITIES, LEAVES_UDP, Settings, TAKES_OVER};
+use kube_vip_common::settings::{
+    HAS_AFFINITIES, MIGRATING_FLOWS, PARTITIONED, SKIP_UDP_SOCKETS, Settings,
+};
 use kube_vip_common::source::{RANGES, Source};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 use kube_vip_common::stray::Stray;
-use kube_vip_common::table::{Line, Slot, USUAL_LINES, USUAL_SLOTS};
+use kube_vip_common::table::{DEFAULT_TABLE_LINES, DEFAULT_TABLE_SLOTS, Line, Slot};
 use kube_vip_common::vip::Vip;
 
 use crate::family::Record;
@@ -62,7 +64,7 @@ pub static FRONTENDS: HashMap<FrontendKey, Frontend, 16> = HashMap::new();
 
 /// Frontend lookup cache: key hash → frontend id plus one.
 #[btf_map]
-pub static FRONTEND_IDS: Array<u32, PLACES> = Array::new();
+pub static FRONTEND_IDS: Array<u32, CACHE_BUCKETS> = Array::new();
 
 /// Frontend lookup cache: frontend id → copy of the `FRONTENDS` entry.
 #[btf_map]
@@ -75,7 +77,8 @@ pub static TABLE: Array<Line, 1, INNER_MAP> = Array::new();
 /// Frontend id → Maglev table of the default size. All have the same length, so the verifier inlines lookups (Linux
 /// `kernel/bpf/arraymap.c`, `array_map_gen_lookup`).
 #[btf_map]
-pub static TABLES: ArrayOfMaps<Array<Line, { USUAL_LINES as usize }>, 16> = ArrayOfMaps::new();
+pub static TABLES: ArrayOfMaps<Array<Line, { DEFAULT_TABLE_LINES as usize }>, 16> =
+    ArrayOfMaps::new();
 
 /// Frontend id → Maglev table of any other size.
 #[btf_map]
@@ -291,7 +294,7 @@ pub fn unread_events() -> u64 {
 
 #[inline(always)]
 pub fn table_line(frontend: Frontend, index: u32) -> Option<&'static Line> {
-    if frontend.slots == USUAL_SLOTS {
+    if frontend.slots == DEFAULT_TABLE_SLOTS {
         return TABLES.get(frontend.id)?.get(index);
     }
     // SAFETY: an element of a map, which stays while the program runs.
@@ -397,19 +400,19 @@ pub fn clock() -> u32 {
 /// Whether records of connections may be missing because they are still being copied from other maps.
 #[inline(always)]
 pub fn takes_over() -> bool {
-    SETTINGS.get(0).is_some_and(|settings| settings.flags & TAKES_OVER != 0)
+    SETTINGS.get(0).is_some_and(|settings| settings.flags & MIGRATING_FLOWS != 0)
 }
 
 /// Whether this host is or recently was partitioned, so that unknown connections may be on an unreachable peer.
 #[inline(always)]
 pub fn is_cut_off() -> bool {
-    SETTINGS.get(0).is_some_and(|settings| settings.flags & CUT_OFF != 0)
+    SETTINGS.get(0).is_some_and(|settings| settings.flags & PARTITIONED != 0)
 }
 
 /// Whether UDP sockets are left to kube-proxy.
 #[inline(always)]
 pub fn leaves_udp() -> bool {
-    SETTINGS.get(0).is_some_and(|settings| settings.flags & LEAVES_UDP != 0)
+    SETTINGS.get(0).is_some_and(|settings| settings.flags & SKIP_UDP_SOCKETS != 0)
 }
 
 /// Clears `FILTER`, so that no packet is balanced.

@@ -3,7 +3,7 @@
 
 use kube_vip_common::flow::{ANSWERED, BACKEND_DONE, DIRECT, ENDS, RESET, is_over};
 use kube_vip_common::frontend::CLIENT_AFFINITY;
-use kube_vip_common::nat::Signs;
+use kube_vip_common::nat::TcpFlags;
 use kube_vip_common::settings::REPLICATES;
 use kube_vip_common::stats::Reason;
 
@@ -113,7 +113,7 @@ pub fn insert_established<F: Family>(flow: &F::Tuple, id: u32) -> Option<F::Endp
 
 /// Packs FIN, RST and ACK into one word; a struct would be passed on the stack.
 #[inline(always)]
-pub const fn flag_bits(signs: Signs) -> u32 {
+pub const fn flag_bits(signs: TcpFlags) -> u32 {
     let (fin, rst, ack) = (signs.fin as u32, signs.rst as u32, signs.ack as u32);
     (fin * FIN_BIT) | (rst * RST_BIT) | (ack * ACK_BIT)
 }

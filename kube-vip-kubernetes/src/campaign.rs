@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::error;
 
-use crate::elector::{Fence, ElectionState, Control};
+use crate::elector::{Control, ElectionState, Fence};
 use crate::lease::{Standing, Term};
 
 const WITHDRAW_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -76,7 +76,12 @@ pub(crate) struct Campaign<P: Protocol> {
 }
 
 impl<P: Protocol> Campaign<P> {
-    pub(crate) fn new(protocol: P, lease: String, fence: Arc<dyn Fence>, state: ElectionState) -> Self {
+    pub(crate) fn new(
+        protocol: P,
+        lease: String,
+        fence: Arc<dyn Fence>,
+        state: ElectionState,
+    ) -> Self {
         Self { protocol, lease, fence, state, pending: None, until: Duration::ZERO }
     }
 

@@ -41,7 +41,7 @@ pub struct Elector {
 
 /// How a host competes for a lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Part {
+pub enum Participation {
     /// Acquires the lease as soon as it is free.
     #[default]
     Takes,
@@ -56,7 +56,7 @@ pub enum Part {
 pub(crate) struct Control {
     fit: bool,
     barred: bool,
-    part: Part,
+    part: Participation,
     /// Other hosts are better suited to own the lease.
     reserve: bool,
     /// Shutdown was requested.
@@ -65,16 +65,16 @@ pub(crate) struct Control {
 
 impl Control {
     const FIRST: Self =
-        Self { fit: true, barred: false, part: Part::Takes, reserve: false, ends: false };
+        Self { fit: true, barred: false, part: Participation::Takes, reserve: false, ends: false };
 
     /// Whether this host may hold the lease.
     pub(crate) fn is_eligible(self) -> bool {
-        self.fit && !self.barred && !self.ends && self.part != Part::Leaves
+        self.fit && !self.barred && !self.ends && self.part != Participation::Leaves
     }
 
     /// Whether other hosts get a head start.
     pub(crate) fn waits(self) -> bool {
-        self.part == Part::Waits || self.reserve
+        self.part == Participation::Waits || self.reserve
     }
 }
 
@@ -101,8 +101,8 @@ impl Elector {
         self.change(|control| control.fit = fit);
     }
 
-    /// Sets how this host competes. [`Part::Leaves`] releases the lease.
-    pub fn set_part(&self, part: Part) {
+    /// Sets how this host competes. [`Participation::Leaves`] releases the lease.
+    pub fn set_part(&self, part: Participation) {
         self.change(|control| control.part = part);
     }
 

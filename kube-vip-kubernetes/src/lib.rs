@@ -35,6 +35,9 @@ pub mod store;
 mod write_conflict;
 
 pub use campaign::Action;
-pub use elector::{Elector, Fence, Part};
+pub use elector::{Elector, Fence, Participation};
 pub use kube::Client;
 use kube_vip_base::{CowMap, Symbol};
+
+#[deprecated = "renamed to `Participation`"]
+pub type Part = Participation;

@@ -50,17 +50,17 @@ pub type Nodes = BTreeMap<String, Node>;
 
 /// Selects the Nodes to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Which {
+pub enum NodeFilter {
     All,
     ControlPlane,
 }
 
 /// Watches Nodes until all receivers are dropped. The value is `None` before the first list, and is retained during
 /// API outages.
-pub fn follow(server: Access, which: Which) -> watch::Receiver<Option<Nodes>> {
+pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes>> {
     let config = match which {
-        Which::All => Config::default(),
-        Which::ControlPlane => Config::default().labels(CONTROL_PLANE),
+        NodeFilter::All => Config::default(),
+        NodeFilter::ControlPlane => Config::default().labels(CONTROL_PLANE),
     };
     cache::follow::<Node, _>(server, "nodes", Api::all, config)
 }
@@ -113,6 +113,9 @@ fn address(text: &str) -> Option<IpAddr> {
     let is_nobodys = address.is_loopback() || address.is_unspecified() || address.is_multicast();
     (!is_local && !is_nobodys).then_some(address)
 }
+
+#[deprecated = "renamed to `NodeFilter`"]
+pub type Which = NodeFilter;
 
 #[cfg(test)]
 mod tests {

@@ -69,8 +69,10 @@ impl NodePods {
 
     /// Lists the Pods once.
     pub async fn list(&mut self) -> Result<Pods, String> {
-        let (mut pods, mut params) =
-            (Pods::new(), ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE));
+        let (mut pods, mut params) = (
+            Pods::new(),
+            ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE),
+        );
         loop {
             let page = self.api().await?.list(&params).await.map_err(|it| self.describe(&it))?;
             pods.extend(page.iter().filter_map(|it| Some((Name::of(it), Pod::read(it)?))));

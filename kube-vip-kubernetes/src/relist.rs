@@ -100,7 +100,8 @@ pub(crate) struct Restarts {
 impl Restarts {
     /// Logs a restart of the watch of `what`. Only the second in a row is a warning.
     pub(crate) fn note(&mut self, what: impl Display, error: &str) {
-        let is_new = self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > STABLE_AFTER);
+        let is_new =
+            self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > STABLE_AFTER);
         self.count = if is_new { 1 } else { self.count.saturating_add(1) };
         match self.count {
             2 => warn!(%error, "failed to watch {what}; updates may be delayed"),

@@ -13,15 +13,9 @@ use crate::client::Access;
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error("Secret {name} not found in namespace {namespace}")]
-    Missing {
-        namespace: String,
-        name: String,
-    },
+    Missing { namespace: String, name: String },
     #[error("key {key} of Secret {name} is missing or not UTF-8")]
-    Key {
-        name: String,
-        key: String,
-    },
+    Key { name: String, key: String },
     #[error(transparent)]
     Api(#[from] kube::Error),
 }

@@ -1,4 +1,4 @@
-//! Application messaging ([`Post`]) between hosts that do not form a quorum.
+//! Application messaging ([`Messenger`]) between hosts that do not form a quorum.
 //!
 //! Each process generates its own key pair. The caller supplies the peers and their public keys from a trusted
 //! source.
@@ -9,9 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::cluster::NodeId;
-use crate::messaging::{Directory, Post, Receiver};
+use crate::messaging::{Directory, Messenger, Receiver};
 use crate::transport::{
-    Answering, Client, Handler, Hello, Keys, Limits, Protection, PublicKey, Server, VERSIONS,
+    Client, Handler, Hello, Keys, Limits, Protection, PublicKey, ResponseFuture, Server, VERSIONS,
 };
 
 /// A peer in the mesh.
@@ -86,8 +86,8 @@ impl Mesh {
     }
 
     /// Returns a handle for sending messages to peers.
-    pub fn post(&self) -> Post {
-        Post::new(MeshDirectory(Arc::clone(&self.inner)))
+    pub fn post(&self) -> Messenger {
+        Messenger::new(MeshDirectory(Arc::clone(&self.inner)))
     }
 }
 
@@ -134,12 +134,12 @@ impl Handler for Inner {
         known.any(|known| known.ip() == address)
     }
 
-    fn handle(self: Arc<Self>, _: Arc<Hello>, _: Vec<u8>) -> Answering {
+    fn handle(self: Arc<Self>, _: Arc<Hello>, _: Vec<u8>) -> ResponseFuture {
         // A mesh serves no quorum RPCs.
         Box::pin(async { None })
     }
 
-    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> Answering {
+    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         // A host may have been taken off the list since it connected.
         let is_known = self.others().contains_key(&peer.node);
         let answer = is_known.then(|| self.receiver.receive(&peer.name, body));
@@ -166,7 +166,7 @@ mod tests {
     struct Echo(AtomicUsize);
 
     impl Receiver for Echo {
-        fn receive(&self, from: &str, body: Vec<u8>) -> Answering {
+        fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture {
             self.0.fetch_add(1, Ordering::Relaxed);
             let answer = [from.as_bytes(), b": ", &body[..]].concat();
             Box::pin(async { Some(answer) })

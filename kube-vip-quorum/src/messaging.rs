@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::NodeId;
-use crate::transport::{Answering, CallError, Client, Lane};
+use crate::transport::{CallError, Client, Lane, ResponseFuture};
 
 /// Handles application messages from peers.
 pub trait Receiver: Send + Sync + 'static {
     /// Returns the response to a message from the host `from`, or `None` to let the sender time out.
-    fn receive(&self, from: &str, body: Vec<u8>) -> Answering;
+    fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture;
 }
 
 /// Sends application messages to peers.
 #[derive(Clone)]
-pub struct Post(Arc<dyn Directory>);
+pub struct Messenger(Arc<dyn Directory>);
 
 /// Lists the peers and provides their clients.
 pub(crate) trait Directory: Send + Sync + 'static {
@@ -25,7 +25,7 @@ pub(crate) trait Directory: Send + Sync + 'static {
     fn client(&self, host: NodeId) -> Option<Arc<Client>>;
 }
 
-impl Post {
+impl Messenger {
     pub(crate) fn new(directory: impl Directory) -> Self {
         Self(Arc::new(directory))
     }
@@ -35,7 +35,7 @@ impl Post {
         self.0.hosts()
     }
 
-    /// Sends a message of at most [`MAX_ASIDE`](crate::transport::MAX_ASIDE) bytes and waits for its
+    /// Sends a message of at most [`MAX_APP_MESSAGE`](crate::transport::MAX_APP_MESSAGE) bytes and waits for its
     /// answer.
     ///
     /// # Errors
@@ -51,3 +51,6 @@ impl Post {
         client.call(Lane::Aside, body, within).await
     }
 }
+
+#[deprecated = "renamed to `Messenger`"]
+pub type Post = Messenger;

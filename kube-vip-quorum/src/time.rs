@@ -111,7 +111,8 @@ impl Timing {
             return refuse("lease", lease, problem);
         }
         if lease > Duration::from_secs(60) {
-            let problem = "leaves a VIP without an owner for over a minute after a failure; use 60s or less";
+            let problem =
+                "leaves a VIP without an owner for over a minute after a failure; use 60s or less";
             return refuse("lease", lease, problem.to_owned());
         }
         if dead_after < heartbeat * 2 {
@@ -126,7 +127,8 @@ impl Timing {
             return refuse("election", election, problem);
         }
         if election > lease * 10 {
-            let problem = format!("is more than ten times the lease of {lease:?}; use a smaller value");
+            let problem =
+                format!("is more than ten times the lease of {lease:?}; use a smaller value");
             return refuse("election", election, problem);
         }
         Ok(self)

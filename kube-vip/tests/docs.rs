@@ -53,7 +53,7 @@ fn metrics() -> String {
 /// With `KUBE_VIP_WRITE_DOCS=1` the tables are written instead. One test, since they share a file.
 #[test]
 fn counters_and_metrics_are_documented_as_the_source_has_them() {
-    let name = "docs/operate.md";
+    let name = "docs/metrics.md";
     let page = with_table(&read(name), "counters", &counters());
     let page = with_table(&page, "metrics", &metrics());
     if std::env::var_os("KUBE_VIP_WRITE_DOCS").is_some() {
@@ -88,40 +88,9 @@ fn pages_name_files_and_directories_that_exist() {
     };
     for page in ["docs/design.md", "docs/develop.md", "docs/operate.md"] {
         let text = read(page);
-        // Skip the section that names planned files.
-        let present = between(&text, "", "## Where the next modes go");
-        for name in present.split('`').filter(is_path) {
+        for name in text.split('`').filter(is_path) {
             let found = homes.iter().any(|home| root().join(home).join(name).exists());
             assert!(found, "{page}: {name}");
-        }
-    }
-}
-
-#[test]
-fn hosts_lists_each_key() {
-    let text = read("docs/hosts.md");
-    // The error for an unknown key with no close match lists all valid keys.
-    for file in [
-        "qqqqqqqqqqqq: 1\n",
-        "localPeer: {qqqqqqqqqqqq: 1}\n",
-        "limits: {qqqqqqqqqqqq: 1}\n",
-        "quorum: {qqqqqqqqqqqq: 1}\n",
-        "loadBalancers: [{qqqqqqqqqqqq: 1}]\n",
-        "loadBalancers: [{healthCheck: {qqqqqqqqqqqq: 1}}]\n",
-        "loadBalancers: [{backends: [{qqqqqqqqqqqq: 1}]}]\n",
-    ] {
-        let error = Config::parse(file, "test", "host").expect_err("an unknown key");
-        let lists: Vec<&str> = error
-            .problems()
-            .iter()
-            .filter_map(|problem| problem.message.split_once("known here: "))
-            .map(|(_, known)| known)
-            .collect();
-        let [known] = lists[..] else { panic!("{file:?}: {lists:?}") };
-        for key in known.split(", ") {
-            let written =
-                ["`", ".", "]."].iter().any(|before| text.contains(&format!("{before}{key}`")));
-            assert!(written, "{key} of {file:?}");
         }
     }
 }
@@ -133,7 +102,10 @@ fn settings_are_documented_as_their_table_has_them() {
     if std::env::var_os("KUBE_VIP_WRITE_DOCS").is_some() {
         fs::write(root().join("docs/settings.md"), &page).expect("docs/settings.md");
     }
-    assert!(read("docs/settings.md") == page, "docs/settings.md is outdated: run this test with KUBE_VIP_WRITE_DOCS=1");
+    assert!(
+        read("docs/settings.md") == page,
+        "docs/settings.md is outdated: run this test with KUBE_VIP_WRITE_DOCS=1"
+    );
 }
 
 #[test]

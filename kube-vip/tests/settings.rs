@@ -53,7 +53,7 @@ fn everything_that_is_wrong_is_said_at_once() {
         for part in [
             "error: --port: \"0\"",
             "error: vip_leaseduration: \"x\"",
-            "error: --bgp: only one way",
+            "error: --bgp: conflicts with vip_arp",
         ] {
             assert!(said.contains(part), "{part}\n{said}");
         }
@@ -65,7 +65,10 @@ fn a_manifest_comes_alone_on_standard_output() {
     let output = run("--arp manifest pod --bgp", &[]);
     assert!(output.status.success());
     assert!(text(&output.stdout).starts_with("apiVersion: v1\nkind: Pod\n"));
-    assert!(text(&output.stderr).contains("warning: kube-vip would not start with these settings: --bgp"));
+    assert!(
+        text(&output.stderr)
+            .contains("warning: kube-vip would not start with these settings: --bgp")
+    );
 }
 
 #[test]
@@ -74,8 +77,8 @@ fn nothing_is_dropped_without_a_word() {
     let old = [arp, ("vip_address", "192.168.0.40"), ("vip_leaderelection", "true")];
     let unknown = [&VALID[..], &[("vip_leaderelectaliveduration", "30")]].concat();
     for (line, variables, expected) in [
-        ("check", &unknown[..], "vip_leaderelectaliveduration: there is no such variable"),
-        ("check --port=6443 --port=9345", &VALID, "--port: is there 2 times"),
+        ("check", &unknown[..], "vip_leaderelectaliveduration: unknown variable"),
+        ("check --port=6443 --port=9345", &VALID, "--port: given 2 times"),
         ("check", &[arp, address, ("svc_enable", "true")], "no effect without cp_enable"),
         ("check", &old, "as in manifests with `start`"),
     ] {

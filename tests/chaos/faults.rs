@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use lab::{Cluster, Dice, STATE_DIR, VIPS};
+use lab::{Cluster, STATE_DIR, SeededRng, VIPS};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -117,7 +117,7 @@ pub(crate) struct Fault {
 
 /// Injects faults one at a time.
 pub(crate) struct Faults {
-    dice: Dice,
+    dice: SeededRng,
     steps_clock: bool,
     /// The kinds left in this round, so that even short runs cover all of them.
     coming: Vec<Kind>,
@@ -125,7 +125,7 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) fn new(dice: Dice, steps_clock: bool) -> Self {
+    pub(crate) fn new(dice: SeededRng, steps_clock: bool) -> Self {
         Self { dice, steps_clock, coming: Vec::new(), done: Vec::new() }
     }
 

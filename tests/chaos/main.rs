@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Cluster, Dice, Intervals, Lab, Questions, STATE_DIR, Setup, VIPS, brief_or, by_quorum,
+    Cluster, Intervals, Lab, OwnerPoller, STATE_DIR, SeededRng, Setup, VIPS, brief_or, by_quorum,
     eventually, expect_one_answer, expect_one_owner, outage, web, who_has,
 };
 
@@ -89,11 +89,11 @@ fn never_two_owners_and_no_lost_connection_under_random_faults() -> Result<()> {
         let intervals = Intervals::start(&cluster.lab)?;
         let questions: Vec<_> = VIPS
             .iter()
-            .map(|vip| Questions::start(cluster.host("c1"), *vip))
+            .map(|vip| OwnerPoller::start(cluster.host("c1"), *vip))
             .collect::<Result<_>>()?;
         let clients = Clients::start(cluster.host("c2"))?;
         let end = Instant::now() + Duration::from_secs_f64(minutes * 60.0);
-        let mut faults = Faults::new(Dice::new(seed), steps_clock);
+        let mut faults = Faults::new(SeededRng::new(seed), steps_clock);
         while Instant::now() < end {
             faults.next(cluster)?;
             settle(cluster)?;
@@ -103,7 +103,7 @@ fn never_two_owners_and_no_lost_connection_under_random_faults() -> Result<()> {
         std::thread::sleep(Duration::from_secs(3));
         let transfers = clients.finish()?;
         let questions: Vec<_> =
-            questions.into_iter().map(Questions::finish).collect::<Result<_>>()?;
+            questions.into_iter().map(OwnerPoller::finish).collect::<Result<_>>()?;
         let intervals = intervals.finish()?;
 
         let mut report = Report::new(&intervals, &questions, &transfers);

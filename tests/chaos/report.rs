@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use lab::{Interval, Question};
+use lab::{Interval, OwnerProbe};
 
 use crate::clients::Transfers;
 
@@ -20,7 +20,7 @@ pub(crate) struct Report {
 impl Report {
     pub(crate) fn new(
         intervals: &[Interval],
-        questions: &[Vec<Question>],
+        questions: &[Vec<OwnerProbe>],
         transfers: &Transfers,
     ) -> Self {
         let asked = questions.iter().flatten();

@@ -17,7 +17,7 @@ exec unshare --mount --pid --ipc --cgroup --kill-child sh -euc "$2""#;
 
 const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin";
 
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// A running container, with the network and the bpffs of its host.
 pub(crate) struct Container {
@@ -34,14 +34,14 @@ impl Container {
         let process = host.spawn("container", command)?;
         let children = format!("/proc/{0}/task/{0}/children", process.pid());
         // Until systemd runs, the root directory is still the machine's.
-        let init = eventually(PATIENCE, "systemd as PID 1", || {
+        let init = eventually(TIMEOUT, "systemd as PID 1", || {
             let init: u32 = fs::read_to_string(&children)?.trim().parse()?;
             let name = fs::read_to_string(format!("/proc/{init}/comm"))?;
             (name.trim() == "systemd").then_some(init).context(name)
         });
         let init = init.with_context(|| process.log())?;
         let container = Self { host: host.clone(), init, process };
-        eventually(PATIENCE, "the end of the boot", || {
+        eventually(TIMEOUT, "the end of the boot", || {
             container.shell("systemctl is-system-running")
         })
         .with_context(|| container.log())?;

@@ -8,7 +8,7 @@ use lab::{
 };
 use serde_json::Value;
 
-use crate::container::{Container, PATIENCE};
+use crate::container::{Container, TIMEOUT};
 
 /// The commands of one installation method.
 struct InstallMethod {
@@ -125,7 +125,7 @@ fn life_cycle(form: &InstallMethod, lab: &Lab, system: &Container) -> Result<()>
 }
 
 fn serves(system: &Container, client: &Client) -> Result<()> {
-    eventually(PATIENCE, "both backends serve by eBPF", || {
+    eventually(TIMEOUT, "both backends serve by eBPF", || {
         let status: Value = serde_json::from_str(&system.shell("kube-vip status -o json")?)?;
         ensure!(status["ready"] == true && status["uplinks"][0]["xdp"] == "tc", "{status:#}");
         for vip in VIPS {

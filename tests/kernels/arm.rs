@@ -15,7 +15,7 @@ use lab::{
 };
 use serde_json::Value;
 
-use super::host::{MODULES, MAX_MEMORY_MIB, PATIENCE, VM_TIMEOUT, claims};
+use super::host::{MAX_MEMORY_MIB, MODULES, TIMEOUT, VM_TIMEOUT, claims};
 
 /// In MiB.
 const MEMORY: u32 = 1024;
@@ -145,13 +145,13 @@ impl Board {
     }
 
     fn wait_answering(&self) -> Result<()> {
-        eventually(PATIENCE, "ARP and ND", || {
+        eventually(TIMEOUT, "ARP and ND", || {
             VIPS.iter().try_for_each(|vip| claims(&self.client, *vip, self.node.mac()))
         })
     }
 
     fn wait_silent(&self) -> Result<()> {
-        eventually(PATIENCE, "silence", || {
+        eventually(TIMEOUT, "silence", || {
             ensure!(VIPS.iter().all(|vip| owner(&self.client, *vip).is_err()), "a VIP is answered");
             Ok(())
         })
@@ -226,7 +226,7 @@ impl Board {
             };
             self.client.send_frame("eth0", &claim)?;
             let search = format!("grep 'address conflict' /log | grep -F {vip} | grep {mac}");
-            eventually(PATIENCE, "a warning", || self.guest.shell(&search))?;
+            eventually(TIMEOUT, "a warning", || self.guest.shell(&search))?;
         }
         Ok(())
     }

@@ -9,9 +9,7 @@ use lab::{
     VIPS, backends, eventually,
 };
 
-use super::host::{
-    AGENT, INSIDE, MODULES, PATIENCE as TIMEOUT, TOOLS, VM_TIMEOUT, arguments, claims, wait,
-};
+use super::host::{AGENT, INSIDE, MODULES, TIMEOUT, TOOLS, VM_TIMEOUT, arguments, claims, wait};
 
 const DONE: &str = "the cards work";
 const SECOND_MAC: Mac = Mac([0x02, 0x77, 0, 0, 1, 11]);
@@ -29,7 +27,8 @@ fn a_bond_a_vlan_and_a_resetting_card_are_served_by_default() -> Result<()> {
     machine.tools(&TOOLS)?;
     machine.program(&lab::program()?, Path::new(AGENT))?;
     machine.memory(2048);
-    machine.cards(topology()?.macs().into_iter().chain([SECOND_MAC]).map(|mac| (mac, "mrg_rxbuf=on")));
+    machine
+        .cards(topology()?.macs().into_iter().chain([SECOND_MAC]).map(|mac| (mac, "mrg_rxbuf=on")));
     machine.hardware(&[
         "-netdev",
         "hubport,id=vmx,hubid=0",

@@ -14,7 +14,7 @@ use lab::{
 };
 use nix::mount::{MsFlags, mount};
 
-use super::host::{AGENT, MODULES, PATIENCE, TOOLS, VM_TIMEOUT, wait};
+use super::host::{AGENT, MODULES, TIMEOUT, TOOLS, VM_TIMEOUT, wait};
 
 const DONE: &str = "all confinement checks passed";
 
@@ -150,7 +150,7 @@ fn begin(test: &str, load_policy: impl FnOnce() -> Result<()>) {
 fn inside_apparmor() -> Result<()> {
     inside(|lab| {
         let log = agent_as(lab, "exec containers", "programs")?;
-        ensure!(log.contains("nothing can be pinned"), "missing warning:\n{log}");
+        ensure!(log.contains("failed to create the pin directory"), "missing warning:\n{log}");
         // The next agent must not treat its predecessor's leftovers as foreign.
         agent_as(lab, "exec containers", "programs").map(drop)
     })
@@ -162,7 +162,7 @@ fn inside_apparmor() -> Result<()> {
 fn inside_selinux() -> Result<()> {
     inside(|lab| {
         let log = agent_as(lab, "u:r:container_t", "nftables")?;
-        ensure!(log.contains("a profile of SELinux or seccomp forbids it"), "{log}");
+        ensure!(log.contains("denied by an SELinux or seccomp profile"), "{log}");
         agent_as(lab, "u:r:spc_t", "programs").map(drop)
     })
 }
@@ -194,11 +194,12 @@ fn agent_as(lab: &Lab, label: &str, way: &str) -> Result<String> {
         let kind = &status["data_plane"]["kind"];
         ensure!(kind == way, "{label}: {kind} instead of {way}: {:#}", status["data_plane"]);
         for vip in VIPS {
-            eventually(PATIENCE, "an answer", || {
-                Connection::open(client, (vip, 80).into())?.who()
-            })?;
+            eventually(TIMEOUT, "an answer", || Connection::open(client, (vip, 80).into())?.who())?;
         }
-        ensure!(agent.process().terminate(PATIENCE)?.success(), "{label}: the agent exited with an error");
+        ensure!(
+            agent.process().terminate(TIMEOUT)?.success(),
+            "{label}: the agent exited with an error"
+        );
         Ok(())
     })();
     done.with_context(|| agent.log())?;

@@ -18,7 +18,7 @@ use lab::{
 use serde_json::Value;
 
 /// An emulated VM is ten times slower, and runs at low priority.
-pub(super) const PATIENCE: Duration = Duration::from_mins(3);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(3);
 pub(super) const VM_TIMEOUT: Duration = Duration::from_mins(12);
 
 /// The kernel modules that the agent, the lab and their tools need.
@@ -74,16 +74,16 @@ fn everything_works_on(kernel: &str) -> Result<()> {
     machine.program(&lab::program()?, Path::new(AGENT))?;
     machine.memory(2048);
     let hosts = Topology::bridge(1, 1)?.and("x1")?;
-    let cards =
-        hosts.macs().into_iter().map(|mac| (mac, "mrg_rxbuf=on")).chain([(SECOND_MAC, NO_XDP_OPTIONS)]);
+    let cards = hosts
+        .macs()
+        .into_iter()
+        .map(|mac| (mac, "mrg_rxbuf=on"))
+        .chain([(SECOND_MAC, NO_XDP_OPTIONS)]);
     machine.cards(cards);
     let began = Instant::now();
     let said = machine.run(&arguments("host::first_process"), VM_TIMEOUT)?;
     println!("Linux {kernel}: {:?}", began.elapsed());
-    ensure!(
-        said.lines().any(|line| line == DONE),
-        "the test failed on Linux {kernel}, see above"
-    );
+    ensure!(said.lines().any(|line| line == DONE), "the test failed on Linux {kernel}, see above");
     Ok(())
 }
 
@@ -177,7 +177,7 @@ fn inside() -> Result<()> {
 
 /// Like `Agent::wait_until`, with a longer timeout.
 pub(super) fn wait(agent: &mut Agent, what: &str, probe: impl Fn(&Value) -> bool) -> Result<Value> {
-    eventually(PATIENCE, what, || {
+    eventually(TIMEOUT, what, || {
         agent.process().expect_running()?;
         let status = agent.status()?;
         if !probe(&status) {
@@ -198,7 +198,7 @@ pub(super) fn claims(client: &Host, vip: IpAddr, mac: Mac) -> Result<()> {
 fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
     let explains = !fs::read_to_string("/proc/sys/kernel/osrelease")?.starts_with("5.10.");
     for vip in VIPS {
-        eventually(PATIENCE, "ARP and ND", || claims(client, vip, mac))?;
+        eventually(TIMEOUT, "ARP and ND", || claims(client, vip, mac))?;
         let (from, web) = (client.address_like(vip), SocketAddr::new(vip, 80));
         let mut seen = BTreeSet::new();
         for port in 41000..41020 {
@@ -220,7 +220,7 @@ fn balances(agent: &Agent, client: &Host, mac: Mac) -> Result<()> {
                 );
                 None
             };
-            let mut connection = Connection::open_from(client, web, Some(from), PATIENCE)?;
+            let mut connection = Connection::open_from(client, web, Some(from), TIMEOUT)?;
             let who = connection.who()?;
             ensure!(
                 expected.is_none_or(|expected| who.host == expected),
@@ -267,14 +267,14 @@ fn available() -> Result<u64> {
 fn falls_silent(agent: &mut Agent, client: &Host, node: &Host) -> Result<()> {
     agent.process().freeze()?;
     for vip in VIPS {
-        eventually(PATIENCE, "silence", || match owner(client, vip) {
+        eventually(TIMEOUT, "silence", || match owner(client, vip) {
             Ok(mac) => bail!("{mac} answers for {vip}"),
             Err(_) => Ok(()),
         })?;
     }
     agent.process().thaw()?;
     VIPS.iter().try_for_each(|vip| {
-        eventually(PATIENCE, "an answer after the thaw", || claims(client, *vip, node.mac()))
+        eventually(TIMEOUT, "an answer after the thaw", || claims(client, *vip, node.mac()))
     })
 }
 
@@ -288,7 +288,7 @@ fn lives_on(agent: &mut Agent, client: &Host) -> Result<()> {
         held.iter_mut().try_for_each(|connection| connection.echo(when).context(when.to_owned()))
     };
     go_on("before the end")?;
-    ensure!(agent.process().terminate(PATIENCE)?.success(), "the agent exited with an error");
+    ensure!(agent.process().terminate(TIMEOUT)?.success(), "the agent exited with an error");
     go_on("without an agent")?;
     agent.restart()?;
     wait(agent, "ready again", |status| status["ready"] == true)?;

@@ -12,7 +12,7 @@ use lab::{
     Connection, Lab, Services, Topology, VIPS, ask_by_datagram, eventually, kubernetes_program,
 };
 
-use super::host::{MODULES, PATIENCE, VM_TIMEOUT};
+use super::host::{MODULES, TIMEOUT, VM_TIMEOUT};
 
 const TARGET: SocketAddr = SocketAddr::new(VIPS[0], 80);
 
@@ -53,11 +53,11 @@ fn exercise(cluster: &mut Services, guest: &Guest) -> Result<()> {
 
     let cordon = serde_json::json!({ "spec": { "unschedulable": true } });
     cluster.admin.merge("/api/v1/nodes/n1", &cordon)?;
-    eventually(PATIENCE, "the handover", || cluster.lab.owner_other_than("n1", TARGET.ip()))?;
+    eventually(TIMEOUT, "the handover", || cluster.lab.owner_other_than("n1", TARGET.ip()))?;
     // At its next sync kube-proxy binds the address that eth0 has lost. n1 must stay silent, without strictARP.
     cluster.run_pod("n2", "web").context("triggering a sync")?;
     let is_bound = format!("sleep 3; ip addr show dev kube-ipvs0 | grep {}", TARGET.ip());
-    eventually(PATIENCE, "the address on kube-ipvs0", || guest.shell(&is_bound))?;
+    eventually(TIMEOUT, "the address on kube-ipvs0", || guest.shell(&is_bound))?;
     ensure!(cluster.lab.owner_of(TARGET.ip())? == "n2", "n1 still answers");
     direct.echo("alive").context("the direct connection after the handover")?;
     connect_as(cluster, client).map(drop)
@@ -104,7 +104,7 @@ fn boot(cluster: &Services) -> Result<Guest> {
         "kube-proxy --kubeconfig {kubeconfig} --proxy-mode ipvs --cluster-cidr 10.244.0.0/16 \
          --conntrack-max-per-core 0 >/proxy.log 2>&1 &"
     ))?;
-    eventually(PATIENCE, "IPVS services", || guest.shell("sleep 3; grep Masq /proc/net/ip_vs"))
+    eventually(TIMEOUT, "IPVS services", || guest.shell("sleep 3; grep Masq /proc/net/ip_vs"))
         .with_context(|| guest.shell("cat /proxy.log").unwrap_or_default())?;
     let settings = SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" ");
     guest.shell(&format!(

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use lab::machine::{self, Kernel, Machine};
 use lab::{
-    Agent, BACKEND_PORT, Config, Connection, Host, Lab, Mac, Questions, Server, VIPS, eventually,
+    Agent, BACKEND_PORT, Config, Connection, Host, Lab, Mac, OwnerPoller, Server, VIPS, eventually,
     outage, web,
 };
 
-use super::host::{AGENT, INSIDE, MODULES, PATIENCE, TOOLS, VM_TIMEOUT, arguments, claims, wait};
+use super::host::{AGENT, INSIDE, MODULES, TIMEOUT, TOOLS, VM_TIMEOUT, arguments, claims, wait};
 
 const DONE: &str = "the stacked devices work";
 
@@ -87,7 +87,7 @@ fn add_vlan(host: &Host, parent: &str) -> Result<()> {
 
 fn expect_served(client: &Host, mac: Mac) -> Result<()> {
     VIPS.into_iter().try_for_each(|vip: IpAddr| {
-        eventually(PATIENCE, &format!("a connection to {vip}"), || {
+        eventually(TIMEOUT, &format!("a connection to {vip}"), || {
             claims(client, vip, mac)?;
             let mut connection = Connection::open(client, (vip, 80).into())?;
             connection.upload(100_000)?;
@@ -98,7 +98,7 @@ fn expect_served(client: &Host, mac: Mac) -> Result<()> {
 
 /// Stepping the clock is safe here, because it affects only the VM.
 fn keeps_answering_while_the_clock_is_set(client: &Host) -> Result<()> {
-    let (questions, from) = (Questions::start(client, VIPS[0])?, Instant::now());
+    let (questions, from) = (OwnerPoller::start(client, VIPS[0])?, Instant::now());
     for step in ["+1 hour", "-2 hours"] {
         client.run(&["date", "--set", step])?;
         // Longer than a lease.

@@ -9,9 +9,9 @@ use lab::machine::{self, Kernel};
 use lab::verifier::{Figures, first_process, look, look_elsewhere, programs};
 
 /// Instructions walked; the kernels' limit is a million.
-const MOST_WALKED: u32 = 700_000;
+const MAX_INSTRUCTIONS: u32 = 700_000;
 /// Bytes of stack; the kernels' limit is 512.
-const MOST_STACK: u32 = 512;
+const MAX_STACK: u32 = 512;
 /// Bytes of stack before a tail call; the kernels' limit is 256.
 const MAX_TAIL_CALL_STACK: u32 = 224;
 
@@ -41,8 +41,8 @@ fn expect_room(object: &[u8], all: &[Figures]) -> Result<()> {
                 wrong.push(format!("{program}, {variant}: {is} {what}, {most} at most"));
             }
         };
-        over("instructions walked", *walked, MOST_WALKED);
-        over("bytes of stack", *stack, MOST_STACK);
+        over("instructions walked", *walked, MAX_INSTRUCTIONS);
+        over("bytes of stack", *stack, MAX_STACK);
         over("bytes of stack before a tail call", *tail, MAX_TAIL_CALL_STACK);
         wrong.extend(refused.iter().map(|why| format!("{program}, {variant}: refused: {why}")));
     }

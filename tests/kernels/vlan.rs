@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::machine::{Guest, Kernel, Machine, fetched};
 use lab::{Connection, Daemon, Lab, Services, Topology, ask_by_datagram, eventually};
 
-use super::host::{MODULES, PATIENCE as TIMEOUT};
+use super::host::{MODULES, TIMEOUT};
 
 /// The switch is a network namespace. Its access port is a tunnel to c2, since the VM has one card.
 const SWITCH: &str = "unshare -n sleep 9999 & sleep 1; switch=$!; \

@@ -9,7 +9,7 @@ use lab::machine::Guest;
 use lab::{Connection, Hub, Lab, Services, Topology, ask_by_datagram, eventually};
 use serde_json::{Value, json};
 
-use super::host::PATIENCE as TIMEOUT;
+use super::host::TIMEOUT;
 use super::vlan::boot_node;
 
 const VIPS: [&str; 2] = ["10.200.0.80", "fd02::80"];

@@ -18,7 +18,7 @@ use crate::process::Process;
 use crate::wait::Tries;
 
 /// The default timeout when waiting for an agent.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The binary under test: `KUBE_VIP_BIN`, or the debug build.
 pub fn program() -> Result<PathBuf> {
@@ -198,7 +198,7 @@ impl Agent {
         what: &str,
         mut probe: impl FnMut(&Value) -> bool,
     ) -> Result<Value> {
-        let mut tries = Tries::within(PATIENCE);
+        let mut tries = Tries::within(TIMEOUT);
         loop {
             self.process.expect_running()?;
             let status = self.status();
@@ -211,7 +211,7 @@ impl Agent {
                         Err(error) => format!("{error:#}"),
                     };
                     bail!(
-                        "the agent of {}: {what}: not within {PATIENCE:?}\nstatus: {status}\nlog:\n{}",
+                        "the agent of {}: {what}: not within {TIMEOUT:?}\nstatus: {status}\nlog:\n{}",
                         self.host.name(),
                         self.log()
                     );
@@ -249,7 +249,7 @@ impl Agent {
 
     /// Sends SIGTERM and waits for the exit.
     pub fn stop(&mut self) -> Result<ExitStatus> {
-        self.process.terminate(PATIENCE)
+        self.process.terminate(TIMEOUT)
     }
 
     /// Sets the binary for the next restart.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use crate::agent::{Agent, Launch, PATIENCE};
+use crate::agent::{Agent, Launch, TIMEOUT};
 use crate::build::Lab;
 use crate::config::{Balancer, Config};
 use crate::host::Host;
@@ -79,7 +79,7 @@ impl Agents {
     fn wait_held(&mut self) -> Result<()> {
         let held = |vip: &Value| vip["owned"] == true && vip["held"] == true;
         let vips = |status: &Value| status["vips"].as_array().cloned().unwrap_or_default();
-        eventually(PATIENCE, "the virtual addresses to be held", || {
+        eventually(TIMEOUT, "the virtual addresses to be held", || {
             let statuses = self.all.iter().map(Agent::status).collect::<Result<Vec<_>>>()?;
             let all = statuses.iter().flat_map(vips);
             let names: BTreeSet<String> = all.map(|vip| vip["address"].to_string()).collect();

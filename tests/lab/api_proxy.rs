@@ -28,7 +28,7 @@ const PORT: u16 = 7443;
 
 /// How the proxy responds to requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Answers {
+pub enum ApiProxyMode {
     /// Forward the server's response.
     #[default]
     True,
@@ -40,7 +40,7 @@ pub enum Answers {
     None,
 }
 
-impl Answers {
+impl ApiProxyMode {
     fn end_watches(self) -> bool {
         matches!(self, Self::Status(_) | Self::None)
     }
@@ -48,16 +48,16 @@ impl Answers {
 
 /// A running proxy. Dropping it closes all its connections.
 #[derive(Debug)]
-pub struct Gate {
-    answers: watch::Sender<Answers>,
+pub struct ApiProxy {
+    answers: watch::Sender<ApiProxyMode>,
     _runtime: NetRuntime,
 }
 
-impl Gate {
+impl ApiProxy {
     /// Starts forwarding to an API server on the same host.
     pub fn start(host: &Host, credentials: &Credentials, port: u16) -> Result<Self> {
         let runtime = NetRuntime::start(Some(host))?;
-        let (answers, told) = watch::channel(Answers::True);
+        let (answers, told) = watch::channel(ApiProxyMode::True);
         let (tls, https) = (credentials.loopback()?, credentials.https(false)?);
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         runtime.run(async move {
@@ -72,7 +72,7 @@ impl Gate {
         (Ipv4Addr::LOCALHOST, PORT).into()
     }
 
-    pub fn set(&self, answers: Answers) {
+    pub fn set(&self, answers: ApiProxyMode) {
         self.answers.send_replace(answers);
     }
 }
@@ -81,7 +81,7 @@ impl Gate {
 struct Upstream {
     https: Https,
     server: SocketAddr,
-    answers: watch::Receiver<Answers>,
+    answers: watch::Receiver<ApiProxyMode>,
 }
 
 async fn accept(listener: TcpListener, tls: TlsAcceptor, upstream: Upstream) {
@@ -92,7 +92,7 @@ async fn accept(listener: TcpListener, tls: TlsAcceptor, upstream: Upstream) {
 }
 
 async fn serve(stream: TcpStream, tls: TlsAcceptor, mut upstream: Upstream) -> Result<()> {
-    if *upstream.answers.borrow_and_update() == Answers::None {
+    if *upstream.answers.borrow_and_update() == ApiProxyMode::None {
         return Ok(());
     }
     let stream = tls.accept(stream).await?;
@@ -106,7 +106,7 @@ async fn serve(stream: TcpStream, tls: TlsAcceptor, mut upstream: Upstream) -> R
 }
 
 /// A connection opened during a fault stays open until the next fault.
-async fn until_ended(answers: &mut watch::Receiver<Answers>) {
+async fn until_ended(answers: &mut watch::Receiver<ApiProxyMode>) {
     while answers.changed().await.is_ok() {
         if answers.borrow_and_update().end_watches() {
             return;
@@ -120,12 +120,12 @@ async fn relay(
 ) -> Result<Response<Either<Incoming, Full<Bytes>>>> {
     let answers = *upstream.answers.borrow();
     match answers {
-        Answers::None => bail!("no answer"),
-        Answers::Status(status) => return refuse(status),
-        Answers::True | Answers::Late(_) => {}
+        ApiProxyMode::None => bail!("no answer"),
+        ApiProxyMode::Status(status) => return refuse(status),
+        ApiProxyMode::True | ApiProxyMode::Late(_) => {}
     }
     let (_, answer) = upstream.https.ask(upstream.server, request).await?;
-    if let Answers::Late(by) = answers {
+    if let ApiProxyMode::Late(by) = answers {
         sleep(by).await;
     }
     Ok(answer.map(Either::Left))

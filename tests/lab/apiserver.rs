@@ -14,7 +14,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Namespace, Node, Secret, ServiceAccount};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
-use kube_vip_kubernetes::client::{Access, Wishes};
+use kube_vip_kubernetes::client::{Access, ClientOptions};
 use kube_vip_kubernetes::lease::{self, Timing};
 use kube_vip_kubernetes::nodes::CONTROL_PLANE;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ use crate::process::Process;
 use crate::wait::eventually;
 
 /// The startup timeout, allowing for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -277,7 +277,7 @@ impl ApiServer {
 
     /// Waits until the `kube-system` namespace exists.
     pub(crate) fn wait_ready(&mut self) -> Result<()> {
-        eventually(PATIENCE, "the API server is ready", || {
+        eventually(TIMEOUT, "the API server is ready", || {
             self.server.expect_running()?;
             self.ask("asking for kube-system", async move |client| {
                 Api::<Namespace>::all(client).get(NAMESPACE).await.map(drop)
@@ -316,7 +316,10 @@ pub(crate) async fn client(kubeconfig: &Path, timing: &Timing) -> Result<Client>
 }
 
 pub(crate) fn access(kubeconfig: &Path) -> Access {
-    Access::new(Wishes { kubeconfig: Some(kubeconfig.to_owned()), ..Wishes::default() })
+    Access::new(ClientOptions {
+        kubeconfig: Some(kubeconfig.to_owned()),
+        ..ClientOptions::default()
+    })
 }
 
 /// The path of a Kubernetes binary. `KUBE_VIP_KUBERNETES` overrides the directory.

@@ -58,10 +58,7 @@ fn remove(path: &Path, cgroup: bool) {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    eprintln!(
-        "lab: failed to remove stale cgroup {}: a process is still running",
-        path.display()
-    );
+    eprintln!("lab: failed to remove stale cgroup {}: a process is still running", path.display());
 }
 
 fn remove_tree(path: &Path) {

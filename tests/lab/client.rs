@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::connection::{Connection, Who};
+use crate::connection::{BackendReply, Connection};
 use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::report::{Failure, Progress, Report};
@@ -183,7 +183,7 @@ impl Client {
 }
 
 struct Answer {
-    who: Who,
+    who: BackendReply,
     connect: Duration,
     whole: Duration,
     held: Option<std::net::TcpStream>,
@@ -206,7 +206,7 @@ async fn connect_once(burst: Arc<Burst>, index: usize, began: Instant) -> Result
         if stream.read_line(&mut line).await? == 0 {
             return Err(anyhow::anyhow!("closed without an answer"));
         }
-        let who = Who::parse(&line)?;
+        let who = BackendReply::parse(&line)?;
         let stream = stream.into_inner();
         if burst.reset {
             stream.set_zero_linger()?;
@@ -246,7 +246,7 @@ async fn send_once(burst: Arc<Burst>, index: usize, began: Instant) -> Result<An
         failure.stage = "answer";
         let mut buffer = [0; 512];
         let got = socket.recv(&mut buffer).await?;
-        let who = Who::parse(&String::from_utf8_lossy(&buffer[..got]))?;
+        let who = BackendReply::parse(&String::from_utf8_lossy(&buffer[..got]))?;
         Ok(Answer { who, connect, whole: started.elapsed(), held: None })
     };
     let result = timeout(burst.patience, work).await;

@@ -13,18 +13,18 @@ use crate::content;
 use crate::host::Host;
 
 /// The read and write timeout.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A backend's reply to `who`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Who {
+pub struct BackendReply {
     /// The name of the host the server runs on.
     pub host: String,
     /// The client's address as the server sees it.
     pub client: SocketAddr,
 }
 
-impl Who {
+impl BackendReply {
     pub(crate) fn parse(line: &str) -> Result<Self> {
         let words = line.trim_end().split_once(' ');
         let parsed = words.and_then(|(host, client)| {
@@ -71,8 +71,8 @@ impl Connection {
     pub(crate) fn of(stream: TcpStream) -> Result<Self> {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(Self { stream: BufReader::with_capacity(64 << 10, stream) })
     }
 
@@ -81,8 +81,8 @@ impl Connection {
     }
 
     /// Queries which backend serves this connection.
-    pub fn who(&mut self) -> Result<Who> {
-        Who::parse(&self.ask("who")?)
+    pub fn who(&mut self) -> Result<BackendReply> {
+        BackendReply::parse(&self.ask("who")?)
     }
 
     /// Sends a text and expects it back.
@@ -186,7 +186,7 @@ impl Attempt {
 }
 
 /// Sends one datagram from inside `host`, from a given port if wanted, and waits for the answer.
-pub fn ask_by_datagram(host: &Host, target: SocketAddr, source_port: u16) -> Result<Who> {
+pub fn ask_by_datagram(host: &Host, target: SocketAddr, source_port: u16) -> Result<BackendReply> {
     host.in_net(|| {
         let any: IpAddr = match target {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -200,6 +200,6 @@ pub fn ask_by_datagram(host: &Host, target: SocketAddr, source_port: u16) -> Res
         let got = socket
             .recv(&mut buffer)
             .with_context(|| format!("waiting for the answer of {target} in {}", host.name()))?;
-        Who::parse(&String::from_utf8_lossy(&buffer[..got]))
+        BackendReply::parse(&String::from_utf8_lossy(&buffer[..got]))
     })
 }

@@ -22,7 +22,7 @@ use crate::process::Process;
 
 /// Election settings for both kinds of candidate.
 #[derive(Clone, Debug)]
-pub struct Contest {
+pub struct ElectionSettings {
     pub kubeconfig: PathBuf,
     pub lease: LeaseName,
     pub timing: Timing,
@@ -33,7 +33,7 @@ pub struct Contest {
 pub struct Contender {
     elector: Option<Elector>,
     record: Arc<Record>,
-    contest: Contest,
+    contest: ElectionSettings,
     runtime: NetRuntime,
 }
 
@@ -44,7 +44,7 @@ struct Record {
 }
 
 impl Contender {
-    pub fn start(host: &Host, contest: &Contest) -> Result<Self> {
+    pub fn start(host: &Host, contest: &ElectionSettings) -> Result<Self> {
         let record = Record { host: host.name().to_owned(), intervals: Mutex::default() };
         let mut contender = Self {
             elector: None,
@@ -62,7 +62,7 @@ impl Contender {
         let record = Arc::clone(&self.record);
         // A new agent withdraws its predecessor's term.
         record.withdraw()?;
-        let Contest { kubeconfig, lease, timing } = self.contest.clone();
+        let ElectionSettings { kubeconfig, lease, timing } = self.contest.clone();
         let name = record.host.clone();
         let annotations = BTreeMap::new();
         let server = access(&kubeconfig);
@@ -136,13 +136,13 @@ impl Fence for Record {
 #[derive(Debug)]
 pub struct ClientGo {
     host: Host,
-    contest: Contest,
+    contest: ElectionSettings,
     process: Process,
     orders: ChildStdin,
 }
 
 impl ClientGo {
-    pub fn start(host: &Host, contest: &Contest) -> Result<Self> {
+    pub fn start(host: &Host, contest: &ElectionSettings) -> Result<Self> {
         let (process, orders) = launch(host, contest)?;
         Ok(Self { host: host.clone(), contest: contest.clone(), process, orders })
     }
@@ -183,8 +183,8 @@ impl ClientGo {
     }
 }
 
-fn launch(host: &Host, contest: &Contest) -> Result<(Process, ChildStdin)> {
-    let Contest { kubeconfig, lease, timing } = contest;
+fn launch(host: &Host, contest: &ElectionSettings) -> Result<(Process, ChildStdin)> {
+    let ElectionSettings { kubeconfig, lease, timing } = contest;
     let mut command = host.command(kubernetes_program("candidate")?);
     command.arg("-kubeconfig").arg(kubeconfig).args(["-name", host.name()]);
     command.args(["-namespace", &lease.namespace, "-lease", &lease.name]);

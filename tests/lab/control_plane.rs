@@ -11,20 +11,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::agent::{Agent, Launch, program};
-use crate::api_proxy::{Answers, Gate};
+use crate::api_proxy::{ApiProxy, ApiProxyMode};
 use crate::apiserver::{ApiServer, PORT, kubernetes_program};
 use crate::build::{Lab, VIPS};
 use crate::credentials::{Credentials, User};
 use crate::etcd::Etcd;
 use crate::host::Host;
 use crate::inspect::Snapshot;
-use crate::owner_poll::{Questions, expect_one_answer, outage};
+use crate::owner_poll::{OwnerPoller, expect_one_answer, outage};
 use crate::profile::{self, GO_RBAC, has_bpf};
 use crate::topology::Topology;
 use crate::wait::eventually;
 
 /// Long enough for a Lease to expire on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Lease that elects the VIP's owner.
 pub const LEASE: &str = "plndr-cp-lock";
@@ -61,7 +61,7 @@ pub fn managing(node: &Host, kubeconfig: &Path, more: &[(&str, &str)]) -> Launch
 #[derive(Debug)]
 pub struct ControlPlane {
     agents: Vec<Agent>,
-    gates: Vec<Gate>,
+    gates: Vec<ApiProxy>,
     servers: Vec<ApiServer>,
     etcd: Etcd,
     credentials: Arc<Credentials>,
@@ -81,7 +81,7 @@ impl ControlPlane {
             |node: &&Host| ApiServer::launch(node, node.v4().into(), &credentials, &etcd.url());
         let mut servers = nodes.iter().map(server).collect::<Result<Vec<_>>>()?;
         servers.iter_mut().try_for_each(ApiServer::wait_ready)?;
-        let gate = |node: &&Host| Gate::start(node, &credentials, PORT);
+        let gate = |node: &&Host| ApiProxy::start(node, &credentials, PORT);
         let gates = nodes.iter().map(gate).collect::<Result<Vec<_>>>()?;
         let found = nodes.iter().map(|node| node.snapshot()).collect::<Result<Vec<_>>>()?;
         nodes.iter().try_for_each(|node| servers[0].register(node, true))?;
@@ -91,7 +91,7 @@ impl ControlPlane {
         plane.give_token("first")?;
         let kubeconfig = plane.credentials.kubeconfig(
             "kube-vip.conf",
-            Gate::address(),
+            ApiProxy::address(),
             &User::Token(plane.token_file()),
         )?;
         for node in plane.lab.nodes() {
@@ -123,13 +123,13 @@ impl ControlPlane {
         name: &str,
         part: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<Duration> {
-        let questions = VIPS.map(|vip| Questions::start(self.lab.host("c1"), vip));
+        let questions = VIPS.map(|vip| OwnerPoller::start(self.lab.host("c1"), vip));
         // Let the first probes be answered before the stage starts.
         std::thread::sleep(Duration::from_millis(100));
         let from = Instant::now();
         part(self).with_context(|| name.to_owned())?;
         let to = Instant::now();
-        eventually(PATIENCE, "an answer at the end", || self.lab.owner_of(VIPS[0]))
+        eventually(TIMEOUT, "an answer at the end", || self.lab.owner_of(VIPS[0]))
             .with_context(|| name.to_owned())?;
         let mut longest = Duration::ZERO;
         for questions in questions {
@@ -148,7 +148,7 @@ impl ControlPlane {
 
     /// Waits for an owner other than `old`.
     pub fn owner_other_than(&self, old: &str) -> Result<String> {
-        eventually(PATIENCE, "an owner", || {
+        eventually(TIMEOUT, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
             let (v4, v6, holder) = (v4?, v6?, self.holder()?);
             ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
@@ -182,12 +182,12 @@ impl ControlPlane {
 
     /// The proxy between a node's agent and its API server.
     #[track_caller]
-    pub fn gate(&self, node: &str) -> &Gate {
+    pub fn gate(&self, node: &str) -> &ApiProxy {
         &self.gates[self.number(node)]
     }
 
     /// Sets the behaviour of all API proxies.
-    pub fn set_gates(&self, answers: Answers) {
+    pub fn set_gates(&self, answers: ApiProxyMode) {
         self.gates.iter().for_each(|gate| gate.set(answers));
     }
 

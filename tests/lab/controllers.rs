@@ -10,7 +10,7 @@ use crate::process::Process;
 use crate::wait::eventually;
 
 /// How long kube-proxy may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONTROLLERS: &str = "serviceaccount-controller,endpointslice-controller";
 
@@ -47,7 +47,7 @@ pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Resul
     command.args(["--proxy-mode=nftables", "--cluster-cidr=10.244.0.0/16"]);
     command.arg("--conntrack-max-per-core=0").args(flags);
     let proxy = node.spawn("kube-proxy", command)?;
-    eventually(PATIENCE, "the rules of kube-proxy", || {
+    eventually(TIMEOUT, "the rules of kube-proxy", || {
         let tables = node.run(&["nft", "list", "tables"])?;
         ensure!(tables.contains("kube-proxy"), "{tables}\n{}", proxy.log());
         Ok(())

@@ -46,7 +46,7 @@ pub fn electing_in(lab: Lab, balancers: impl FnOnce(&Lab) -> Vec<Balancer>) -> R
     let setup = Setup { adapt: by_quorum, ..Setup::default() };
     let cluster = Cluster::start_as(lab, &balancers, setup)?;
     for vip in VIPS {
-        eventually(4 * crate::PATIENCE, "an owner", || owner(cluster.host("c1"), vip))?;
+        eventually(4 * crate::TIMEOUT, "an owner", || owner(cluster.host("c1"), vip))?;
     }
     Ok(cluster)
 }
@@ -66,7 +66,7 @@ impl Lab {
 
     /// Waits for an owner other than `old` and returns it.
     pub fn owner_other_than(&self, old: &str, vip: IpAddr) -> Result<String> {
-        eventually(3 * crate::PATIENCE, "another owner", || {
+        eventually(3 * crate::TIMEOUT, "another owner", || {
             let owner = self.owner_of(vip)?;
             ensure!(owner != old, "{old} still answers for {vip}");
             Ok(owner)

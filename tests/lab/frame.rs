@@ -146,12 +146,12 @@ pub struct Seen {
     pub from: Mac,
     /// The length without the FCS.
     pub length: usize,
-    pub what: What,
+    pub what: FramePayload,
 }
 
 /// The parsed payload of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum FramePayload {
     /// ARP, request (1) or reply (2).
     Arp {
         operation: u16,
@@ -202,14 +202,14 @@ impl Seen {
             to: mac(0),
             from: mac(6),
             length: frame.len(),
-            what: what.unwrap_or(What::Other(kind)),
+            what: what.unwrap_or(FramePayload::Other(kind)),
         }
     }
 
     /// Source and destination of an IP packet.
     pub fn addresses(&self) -> Option<(IpAddr, IpAddr)> {
         match self.what {
-            What::Ip { source, destination, .. } => Some((source, destination)),
+            FramePayload::Ip { source, destination, .. } => Some((source, destination)),
             _ => None,
         }
     }
@@ -223,8 +223,8 @@ fn word(frame: &[u8], at: usize) -> Option<u16> {
     array(frame, at).map(u16::from_be_bytes)
 }
 
-fn arp(frame: &[u8]) -> Option<What> {
-    Some(What::Arp {
+fn arp(frame: &[u8]) -> Option<FramePayload> {
+    Some(FramePayload::Arp {
         operation: word(frame, 20)?,
         at: Mac(array(frame, 22)?),
         sender: array::<4>(frame, 28)?.into(),
@@ -232,7 +232,7 @@ fn arp(frame: &[u8]) -> Option<What> {
     })
 }
 
-fn ipv4(frame: &[u8]) -> Option<What> {
+fn ipv4(frame: &[u8]) -> Option<FramePayload> {
     let header = usize::from(frame.get(14)? & 15) * 4;
     Some(upper(
         frame,
@@ -244,7 +244,7 @@ fn ipv4(frame: &[u8]) -> Option<What> {
     ))
 }
 
-fn ipv6(frame: &[u8]) -> Option<What> {
+fn ipv6(frame: &[u8]) -> Option<FramePayload> {
     let source = Ipv6Addr::from(array::<16>(frame, 22)?);
     let destination = Ipv6Addr::from(array::<16>(frame, 38)?);
     let (protocol, ttl) = (*frame.get(20)?, *frame.get(21)?);
@@ -255,7 +255,7 @@ fn ipv6(frame: &[u8]) -> Option<What> {
             if matches!(frame.get(78), Some(1 | 2)) { array(frame, 80).map(Mac) } else { None };
         let target = array::<16>(frame, 62)?.into();
         let (sender, receiver) = (source, destination);
-        return Some(What::Neighbour { kind, sender, receiver, target, at });
+        return Some(FramePayload::Neighbour { kind, sender, receiver, target, at });
     }
     Some(upper(frame, 54, protocol, ttl, source.into(), destination.into()))
 }
@@ -267,14 +267,14 @@ fn upper(
     ttl: u8,
     source: IpAddr,
     destination: IpAddr,
-) -> What {
+) -> FramePayload {
     let ports = match protocol {
         6 | 17 => word(frame, at).zip(word(frame, at + 2)),
         1 | ICMPV6 => array::<2>(frame, at).map(|[kind, code]| (kind.into(), code.into())),
         _ => None,
     };
     let flags = if protocol == 6 { *frame.get(at + 13).unwrap_or(&0) } else { 0 };
-    What::Ip { source, destination, protocol, ttl, ports, flags }
+    FramePayload::Ip { source, destination, protocol, ttl, ports, flags }
 }
 
 #[cfg(test)]
@@ -289,14 +289,14 @@ mod tests {
         let other = (Mac([2; 6]), Ipv4Addr::new(10, 77, 0, 11));
         let seen = Seen::of(&arp_reply(ME, vip, other));
         assert_eq!((seen.to, seen.from), (other.0, ME));
-        let told = What::Arp { operation: 2, sender: vip, at: ME, target: other.1 };
+        let told = FramePayload::Arp { operation: 2, sender: vip, at: ME, target: other.1 };
         assert_eq!(seen.what, told);
         let vip = "fd77::100".parse().expect("v6");
         let seen = Seen::of(&advertisement(ME, vip));
         assert_eq!(seen.to.to_string(), "33:33:00:00:00:01");
         assert_eq!(
             seen.what,
-            What::Neighbour {
+            FramePayload::Neighbour {
                 kind: 136,
                 sender: vip,
                 receiver: "ff02::1".parse().expect("v6"),
@@ -308,14 +308,14 @@ mod tests {
         let (me, vip) = (Ipv4Addr::new(10, 77, 0, 201), Ipv4Addr::new(10, 77, 0, 100));
         let seen = Seen::of(&arp_request(ME, me, vip));
         assert_eq!((seen.to, seen.from, seen.length), (Mac::BROADCAST, ME, 42));
-        assert_eq!(seen.what, What::Arp { operation: 1, sender: me, at: ME, target: vip });
+        assert_eq!(seen.what, FramePayload::Arp { operation: 1, sender: me, at: ME, target: vip });
 
         let (me, vip) = ("fd77::201".parse().expect("v6"), "fd77::100".parse().expect("v6"));
         let seen = Seen::of(&solicitation(ME, me, vip));
         assert_eq!(seen.to.to_string(), "33:33:ff:00:01:00");
         assert_eq!(
             seen.what,
-            What::Neighbour {
+            FramePayload::Neighbour {
                 kind: 135,
                 sender: me,
                 receiver: "ff02::1:ff00:100".parse().expect("v6"),

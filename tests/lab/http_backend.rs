@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 use tokio::io::{copy, split};
 use tokio::net::TcpListener;
 
-use crate::agent::PATIENCE;
+use crate::agent::TIMEOUT;
 use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::wait::eventually;
@@ -37,7 +37,7 @@ impl Site {
         let runtime = NetRuntime::start(Some(host))?;
         let connections = Arc::new(AtomicUsize::new(0));
         for address in [SocketAddr::from((host.v4(), port)), (host.v6(), port).into()] {
-            eventually(PATIENCE, "a free address", || {
+            eventually(TIMEOUT, "a free address", || {
                 let (name, connections) = (host.name().to_owned(), Arc::clone(&connections));
                 runtime.run(async move {
                     let listener = TcpListener::bind(address).await;

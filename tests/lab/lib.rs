@@ -85,10 +85,10 @@ mod wireguard;
 mod worker;
 
 pub use admin::Admin;
-pub use agent::{Agent, Launch, PATIENCE, other_program, program};
+pub use agent::{Agent, Launch, TIMEOUT, other_program, program};
 pub use agents::{Agents, Setup};
 pub use api_client::{LongWatch, Visit, Visits};
-pub use api_proxy::{Answers, Gate};
+pub use api_proxy::{ApiProxy, ApiProxyMode};
 pub use apiserver::{ApiServer, kubernetes_program};
 pub use brief::{brief_or, is_brief};
 pub use build::{Lab, SIDE_VIP, VIPS};
@@ -96,8 +96,8 @@ pub use capture::{Capture, Captured};
 pub use client::{Burst, Client};
 pub use cluster::{BACKEND_PORT, Cluster, web};
 pub use config::{Balancer, Config, Peer, Transport, backends};
-pub use connection::{Attempt, Connection, Who, ask_by_datagram};
-pub use contender::{ClientGo, Contender, Contest};
+pub use connection::{Attempt, BackendReply, Connection, ask_by_datagram};
+pub use contender::{ClientGo, Contender, ElectionSettings};
 pub use control_plane::{ControlPlane, LEASE, kubectl, managing};
 pub use controllers::{controllers, garbage_collector, kube_proxy, kube_proxy_with};
 pub use credentials::{Credentials, User};
@@ -107,7 +107,8 @@ pub use etcd::Etcd;
 pub use flood::Flood;
 pub use foreign::{Foreign, experiment};
 pub use frame::{
-    Mac, Seen, What, advertisement, arp_reply, arp_request, router_advertisement, solicitation,
+    FramePayload, Mac, Seen, advertisement, arp_reply, arp_request, router_advertisement,
+    solicitation,
 };
 pub use gateway::Daemon;
 pub use host::Host;
@@ -116,13 +117,13 @@ pub use inspect::{Counters, Entry, Snapshot};
 pub use intervals::{Interval, Intervals, expect_one_owner};
 pub use kubelet::container;
 pub use links::Stacked;
-pub use observer::{Heard, WINDOW, Watch, owner, responders, who_has};
+pub use observer::{ProbeResult, WINDOW, Watch, owner, responders, who_has};
 pub use overlap::two_owners;
-pub use owner_poll::{Question, Questions, expect_one_answer, outage};
+pub use owner_poll::{OwnerPoller, OwnerProbe, expect_one_answer, outage};
 pub use pods::Pod;
 pub use process::Process;
 pub use profile::{go_account, has_bpf, without_bpf};
-pub use random::Dice;
+pub use random::SeededRng;
 pub use refusal::Refusal;
 pub use relay::Relay;
 pub use report::{Failure, Progress, Report};
@@ -132,7 +133,7 @@ pub use routed::{
 pub use router::Router;
 pub use server::Server;
 pub use services::{Case, Services};
-pub use stream::{StreamStats, Stream};
+pub use stream::{Stream, StreamStats};
 pub use sweep::{Sweep, first_answers, sweep};
 pub use topology::Topology;
 pub use wait::eventually;

@@ -13,7 +13,7 @@ use nix::net::if_::if_nametoindex;
 use socket2::Socket;
 
 use crate::background::Background;
-use crate::frame::{Mac, Seen, What, arp_request, solicitation};
+use crate::frame::{FramePayload, Mac, Seen, arp_request, solicitation};
 use crate::host::Host;
 use crate::{overlap, sys};
 
@@ -55,7 +55,7 @@ pub fn owner(host: &Host, target: IpAddr) -> Result<Mac> {
 
 /// The replies and announcements received after one request.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct ProbeResult {
     /// When the request was sent.
     pub at: Instant,
     pub answered: BTreeSet<Mac>,
@@ -85,9 +85,12 @@ impl Prober {
         Ok(Self { socket, me, own, target, request })
     }
 
-    fn ask(&self, window: Duration) -> Result<Heard> {
-        let mut heard =
-            Heard { at: Instant::now(), answered: BTreeSet::new(), announced: BTreeSet::new() };
+    fn ask(&self, window: Duration) -> Result<ProbeResult> {
+        let mut heard = ProbeResult {
+            at: Instant::now(),
+            answered: BTreeSet::new(),
+            announced: BTreeSet::new(),
+        };
         (&self.socket).write_all(&self.request).context("sending a request")?;
         // The kernel or another observer may send the same request within the window. After a handover,
         // a different host rightly answers that one, so replies are grouped by the request they follow.
@@ -108,8 +111,10 @@ impl Prober {
     fn note(&self, seen: &Seen, replies: &mut BTreeSet<Mac>, announced: &mut BTreeSet<Mac>) {
         let (told, at, to) = match seen.what {
             // An ARP frame only makes a claim about its sender address.
-            What::Arp { sender, at, target: to, .. } => (IpAddr::V4(sender), at, IpAddr::V4(to)),
-            What::Neighbour { kind: 136, target, at, receiver, .. } => {
+            FramePayload::Arp { sender, at, target: to, .. } => {
+                (IpAddr::V4(sender), at, IpAddr::V4(to))
+            }
+            FramePayload::Neighbour { kind: 136, target, at, receiver, .. } => {
                 (IpAddr::V6(target), at.unwrap_or(seen.from), IpAddr::V6(receiver))
             }
             _ => return,
@@ -119,7 +124,7 @@ impl Prober {
         }
         if seen.to != self.me {
             announced.insert(at);
-        } else if to == self.own && !matches!(seen.what, What::Arp { operation: 1, .. }) {
+        } else if to == self.own && !matches!(seen.what, FramePayload::Arp { operation: 1, .. }) {
             replies.insert(at);
         }
     }
@@ -128,15 +133,17 @@ impl Prober {
 /// Whether a frame requests `target` and may be answered to `own`.
 fn is_request(seen: &Seen, own: IpAddr, target: IpAddr) -> bool {
     match seen.what {
-        What::Arp { operation: 1, sender, target: wanted, .. } => sender == own && wanted == target,
-        What::Neighbour { kind: 135, target: wanted, .. } => wanted == target,
+        FramePayload::Arp { operation: 1, sender, target: wanted, .. } => {
+            sender == own && wanted == target
+        }
+        FramePayload::Neighbour { kind: 135, target: wanted, .. } => wanted == target,
         _ => false,
     }
 }
 
 /// Polls an address until finished. Two replies to one request fail the test.
 #[derive(Debug)]
-pub struct Watch(Background<Vec<Heard>>);
+pub struct Watch(Background<Vec<ProbeResult>>);
 
 impl Watch {
     /// Probes `target` from `host` about twenty times per second.
@@ -156,7 +163,7 @@ impl Watch {
         Background::observe(format!("watch of {target}"), work).map(Self)
     }
 
-    pub fn finish(self) -> Result<Vec<Heard>> {
+    pub fn finish(self) -> Result<Vec<ProbeResult>> {
         self.0.finish()
     }
 }

@@ -13,7 +13,7 @@ use nix::net::if_::if_nametoindex;
 use socket2::Socket;
 
 use crate::background::Background;
-use crate::frame::{Mac, Seen, What, arp_request, solicitation};
+use crate::frame::{FramePayload, Mac, Seen, arp_request, solicitation};
 use crate::host::Host;
 use crate::observer::listen_until;
 use crate::{overlap, sys};
@@ -23,25 +23,25 @@ const PERIOD: Duration = Duration::from_millis(10);
 /// The number of sender addresses in rotation, and thus how many periods late a reply may be.
 const SENDERS: usize = 78;
 
-/// How long [`Questions::finish_answered`] waits.
+/// How long [`OwnerPoller::finish_answered`] waits.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One request and the hosts that replied.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct OwnerProbe {
     pub at: Instant,
     pub answered: BTreeSet<Mac>,
 }
 
 /// Probes until finished. Two replies to one request fail the test.
 #[derive(Debug)]
-pub struct Questions {
-    work: Background<Vec<Question>>,
+pub struct OwnerPoller {
+    work: Background<Vec<OwnerProbe>>,
     /// If set, it goes on until a later request is answered.
     awaited: Arc<OnceLock<Instant>>,
 }
 
-impl Questions {
+impl OwnerPoller {
     pub fn start(host: &Host, target: IpAddr) -> Result<Self> {
         let host = host.clone();
         let awaited = Arc::new(OnceLock::new());
@@ -64,25 +64,25 @@ impl Questions {
             .map(|work| Self { work, awaited })
     }
 
-    pub fn finish(self) -> Result<Vec<Question>> {
+    pub fn finish(self) -> Result<Vec<OwnerProbe>> {
         self.work.finish()
     }
 
     /// Like [`finish`](Self::finish), but waits for a current gap to end, so that [`outage`] can measure it.
-    pub fn finish_answered(self) -> Result<Vec<Question>> {
+    pub fn finish_answered(self) -> Result<Vec<OwnerProbe>> {
         self.awaited.get_or_init(Instant::now);
         self.finish()
     }
 }
 
-/// An error if no request was answered; [`Questions`] itself rules out two answers.
-pub fn expect_one_answer(questions: &[Question]) -> Result<()> {
+/// An error if no request was answered; [`OwnerPoller`] itself rules out two answers.
+pub fn expect_one_answer(questions: &[OwnerProbe]) -> Result<()> {
     ensure!(questions.iter().any(|it| !it.answered.is_empty()), "no request was answered");
     Ok(())
 }
 
 /// The longest gap between answered requests that overlaps `from..to`.
-pub fn outage(questions: &[Question], from: Instant, to: Instant) -> Result<Duration> {
+pub fn outage(questions: &[OwnerProbe], from: Instant, to: Instant) -> Result<Duration> {
     let answered: Vec<Instant> =
         questions.iter().filter(|it| !it.answered.is_empty()).map(|it| it.at).collect();
     let pairs = answered.windows(2).filter(|pair| pair[1] >= from && pair[0] <= to);
@@ -95,7 +95,7 @@ struct Prober {
     socket: Socket,
     me: Mac,
     target: IpAddr,
-    asked: Vec<Question>,
+    asked: Vec<OwnerProbe>,
 }
 
 impl Prober {
@@ -124,7 +124,7 @@ impl Prober {
             IpAddr::V6(target) => solicitation(self.me, v6, target),
         };
         (&self.socket).write_all(&request).context("asking")?;
-        self.asked.push(Question { at: Instant::now(), answered: BTreeSet::new() });
+        self.asked.push(OwnerProbe { at: Instant::now(), answered: BTreeSet::new() });
         Ok(())
     }
 
@@ -135,12 +135,12 @@ impl Prober {
 }
 
 /// Matches a reply to its request.
-fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [Question]) {
+fn note(seen: &Seen, me: Mac, target: IpAddr, asked: &mut [OwnerProbe]) {
     let (told, at, to) = match seen.what {
-        What::Arp { operation: 2, sender, at, target: to } => {
+        FramePayload::Arp { operation: 2, sender, at, target: to } => {
             (IpAddr::V4(sender), at, IpAddr::V4(to))
         }
-        What::Neighbour { kind: 136, target: told, at, receiver, .. } => {
+        FramePayload::Neighbour { kind: 136, target: told, at, receiver, .. } => {
             (IpAddr::V6(told), at.unwrap_or(seen.from), IpAddr::V6(receiver))
         }
         _ => return,

@@ -5,16 +5,16 @@ use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Context, Result};
 
-use crate::agent::PATIENCE;
+use crate::agent::TIMEOUT;
 use crate::host::Host;
 
 impl Host {
     /// Sends a GET from this host and returns the status and body.
     pub fn page(&self, server: SocketAddr, path: &str) -> Result<(u16, String)> {
         self.in_net(|| {
-            let mut stream = TcpStream::connect_timeout(&server, PATIENCE)
+            let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)
                 .with_context(|| format!("connecting to {server}"))?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             write!(stream, "GET {path} HTTP/1.1\r\nHost: {server}\r\nConnection: close\r\n\r\n")?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).with_context(|| format!("{server}{path}"))?;

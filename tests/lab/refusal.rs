@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use crate::agent::{Launch, PATIENCE, program, write_private};
+use crate::agent::{Launch, TIMEOUT, program, write_private};
 use crate::host::Host;
 
 /// The result of a failed start.
@@ -31,7 +31,7 @@ impl Refusal {
             std::fs::remove_file(&log).context("removing an old log")?;
         }
         let mut process = host.spawn("refused", command)?;
-        let status = process.wait(PATIENCE)?;
+        let status = process.wait(TIMEOUT)?;
         let status =
             status.with_context(|| format!("{arguments:?} was accepted:\n{}", process.log()))?;
         Ok(Self { code: status.code(), said: process.log() })

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use tokio::time::error::Elapsed;
 
-use crate::connection::{Connection, Who};
+use crate::connection::{BackendReply, Connection};
 
 /// The result of a burst of connections or datagrams.
 #[derive(Debug, Default)]
@@ -21,14 +21,14 @@ pub struct Report {
     pub by_client: BTreeMap<IpAddr, usize>,
     pub failures: Vec<Failure>,
     /// The connections kept open by `Burst::hold`.
-    pub held: Vec<(Who, Connection)>,
+    pub held: Vec<(BackendReply, Connection)>,
     pub elapsed: Duration,
     connects: Vec<Duration>,
     wholes: Vec<Duration>,
 }
 
 impl Report {
-    pub(crate) fn answered(&mut self, who: &Who, connect: Duration, whole: Duration) {
+    pub(crate) fn answered(&mut self, who: &BackendReply, connect: Duration, whole: Duration) {
         *self.by_host.entry(who.host.clone()).or_default() += 1;
         *self.by_client.entry(who.client.ip()).or_default() += 1;
         self.connects.push(connect);

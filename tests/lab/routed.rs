@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 
 use crate::{
-    Burst, Connection, Dice, Host, Lab, Launch, Process, Router, Services, Topology, Who,
-    eventually, kube_proxy,
+    BackendReply, Burst, Connection, Host, Lab, Launch, Process, Router, SeededRng, Services,
+    Topology, eventually, kube_proxy,
 };
 
 /// Addresses that are in none of the lab's networks.
@@ -30,7 +30,7 @@ pub const BY_BGP: [(&str, &str); 6] = [
     ("bgp_peers", "10.77.1.1:65100:s3cret:false:::true;;;"),
 ];
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts FRR on `core`, accepting sessions from the first subnet. `more` extends its `router bgp` section.
 pub fn frr_for_nodes(lab: &Lab, more: &str) -> Result<Router> {
@@ -175,18 +175,18 @@ impl Routed {
         self.expect_paths(vips, &all)?;
         // A SYN that comes before kube-proxy's rules leaves a conntrack entry that spoils its port for minutes.
         for node in self.cluster.lab.nodes().filter(|_| !self.proxies.is_empty()) {
-            eventually(PATIENCE, "kube-proxy's rules", || {
+            eventually(TIMEOUT, "kube-proxy's rules", || {
                 ensure!(node.run(&["nft", "list", "ruleset"])?.contains(&wished[0]));
                 Ok(())
             })?;
         }
         let mut held = Vec::new();
         for vip in vips {
-            eventually(PATIENCE, "all Pods", || {
+            eventually(TIMEOUT, "all Pods", || {
                 let report = self
                     .cluster
                     .client
-                    .connect(Burst::new((*vip, 80), 100).patience(PATIENCE / 30))?;
+                    .connect(Burst::new((*vip, 80), 100).patience(TIMEOUT / 30))?;
                 report.expect_all(100)?;
                 ensure!(report.by_host.len() == hosts.len(), "{report}");
                 if self.proxies.is_empty() {
@@ -200,7 +200,7 @@ impl Routed {
             report.expect_all(count / vips.len())?;
             held.extend(report.held.into_iter().map(Some));
         }
-        let (mut survival, mut dice) = (Survival::default(), Dice::new(30));
+        let (mut survival, mut dice) = (Survival::default(), SeededRng::new(30));
         for (round, what) in [Drained, Killed, CutOff, Stopped, Replaced]
             .into_iter()
             .cycle()
@@ -237,7 +237,7 @@ impl Routed {
             Disturbance::Killed => cluster.agent(node).process().kill(),
             Disturbance::CutOff => {
                 // Without BFD the router would wait for the hold timer.
-                eventually(PATIENCE, "BFD", || {
+                eventually(TIMEOUT, "BFD", || {
                     let status = cluster.agent(node).status()?;
                     ensure!(status["routing"]["routers"][0]["bfd"] == "up", "{status}");
                     Ok(())
@@ -247,7 +247,7 @@ impl Routed {
             Disturbance::Replaced => {
                 // Unlike SIGTERM, SIGINT removes the data plane.
                 cluster.agent(node).process().signal(Signal::SIGINT)?;
-                cluster.agent(node).process().wait(PATIENCE)?.context("the agent did not exit")?;
+                cluster.agent(node).process().wait(TIMEOUT)?.context("the agent did not exit")?;
                 cluster.server.forget(cluster.lab.host(node))
             }
         }
@@ -262,7 +262,7 @@ impl Routed {
             Disturbance::Replaced => cluster.server.register(cluster.lab.host(node), true)?,
             Disturbance::Stopped | Disturbance::Killed => {}
         }
-        cluster.agent(node).process().wait(PATIENCE)?.context("the agent did not exit")?;
+        cluster.agent(node).process().wait(TIMEOUT)?.context("the agent did not exit")?;
         cluster.agent(node).restart()
     }
 }
@@ -271,7 +271,7 @@ impl Survival {
     /// Sends requests on every connection while `happens` runs, and once more afterwards.
     fn keep_busy(
         &mut self,
-        held: &mut [Option<(Who, Connection)>],
+        held: &mut [Option<(BackendReply, Connection)>],
         resting: Option<&str>,
         label: &str,
         happens: impl FnOnce() -> Result<()>,
@@ -280,7 +280,7 @@ impl Survival {
         /// The pause between a thread's requests, which leaves CPU time for the agents and the router.
         const PAUSE: Duration = Duration::from_micros(500);
         let is_over = AtomicBool::new(false);
-        let ask = |some: &mut [Option<(Who, Connection)>]| {
+        let ask = |some: &mut [Option<(BackendReply, Connection)>]| {
             let (mut requests, mut broken, mut left) = (0, Vec::new(), some.len());
             for index in (0..some.len()).cycle() {
                 if is_over.load(Ordering::Relaxed) {
@@ -289,7 +289,7 @@ impl Survival {
                 } else {
                     thread::sleep(PAUSE);
                 }
-                let is_busy = |(who, _): &&mut (Who, _)| {
+                let is_busy = |(who, _): &&mut (BackendReply, _)| {
                     resting.is_none_or(|node| !who.host.starts_with(node))
                 };
                 let Some((who, connection)) = some[index].as_mut().filter(is_busy) else {

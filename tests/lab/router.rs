@@ -18,7 +18,7 @@ use crate::{Host, Process, eventually};
 const VARIABLE: &str = "KUBE_VIP_ROUTERS";
 
 /// The timeout for sessions and routes, allowing for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// FRR wants a group of its own, and keeps files in /var/tmp. `$1` is the daemon's directory and `$2` the packages'.
 const UNPACKED: &str = r#"
@@ -49,7 +49,7 @@ impl Router {
                  -f {directory}/{name}.conf -i {directory}/{name}.pid {own}"
             );
             router.spawn(&format!("/usr/lib/frr/{name}"), &arguments)?;
-            eventually(PATIENCE, name, || router.vty(name, "show version"))
+            eventually(TIMEOUT, name, || router.vty(name, "show version"))
                 .with_context(|| router.log())?;
         }
         Ok(router)
@@ -64,7 +64,7 @@ impl Router {
         );
         fs::write(router.directory.join("bird.conf"), config)?;
         router.spawn("/usr/sbin/bird", "-f -c bird.conf -s bird.ctl")?;
-        eventually(PATIENCE, "BIRD", || router.birdc("show status"))
+        eventually(TIMEOUT, "BIRD", || router.birdc("show status"))
             .with_context(|| router.log())?;
         Ok(router)
     }
@@ -77,7 +77,7 @@ impl Router {
             "/usr/bin/gobgpd",
             "-f gobgpd.toml --api-hosts 127.0.0.1:50051 --pprof-disable",
         )?;
-        eventually(PATIENCE, "GoBGP", || router.gobgp_says("neighbor"))
+        eventually(TIMEOUT, "GoBGP", || router.gobgp_says("neighbor"))
             .with_context(|| router.log())?;
         Ok(router)
     }
@@ -85,7 +85,7 @@ impl Router {
     /// Runs a command on an FRR daemon's VTY socket. Commands and replies are NUL-terminated.
     pub fn vty(&self, daemon: &str, line: &str) -> Result<String> {
         let mut socket = UnixStream::connect(self.directory.join(format!("{daemon}.vty")))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let mut answer = Vec::new();
         for line in ["enable", line] {
             socket.write_all(&[line.as_bytes(), &[0]].concat())?;
@@ -140,7 +140,7 @@ impl Router {
     ) -> Result<()> {
         let expected: Vec<[IpAddr; 2]> =
             hosts.into_iter().map(|it| [it.address_like(address), link_local(it)]).collect();
-        eventually(PATIENCE, "the router's paths", || {
+        eventually(TIMEOUT, "the router's paths", || {
             let found = self.gateways(address)?;
             let has_all = expected.iter().all(|either| either.iter().any(|it| found.contains(it)));
             ensure!(

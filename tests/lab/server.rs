@@ -17,7 +17,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-use crate::agent::PATIENCE;
+use crate::agent::TIMEOUT;
 use crate::content;
 use crate::host::Host;
 use crate::net::NetRuntime;
@@ -75,7 +75,7 @@ impl Server {
         });
         for &address in addresses {
             // A child forked for another host may hold an earlier listener until it execs.
-            eventually(PATIENCE, "a free address", || {
+            eventually(TIMEOUT, "a free address", || {
                 let shared = Arc::clone(&shared);
                 runtime.run(async move { listen(address, &shared) })
             })?;

@@ -25,7 +25,7 @@ use crate::topology::Topology;
 use crate::wait::eventually;
 
 /// The convergence timeout, allowing for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Pods' listening port.
 const PORT: u16 = 8080;
@@ -69,7 +69,7 @@ impl Services {
     /// Like `start`, in an existing lab.
     pub fn start_in(lab: Lab, more: &[(&str, &str)]) -> Result<Self> {
         let all = Self::launch(lab, more, |launch| launch)?;
-        eventually(PATIENCE, "answers of all data planes", || {
+        eventually(TIMEOUT, "answers of all data planes", || {
             all.agents.iter().try_for_each(|agent| {
                 if !has_bpf() {
                     let kind = agent.status()?["data_plane"]["kind"].take();
@@ -105,7 +105,7 @@ impl Services {
         lab.nodes().try_for_each(|node| server.register(node, true))?;
         let _controllers = controllers(&server)?;
         let admin = Admin::new(&server, server.host())?;
-        eventually(PATIENCE, "the account that Pods run as", || {
+        eventually(TIMEOUT, "the account that Pods run as", || {
             admin.get("/api/v1/namespaces/default/serviceaccounts/default")
         })?;
         let client = Client::start(lab.host("c1"))?;
@@ -301,7 +301,7 @@ impl Services {
 
     /// Waits until the Service's status lists exactly these addresses.
     pub fn expect_told(&self, name: &str, addresses: &[&str]) -> Result<()> {
-        eventually(PATIENCE, "the Service's status", || {
+        eventually(TIMEOUT, "the Service's status", || {
             let told = self.told(name)?;
             ensure!(told == addresses, "{name} is at {told:?}, not at {addresses:?}");
             Ok(())
@@ -318,7 +318,7 @@ impl Services {
         let uid = uid.as_str().context("no uid")?;
         let path = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DService";
         let about = format!("{path},involvedObject.uid%3D{uid},involvedObject.name%3D{name}");
-        eventually(PATIENCE, "an event", || {
+        eventually(TIMEOUT, "an event", || {
             let events = self.admin.get(&about)?;
             let events = events["items"].as_array().cloned().unwrap_or_default();
             let is_meant = |event: &&Value| {
@@ -334,7 +334,7 @@ impl Services {
     /// Waits until a node answers for `address`.
     pub fn expect_owner(&self, address: &str) -> Result<()> {
         let address = address.parse()?;
-        eventually(PATIENCE, "an owner", || self.lab.owner_of(address).map(drop))
+        eventually(TIMEOUT, "an owner", || self.lab.owner_of(address).map(drop))
     }
 
     /// Checks that external TCP and UDP traffic reaches all Pods evenly and keeps its source address.
@@ -362,8 +362,8 @@ impl Services {
             report.expect_even(&names, 0.5)?;
             sees_client(&report)
         };
-        eventually(PATIENCE, "all Pods behind the address", || {
-            let report = client.connect(Burst::new(target, 60).patience(PATIENCE / 30))?;
+        eventually(TIMEOUT, "all Pods behind the address", || {
+            let report = client.connect(Burst::new(target, 60).patience(TIMEOUT / 30))?;
             report.expect_all(60)?;
             let reached: BTreeSet<&str> = report.by_host.keys().map(String::as_str).collect();
             ensure!(reached.iter().eq(&names), "{reached:?} instead of {names:?}");

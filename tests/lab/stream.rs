@@ -13,7 +13,7 @@ use crate::background::Background;
 use crate::host::Host;
 
 /// A datagram counts as lost after this time.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// More would overflow the lab's own queues when a process is descheduled.
 const MAX_IN_FLIGHT: usize = 100;
@@ -51,7 +51,7 @@ impl Stream {
                 std::thread::sleep(Duration::from_micros(500));
                 sender.receive()?;
             }
-            let end = Instant::now() + PATIENCE;
+            let end = Instant::now() + TIMEOUT;
             while !sender.under_way.is_empty() && Instant::now() < end {
                 std::thread::sleep(Duration::from_millis(1));
                 sender.receive()?;
@@ -113,7 +113,7 @@ impl Sender {
             }
         }
         self.under_way.retain(|number, _| !back.contains(number));
-        let late = |_: &u64, sent: &mut (Instant, u16)| sent.0.elapsed() >= PATIENCE;
+        let late = |_: &u64, sent: &mut (Instant, u16)| sent.0.elapsed() >= TIMEOUT;
         let lost = self.under_way.extract_if(.., late);
         self.passed.lost.extend(lost.map(|(_, sent)| sent));
         Ok(())

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 
-use crate::frame::{Mac, What, arp_request};
+use crate::frame::{FramePayload, Mac, arp_request};
 use crate::host::Host;
 use crate::observer::listen_until;
 use crate::{overlap, sys};
@@ -59,7 +59,7 @@ fn ask(host: &Host, targets: &[Ipv4Addr], first_is_enough: bool) -> Result<Sweep
             let end = Instant::now() + time;
             while Instant::now() < end && !(first_is_enough && answered == asked) {
                 listen_until(&socket, end.min(Instant::now() + POLL_INTERVAL), |seen| {
-                    let What::Arp { sender, at, target, .. } = seen.what else { return };
+                    let FramePayload::Arp { sender, at, target, .. } = seen.what else { return };
                     if seen.from == host.mac() {
                         repeated.insert(target);
                     }

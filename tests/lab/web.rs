@@ -13,7 +13,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
-use crate::agent::PATIENCE;
+use crate::agent::TIMEOUT;
 use crate::host::Host;
 use crate::net::NetRuntime;
 use crate::wait::eventually;
@@ -54,7 +54,7 @@ impl Web {
         let runtime = NetRuntime::start(host)?;
         let status = Arc::new(AtomicU16::new(200));
         for &address in addresses {
-            eventually(PATIENCE, "a free address", || {
+            eventually(TIMEOUT, "a free address", || {
                 let (status, tls) = (Arc::clone(&status), tls.cloned());
                 runtime.run(async move {
                     let listener = TcpListener::bind(address).await;

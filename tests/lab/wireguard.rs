@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::{Admin, Host, PATIENCE, Process, eventually};
+use crate::{Admin, Host, Process, TIMEOUT, eventually};
 
 /// The directory that the packages are unpacked to.
 const VARIABLE: &str = "KUBE_VIP_WIREGUARD";
@@ -26,7 +26,7 @@ impl Host {
         let mut command = self.command(program("wireguard-go")?);
         command.args(["-f", name]);
         let process = self.spawn(name, command)?;
-        eventually(PATIENCE, "wireguard-go", || self.wg(&format!("show {name}")))
+        eventually(TIMEOUT, "wireguard-go", || self.wg(&format!("show {name}")))
             .with_context(|| process.log())?;
         Ok(process)
     }

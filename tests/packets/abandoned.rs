@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kube_vip::host::boot_time;
 use kube_vip::plan::Vip;
-use kube_vip_common::clock::{EXPIRY, ROUTE_EXPIRY, SILENCE};
+use kube_vip_common::clock::{AGENT_TIMEOUT_SECONDS, EXPIRY, ROUTE_EXPIRY};
 use kube_vip_common::settings::VACATED;
 use kube_vip_common::stats::Reason;
 
@@ -78,7 +78,7 @@ fn without_a_limit_or_before_the_first_agent_nothing_is_abandoned() {
 /// Programs whose agent's last heartbeat was a few seconds ago.
 fn alone(desired: &kube_vip::plan::DataPlane) -> Kernel {
     let mut kernel = Kernel::new(desired);
-    kernel.set_clock(now() - SILENCE - 1);
+    kernel.set_clock(now() - AGENT_TIMEOUT_SECONDS - 1);
     kernel
 }
 
@@ -122,7 +122,7 @@ fn the_kernel_answers_for_a_vip_only_once_no_address_of_the_agents_is_left() {
         let desired = kube_vip::plan::DataPlane { addresses_expire, ..desired.clone() };
         // The agent was killed while releasing the VIP: the address remains, but another host owns it.
         let mut kernel = alone(&desired);
-        for silent in [SILENCE + 1, EXPIRY - 1] {
+        for silent in [AGENT_TIMEOUT_SECONDS + 1, EXPIRY - 1] {
             kernel.set_clock(now() - silent);
             kernel.xdp(&request).dropped(&[Reason::ArpSwallowed]);
             kernel.xdp(&asked).dropped(&[Reason::NdSwallowed]);
@@ -196,7 +196,7 @@ fn a_successors_claim_lifts_the_fence_of_that_vip_only() {
     // The fence is complete again when an agent returns and is killed.
     kernel.set_clock(now());
     kernel.apply(&desired);
-    kernel.set_clock(now() - SILENCE - 1);
+    kernel.set_clock(now() - AGENT_TIMEOUT_SECONDS - 1);
     kernel.xdp(&request).dropped(&[Reason::ArpSwallowed]);
 }
 
@@ -219,7 +219,7 @@ fn a_new_flow_from_a_router_ends_balancing_once_the_agents_routes_are_gone() {
     let syn = || Packet::tcp(false, (41_000, PORT), SYN, b"");
     let (from_router, from_peer) = (syn().frame(), syn().link(PEER, HOST).ttl(240).frame());
     for (backend, is_vacated, limit) in
-        [(At::Pod(1), true, SILENCE), (At::Peer, false, ROUTE_EXPIRY)]
+        [(At::Pod(1), true, AGENT_TIMEOUT_SECONDS), (At::Peer, false, ROUTE_EXPIRY)]
     {
         let mut desired = elsewhere(everywhere(&[backend]));
         let routed = |vip: &Vip| Vip { routed: true, ..vip.clone() };

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kube_vip::dataplane::{Key, Records};
 use kube_vip::peers::Peers;
-use kube_vip::plan::{DataPlane, Grant, Vip, Way};
-use kube_vip::view::{Mac, Standing};
+use kube_vip::plan::{DataPlane, ForwardingPath, Grant, Vip};
+use kube_vip::view::{Mac, VipRole};
 use tokio::sync::watch;
 
 use super::cluster::*;
@@ -32,7 +32,11 @@ async fn wait(seconds: u64) {
 /// Only local backends get slots, so only stray entries cause forwarding.
 fn plan(backends: &[At]) -> DataPlane {
     let mut frontend = frontend(false, backends);
-    frontend.backends.values_mut().filter(|it| it.way == Way::Peer).for_each(|it| it.weight = 0);
+    frontend
+        .backends
+        .values_mut()
+        .filter(|it| it.way == ForwardingPath::Peer)
+        .for_each(|it| it.weight = 0);
     let mut desired = nowhere([(tcp(false), frontend)].into());
     for (name, mac, last) in [("third", THIRD, 33), ("fourth", FOURTH, 34)] {
         let addresses = [false, true].map(|v6| At::Plain(last).address(v6).ip());
@@ -249,7 +253,7 @@ async fn no_other_host_displaces_the_owners_list_of_unready_backends() {
     let mut agent = Agent::settled(&[SERVER]).await;
     let said = agent.peers.said();
     let under = |owner: &str| {
-        let standing = Standing::Follower { owner: Some(owner.into()) };
+        let standing = VipRole::Follower { owner: Some(owner.into()) };
         said.borrow().counts(&[(vip(false), standing)].into())
     };
     for (from, question) in [("peer", b'a'), ("third", b'b'), ("third", b'c')] {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use kube_vip::config::TransportAddr;
-use kube_vip::plan::{Frontend, Way};
+use kube_vip::plan::{ForwardingPath, Frontend};
 use kube_vip_common::frontend::{Affinity, Protocol};
 use kube_vip_common::hash;
 use kube_vip_common::maglev::{self, Candidate};
@@ -29,7 +29,8 @@ struct Model {
 
 impl Model {
     fn new(frontend: &Frontend) -> Self {
-        let usable = frontend.backends.iter().filter(|(_, b)| !matches!(b.way, Way::None(_)));
+        let usable =
+            frontend.backends.iter().filter(|(_, b)| !matches!(b.way, ForwardingPath::None(_)));
         let mut candidates: Vec<_> = usable
             .map(|(address, backend)| {
                 let (ip, port) = (address.ip().into(), address.port());
@@ -157,7 +158,7 @@ fn weights_and_what_takes_no_share() {
         set(1, 0);
         set(2, 5);
         let none = At::Pod(3).address(v6);
-        backends.get_mut(&none).expect("backend").way = Way::None("down".into());
+        backends.get_mut(&none).expect("backend").way = ForwardingPath::None("down".into());
     }
     let mut kernel = Kernel::owning(&held(frontends.clone()));
     for v6 in FAMILIES {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube_vip::config::TransportAddr;
 use kube_vip::dataplane::server;
-use kube_vip::plan::{DataPlane, Frontend, Way};
+use kube_vip::plan::{DataPlane, ForwardingPath, Frontend};
 use kube_vip_common::frontend::Protocol;
 
 use super::cluster::*;
@@ -70,7 +70,7 @@ fn a_row_of_changes_comes_to_the_same_as_the_last_one_alone() {
         let ports: BTreeSet<TransportAddr> = desired.frontends.keys().copied().collect();
         assert_eq!(kernel.frontends(), ports, "step {step}");
         let backends = desired.frontends.values().flat_map(|frontend| &frontend.backends);
-        let mut here = backends.filter(|(_, backend)| backend.way == Way::Here);
+        let mut here = backends.filter(|(_, backend)| backend.way == ForwardingPath::Here);
         assert!(here.all(|(address, _)| kernel.serves(*address)), "step {step}");
     }
 }

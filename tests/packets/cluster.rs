@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use kube_vip::config::{PortRange, TransportAddr};
-use kube_vip::plan::{Backend, DataPlane, Frontend, NextHop, Node, Through, Vip, Way};
+use kube_vip::plan::{Backend, DataPlane, ForwardingPath, Frontend, HopKind, NextHop, Node, Vip};
 use kube_vip::view::Mac;
 use kube_vip_common::frontend::{Affinity, Protocol};
 use kube_vip_common::table::TableSize;
@@ -68,10 +68,10 @@ impl At {
 
     fn backend(self) -> Backend {
         let (node, way) = match self {
-            Self::Host | Self::Pod(_) => (Some("host"), Way::Here),
-            Self::Peer => (Some("peer"), Way::Peer),
-            Self::On(node, _) => (Some(node), Way::Peer),
-            Self::Plain(_) => (None, Way::Nat(PLAIN_HOP.to_owned())),
+            Self::Host | Self::Pod(_) => (Some("host"), ForwardingPath::Here),
+            Self::Peer => (Some("peer"), ForwardingPath::Peer),
+            Self::On(node, _) => (Some(node), ForwardingPath::Peer),
+            Self::Plain(_) => (None, ForwardingPath::Nat(PLAIN_HOP.to_owned())),
         };
         Backend::new(node.map(Into::into), 1, way)
     }
@@ -139,7 +139,7 @@ pub(crate) fn node(local: bool, mac: Mac, addresses: [IpAddr; 2]) -> Node {
 
 /// The next hop to a host on the same link.
 pub(crate) fn link(mac: Mac, interface: u32) -> NextHop {
-    NextHop { mac, interface, through: Through::Link, mtu: 1500, full: 1500 }
+    NextHop { mac, interface, through: HopKind::Link, mtu: 1500, full: 1500 }
 }
 
 fn vip_of(held: bool, owner: Option<&str>) -> Vip {
@@ -169,5 +169,5 @@ pub(crate) fn own_addresses(frontends: Frontends) -> DataPlane {
 
 /// The next hop to hosts without agent.
 pub(crate) fn plain_hop(mac: Mac, interface: u32) -> NextHop {
-    NextHop { mac, interface, through: Through::Nat, mtu: 1500, full: 1500 }
+    NextHop { mac, interface, through: HopKind::Nat, mtu: 1500, full: 1500 }
 }

@@ -84,7 +84,7 @@ fn one_host_takes_what_another_sends() {
     let hop = kube_vip::plan::NextHop {
         mac: ROUTER,
         interface: IFINDEX,
-        through: kube_vip::plan::Through::Tunnel,
+        through: kube_vip::plan::HopKind::Tunnel,
         mtu: 1500,
         full: 1500,
     };

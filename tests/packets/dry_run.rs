@@ -17,7 +17,7 @@ use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 use kube_vip_common::nat::{Nat4, Nat6};
 use kube_vip_common::rate::{Allowance, Client};
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
-use lab::Dice;
+use lab::SeededRng;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
@@ -82,7 +82,7 @@ fn written(place: &Path, kernel: &mut Kernel) -> String {
 }
 
 /// A random client or server packet. Few ports are used, so that flows recur.
-fn packet(dice: &mut Dice) -> Packet {
+fn packet(dice: &mut SeededRng) -> Packet {
     let (v6, source) = (dice.below(2) == 1, 30000 + dice.below(600) as u16);
     let port = *dice.pick(&[PORT, PORT, PORT, PORT, PORT, PORT, PORT, SSH]);
     let flags = *dice.pick(&[SYN, SYN, ACK, ACK, ACK | FIN, RST, SYN | ACK]);
@@ -104,7 +104,7 @@ fn agree(place: &Path, desired: &DataPlane, seed: u64) {
     kernel.own_for(Duration::from_secs(3600));
     kernel.send_all_errors();
     let mut dry_runs = [false, true].map(|v6| DryRun::load(place, v6).expect("a dry run"));
-    let (mut dice, mut counted) = (Dice::new(seed), BTreeMap::new());
+    let (mut dice, mut counted) = (SeededRng::new(seed), BTreeMap::new());
     for round in (0..FLOWS / 4).step_by(lab::brief_or(5, 1)) {
         // Ten minutes in all: UDP goes idle.
         kernel.set_clock(1000 + round as u32 / 40);

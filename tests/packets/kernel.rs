@@ -12,8 +12,8 @@ use aya::maps::{HashMap, Map, MapData, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions};
 use kube_vip::config::{Config, Limits, TransportAddr};
 use kube_vip::dataplane::{
-    ClockWriter, Fence, Hook, Key, Mirror, Records, Session, Term, Travels, World, counters, event,
-    server,
+    ClockWriter, Fence, Hook, Key, MapSnapshot, MapSync, Records, ReplicationMaps, Session, Term,
+    counters, event, server,
 };
 use kube_vip::file::SAMPLE;
 use kube_vip::host::boot_time;
@@ -116,7 +116,7 @@ impl Outcome {
 pub(crate) struct Kernel {
     pub(crate) object: Programs,
     changes: Option<[RingBuf<MapData>; 2]>,
-    mirror: Mirror,
+    mirror: MapSync,
     fence: Fence,
 }
 
@@ -139,7 +139,7 @@ impl Kernel {
 
     fn load(desired: &DataPlane, pins: Option<&PathBuf>) -> Self {
         let mut object = Programs::get(pins);
-        let mirror = Mirror::new(&object.maps, &LIMITS).expect("maps are there");
+        let mirror = MapSync::new(&object.maps, &LIMITS).expect("maps are there");
         let own = Uplink { mac: MacAddress::new(HOST.0), pad: [0; 2] };
         object.maps.uplinks.insert(IFINDEX, own, 0).expect("uplink");
         let fence = object.maps.fence().expect("fence");
@@ -202,7 +202,7 @@ impl Kernel {
 
     /// Simulates an agent restart that adopts the existing maps.
     pub(crate) fn begin_anew(&mut self) {
-        self.mirror = Mirror::new(&self.object.maps, &LIMITS).expect("maps are there");
+        self.mirror = MapSync::new(&self.object.maps, &LIMITS).expect("maps are there");
         self.mirror.recover(&self.object.maps);
     }
 
@@ -369,7 +369,8 @@ impl Kernel {
 
     /// Takes the replication maps; can be called only once.
     pub(crate) fn records(&mut self) -> Records {
-        let Travels { records, changes, .. } = self.object.maps.travels.take().expect("once");
+        let ReplicationMaps { records, changes, .. } =
+            self.object.maps.travels.take().expect("once");
         self.changes = Some(changes);
         records
     }
@@ -380,13 +381,13 @@ impl Kernel {
     }
 
     /// Takes the agent's replication handles, and a view of the same maps for the test; can be called only once.
-    pub(crate) fn travels(&mut self) -> (Travels, Records) {
+    pub(crate) fn travels(&mut self) -> (ReplicationMaps, Records) {
         let maps = &mut self.object.maps;
         maps.travels.take().zip(maps.records.iter_mut().find_map(Option::take)).expect("once")
     }
 
     /// The configuration as the replication code sees it.
-    pub(crate) fn world(&self, desired: &DataPlane) -> World {
+    pub(crate) fn world(&self, desired: &DataPlane) -> MapSnapshot {
         let any = Config::parse(SAMPLE, "the sample", "host").expect("a configuration");
         self.mirror.world(desired, &any)
     }

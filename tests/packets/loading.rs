@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use aya::maps::{HashMap, Map, MapData, PerCpuArray};
 use kube_vip::config::Limits;
-use kube_vip::dataplane::{Driver, First, Flow, Ipv6Upgrade, Object, Recorded};
+use kube_vip::dataplane::{Driver, Flow, Ipv6Upgrade, Object, PreloadTask, Recorded};
 use kube_vip_common::LAYOUT_VERSION;
 use kube_vip_common::flow::Tuple6;
 use kube_vip_common::stats::BackendTraffic;
@@ -30,7 +30,7 @@ fn preloaded_programs_are_complete_and_follow_the_final_limits() {
     Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
         let likely = Limits::default();
         let limits = Limits { frontends: 8192, backends: 40_000, ..likely.clone() };
-        let first = First::begin("large", &likely).expect("nothing is there yet");
+        let first = PreloadTask::begin("large", &likely).expect("nothing is there yet");
         let begun = first.resize(&limits).finish().await;
         assert!(begun.is_some(), "the kernel takes them");
         let driver = Driver::open("large", &limits, begun);
@@ -58,7 +58,8 @@ fn connections_over_ipv6_take_memory_once_there_is_such_a_vip() {
     let told: Vec<_> = (1..=100).map(of).collect();
     Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(async {
         let limits = Limits { ipv6: false, ..Limits::default() };
-        let begun = First::begin("later", &limits).expect("nothing is there yet").finish().await;
+        let begun =
+            PreloadTask::begin("later", &limits).expect("nothing is there yet").finish().await;
         let mut driver = Driver::open("later", &limits, begun);
         let records = driver.travels().expect("the kernel takes them").records;
         records.put_strays(&told, 2).expect("there is a map");

@@ -189,7 +189,9 @@ fn a_new_flow_goes_on_to_where_a_backend_is() {
         for packet in first {
             // The peer's table has a backend here, this host's has not.
             let forwarded = from(packet.clone(), PEER, 0);
-            kernel.xdp(&forwarded.frame()).transmitted(&sent(packet.clone(), THIRD, 1), SECOND_CHANCE);
+            kernel
+                .xdp(&forwarded.frame())
+                .transmitted(&sent(packet.clone(), THIRD, 1), SECOND_CHANCE);
             // Forward once to the host in the local table, which may have served the flow until now.
             let back = sent(packet.clone(), THIRD, LAST);
             kernel.xdp(&from(packet.clone(), THIRD, 0).frame()).transmitted(&back, SECOND_CHANCE);

@@ -1,6 +1,6 @@
 //! Tests encapsulation to a peer behind a router, and ICMP errors for oversized packets.
 
-use kube_vip::plan::{DataPlane, NextHop, Through};
+use kube_vip::plan::{DataPlane, HopKind, NextHop};
 use kube_vip_common::frontend::Protocol;
 use kube_vip_common::node;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
@@ -32,7 +32,7 @@ fn headers(v6: bool) -> usize {
 }
 
 fn behind_router(interface: u32, mtu: u32) -> Option<NextHop> {
-    Some(NextHop { mac: ROUTER, interface, through: Through::Tunnel, mtu, full: mtu })
+    Some(NextHop { mac: ROUTER, interface, through: HopKind::Tunnel, mtu, full: mtu })
 }
 
 /// The peer, which has all backends, is behind a router.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use lab::{Host, Process, ROUTED_VIPS as VIPS, Routed, Router, eventually, frr_for_nodes};
 
-use crate::bgp::{Node, PATIENCE, explain};
+use crate::bgp::{Node, TIMEOUT, explain};
 
 const BY_TABLE: [(&str, &str); 2] = [("bgp_enable", "false"), ("vip_routingtable", "true")];
 
@@ -33,7 +33,7 @@ fn routes(node: &Host, table: &str) -> Result<Vec<IpAddr>> {
 }
 
 fn expect_routes(node: &Host, table: &str, expected: &[IpAddr]) -> Result<()> {
-    eventually(PATIENCE, "the table", || {
+    eventually(TIMEOUT, "the table", || {
         let found = routes(node, table)?;
         ensure!(found == expected, "{} has {found:?}, not {expected:?}", node.name());
         Ok(())
@@ -45,7 +45,7 @@ fn monitor(node: &Host) -> Result<Process> {
     let mut command = node.command("ip");
     command.args(["monitor", "route", "address"]);
     let process = node.spawn("monitor", command)?;
-    eventually(PATIENCE, "ip monitor", || {
+    eventually(TIMEOUT, "ip monitor", || {
         node.shell("ip route add 192.0.2.1 dev lo table 7; ip route flush table 7")?;
         ensure!(process.output().contains("192.0.2.1"));
         Ok(())
@@ -136,7 +136,7 @@ fn table_type_and_reassertion_are_as_the_settings_say() -> Result<()> {
     let events = monitor(node)?;
     explain([Node::start(node, &[&BY_TABLE[..], &more].concat())?], |[only]| {
         expect_routes(node, "70000", &VIPS)?;
-        eventually(PATIENCE, "both realms", || {
+        eventually(TIMEOUT, "both realms", || {
             let log = events.output();
             let route = "local 10.99.0.1 dev lo table 70000 proto 248 scope host realm";
             ensure!(
@@ -175,7 +175,7 @@ fn services_have_routes_on_all_nodes_or_on_the_elected_one_while_they_have_endpo
             agent.restart_with("vip_leaderelection", "true")?;
         }
         sleep(Duration::from_secs(1));
-        eventually(PATIENCE, "the holder's routes alone", || {
+        eventually(TIMEOUT, "the holder's routes alone", || {
             let holder = routed.cluster.server.holder("plndr-svcs-lock")?.context("no holder")?;
             for node in &nodes {
                 let expected = if node.name() == holder { &VIPS[..] } else { &[] };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, ApiServer, Attempt, Connection, Host, Lab, Questions, Routed, Server, Services, VIPS,
+    Agent, ApiServer, Attempt, Connection, Host, Lab, OwnerPoller, Routed, Server, Services, VIPS,
     eventually, managing, without_bpf,
 };
 use serde_json::json;
@@ -82,7 +82,7 @@ fn expect_labels(cluster: &Services, expected: &[&str]) -> Result<()> {
 
 fn labels_and_failover(cluster: &mut Services) -> Result<()> {
     let vip = "10.77.0.112".parse()?;
-    let questions = Questions::start(cluster.lab.host("c1"), vip)?;
+    let questions = OwnerPoller::start(cluster.lab.host("c1"), vip)?;
     cluster.run_pod("n2", "web")?;
     // Too long for a label, which must not block the others.
     cluster.serve(&"x".repeat(56), "web", &at("10.77.0.113"))?;

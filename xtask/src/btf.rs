@@ -31,15 +31,19 @@ fn sort(btf: &mut [u8]) -> Result<()> {
     // The offsets of all type references, and the id and offset of each forward declaration.
     let (mut references, mut declared) = (Vec::new(), Vec::new());
     for (id, record) in (1_u32..).zip(records) {
-let data = first + record.data;
-let every = |size: usize, from: usize| (0..record.count).map(move |n| data + n * size + from);
-match record.kind { kind::INT | kind::ENUM | kind::ENUM64 | kind::FLOAT => {}
-kind::FWD => declared.push((id, data - HEAD)),
-kind::ARRAY => references.extend([data, data + 4]),
-kind::STRUCT | kind::UNION => references.extend(every(12, 4)),
-kind::DATASEC => references.extend(every(12, 0)),
-kind::FUNC_PROTO => references.extend(every(8, 4).chain([data - 4])),
-_ => references.push(data - 4), } }
+        let data = first + record.data;
+        let every =
+            |size: usize, from: usize| (0..record.count).map(move |n| data + n * size + from);
+        match record.kind {
+            kind::INT | kind::ENUM | kind::ENUM64 | kind::FLOAT => {}
+            kind::FWD => declared.push((id, data - HEAD)),
+            kind::ARRAY => references.extend([data, data + 4]),
+            kind::STRUCT | kind::UNION => references.extend(every(12, 4)),
+            kind::DATASEC => references.extend(every(12, 0)),
+            kind::FUNC_PROTO => references.extend(every(8, 4).chain([data - 4])),
+            _ => references.push(data - 4),
+        }
+    }
 
     let places: Vec<usize> = declared.iter().map(|(_, at)| *at).collect();
     sort_names(btf, names, &places)?;

@@ -82,7 +82,10 @@ pub(crate) fn run(args: &Args) -> Result<bool> {
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     let found = text.lines().find(|line| line.contains("two owners for"));
-    ensure!(found.is_some() || output.status.success(), "the test failed for another reason:\n{text}");
+    ensure!(
+        found.is_some() || output.status.success(),
+        "the test failed for another reason:\n{text}"
+    );
     match found {
         Some(line) => println!("found: {line}"),
         None => println!("NOT FOUND in {} minutes, seed {seed}", args.minutes),

@@ -109,7 +109,8 @@ pub(crate) fn hidden(command: &mut Command, what: &str, log: &str) -> Result<Str
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
-    let file = File::create(&path).with_context(|| format!("failed to write {}", path.display()))?;
+    let file =
+        File::create(&path).with_context(|| format!("failed to write {}", path.display()))?;
     command.stdin(std::process::Stdio::null()).stdout(file.try_clone()?).stderr(file);
     let mut child = command.spawn().with_context(|| cannot_start(command, what))?;
     let terminal = std::io::stderr().is_terminal();

@@ -17,7 +17,11 @@ pub(crate) const ALWAYS: &str = "cluster::making::begins_as_the_readme_says";
 const PROGRAMS: [Program; 3] = [
     Program { name: "containerd", package: "containerd", why: "runs containers on the nodes" },
     Program { name: "runc", package: "runc", why: "starts containers" },
-    Program { name: "conntrack", package: "conntrack", why: "used by kube-proxy to delete conntrack entries" },
+    Program {
+        name: "conntrack",
+        package: "conntrack",
+        why: "used by kube-proxy to delete conntrack entries",
+    },
 ];
 
 /// Path and package of the CNI plugins, which are not in `PATH`.

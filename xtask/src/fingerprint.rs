@@ -32,7 +32,8 @@ impl Fingerprint {
 
     /// Adds every file below a directory, except hidden ones and `target`.
     pub(crate) fn tree(&mut self, name: &str, dir: &Path) -> Result<()> {
-        let entries = dir.read_dir().with_context(|| format!("failed to read {}", dir.display()))?;
+        let entries =
+            dir.read_dir().with_context(|| format!("failed to read {}", dir.display()))?;
         for entry in entries {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().into_owned();

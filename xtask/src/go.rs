@@ -54,7 +54,9 @@ fn fetch(go: &Path, old: &str) -> Result<PathBuf> {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => {
-            bail!("{old} cannot build the test API server, and no download is available for {other}")
+            bail!(
+                "{old} cannot build the test API server, and no download is available for {other}"
+            )
         }
     };
     let module = format!("golang.org/toolchain@v0.0.1-go{VERSION}.linux-{arch}");

@@ -143,9 +143,7 @@ fn bpf_clippy(tools: &Tools) -> Result<&'static str> {
 
 fn deny(advisories: bool) -> Result<&'static str> {
     if !advisories {
-        note(
-            "skipping advisories, which need network access; enable them with --advisories",
-        );
+        note("skipping advisories, which need network access; enable them with --advisories");
     }
     let there = paths::find_program("cargo-deny").is_some();
     if !there {

@@ -43,10 +43,7 @@ pub(crate) fn share(object: &mut [u8]) -> Result<()> {
     );
     for stage in FAST_PATH_STAGES {
         let is_there = functions.iter().any(|(name, _)| stage_name(name) == stage);
-        ensure!(
-            is_there,
-            "fast-path stage `{stage}` not found in the eBPF object"
-        );
+        ensure!(is_there, "fast-path stage `{stage}` not found in the eBPF object");
     }
     for (name, function) in &functions {
         if name.starts_with(MANGLED_PREFIX) || FAST_PATH_STAGES.contains(&stage_name(name)) {

@@ -82,10 +82,11 @@ impl Mutation {
         }
         // kube-vip-common inherits from the workspace manifest.
         let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
-        let members = manifest.lines().filter(|line| !line.starts_with("members ="));
-        let alone: Vec<&str> =
-            members.filter(|line| !line.starts_with("default-members =")).collect();
-        write(&tree.join("Cargo.toml"), (alone.join("\n") + "\n").as_bytes())?;
+        let shared = manifest.find("[workspace.package]").context("no [workspace.package]")?;
+        write(
+            &tree.join("Cargo.toml"),
+            format!("[workspace]\n{}", &manifest[shared..]).as_bytes(),
+        )?;
 
         let build = paths::target().join("mutants/build");
         let mut cargo =
@@ -218,8 +219,8 @@ pub(crate) fn all(dir: &str) -> Result<Vec<Mutation>> {
     for entry in fs::read_dir(&dir).with_context(|| format!("failed to read {}", dir.display()))? {
         let path = entry?.path();
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
-        let text =
-            fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+        let text = fs::read_to_string(&path)
+            .with_context(|| format!("failed to read {}", path.display()))?;
         all.push(Mutation::parse(&name, &text)?);
     }
     all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -235,7 +236,8 @@ fn copy(from: &Path, to: &Path, mutations: &[Mutation], name: &Path) -> Result<(
             continue;
         }
         let remove = if old.file_type()?.is_dir() { fs::remove_dir_all } else { fs::remove_file };
-        remove(&old.path()).with_context(|| format!("failed to remove {}", old.path().display()))?;
+        remove(&old.path())
+            .with_context(|| format!("failed to remove {}", old.path().display()))?;
     }
     for entry in fs::read_dir(from).with_context(|| format!("failed to read {}", from.display()))? {
         let entry = entry?;

@@ -15,9 +15,7 @@ pub(crate) fn is_root() -> bool {
 /// Fails with the remedy `instead` unless this process can create network namespaces and load eBPF programs.
 pub(crate) fn require_lab(step: &str, instead: &str) -> Result<()> {
     if !is_root() {
-        bail!(
-            "{step} needs root to create network namespaces and load eBPF programs.\n{instead}"
-        );
+        bail!("{step} needs root to create network namespaces and load eBPF programs.\n{instead}");
     }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     for (bit, name) in [(CAP_NET_ADMIN, "CAP_NET_ADMIN"), (CAP_SYS_ADMIN, "CAP_SYS_ADMIN")] {
@@ -53,6 +51,9 @@ mod tests {
         let status = "CapPrm:\t000001ffffffffff\nCapEff:\t0000000000001000\n";
         assert!(has_capability(status, CAP_NET_ADMIN));
         assert!(!has_capability(status, CAP_SYS_ADMIN));
-        assert!(has_capability("", CAP_SYS_ADMIN), "unknown capabilities are left to the kernel to check");
+        assert!(
+            has_capability("", CAP_SYS_ADMIN),
+            "unknown capabilities are left to the kernel to check"
+        );
     }
 }

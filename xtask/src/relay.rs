@@ -105,7 +105,9 @@ struct Relay {
 impl Relay {
     fn piece(&mut self, piece: &[u8], to: &mut impl Write, summary: &mut Summary) -> Result<()> {
         let mut show = |bytes: &[u8]| {
-            to.write_all(bytes).and_then(|()| to.flush()).context("failed to write the tests' output")
+            to.write_all(bytes)
+                .and_then(|()| to.flush())
+                .context("failed to write the tests' output")
         };
         if self.shown == Shown::All {
             show(piece)?;

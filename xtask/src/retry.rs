@@ -14,7 +14,8 @@ const SPLIT_BRAIN_MARKERS: [&str; 2] = ["two owners", "two hosts answered"];
 /// The tests to retry; empty if the run has failed regardless.
 pub(crate) fn candidates(outcomes: &[Outcome]) -> Vec<&Outcome> {
     let failed: Vec<&Outcome> = outcomes.iter().filter(|outcome| !outcome.passed).collect();
-    let is_final = |outcome: &&Outcome| SPLIT_BRAIN_MARKERS.iter().any(|it| outcome.log_text.contains(it));
+    let is_final =
+        |outcome: &&Outcome| SPLIT_BRAIN_MARKERS.iter().any(|it| outcome.log_text.contains(it));
     let lost = failed.len() > MAX_RETRIED_TESTS || failed.iter().any(is_final);
     if lost { Vec::new() } else { failed }
 }

@@ -97,7 +97,8 @@ pub(crate) fn run(
 ) -> Result<Vec<Outcome>> {
     let (mut tests, mut shows_all, mut at_once) = (Vec::new(), false, None);
     for program in programs {
-        let wanted = LibtestArgs::parse(&program.arguments).context("unsupported test arguments")?;
+        let wanted =
+            LibtestArgs::parse(&program.arguments).context("unsupported test arguments")?;
         let test = |name| Test { name, program, each: wanted.each.clone() };
         tests.extend(list(program, &wanted)?.into_iter().map(test));
         (shows_all, at_once) = (wanted.shows_all, wanted.at_once);
@@ -106,7 +107,10 @@ pub(crate) fn run(
     let times = times();
     tests.sort_by_key(|test| Reverse(times.get(&test.name).copied().unwrap_or(u64::MAX)));
     let limit = |test: &Test<'_>| {
-        limits.iter().find(|(name, _)| test.name.starts_with(name)).map_or(usize::MAX, |limits| limits.1)
+        limits
+            .iter()
+            .find(|(name, _)| test.name.starts_with(name))
+            .map_or(usize::MAX, |limits| limits.1)
     };
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     tests.into_iter().for_each(|test| groups.entry(Reverse(limit(&test))).or_default().push(test));

@@ -111,7 +111,8 @@ impl Schedule {
         if !self.lab.is_empty() {
             let step =
                 Step::start("testing the lab", "several at once; output in target/xtask/tests");
-            summary.add(&run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak)?);
+            summary
+                .add(&run_with_retries(&self.lab.iter().collect::<Vec<_>>(), TEST_TIMEOUT + soak)?);
             step.done("tested");
         }
         self.last.iter().try_for_each(|program| run_program(program, summary))?;

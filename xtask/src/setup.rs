@@ -41,7 +41,11 @@ const MACHINE_PROGRAMS: &[Program] = &[
     Program { name: "xz", package: "xz-utils", why: "unpacks kernel modules" },
     Program { name: "strip", package: "binutils", why: "shrinks binaries for VMs" },
     Program { name: "apparmor_parser", package: "apparmor", why: "loads AppArmor profiles in VMs" },
-    Program { name: "checkpolicy", package: "checkpolicy", why: "compiles SELinux policies for VMs" },
+    Program {
+        name: "checkpolicy",
+        package: "checkpolicy",
+        why: "compiles SELinux policies for VMs",
+    },
 ];
 
 /// Tools for ARM virtual machines.
@@ -292,8 +296,9 @@ fn survey_clippy(survey: &mut Survey) {
         return;
     }
     match toolchain.kind {
-        Kind::Prebuilt => survey
-            .lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()]),
+        Kind::Prebuilt => {
+            survey.lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()])
+        }
         Kind::Nightly => {
             survey.lacks("clippy for the eBPF programs".to_owned(), []);
             survey.stop = Some(

@@ -77,9 +77,7 @@ pub(crate) fn deepest(object: &[u8]) -> Result<Vec<Chain>> {
 pub(crate) fn check(object: &[u8]) -> Result<()> {
     for chain in deepest(object).context("failed to compute eBPF stack usage")? {
         if chain.bytes > LIMIT {
-            bail!(
-                "stack limit of {LIMIT} bytes exceeded on kernels before 6.8: {chain}"
-            );
+            bail!("stack limit of {LIMIT} bytes exceeded on kernels before 6.8: {chain}");
         }
     }
     Ok(())

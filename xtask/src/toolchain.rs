@@ -118,9 +118,9 @@ pub(crate) fn install_instructions(wanted: Option<Kind>) -> String {
         Some(Kind::Nightly) => {
             format!("no nightly toolchain with rust-src found. Install:\n{nightly}")
         }
-        None => format!(
-            "no compiler for {BPF_TARGET} found. Install one of:\n{prebuilt}\n{nightly}"
-        ),
+        None => {
+            format!("no compiler for {BPF_TARGET} found. Install one of:\n{prebuilt}\n{nightly}")
+        }
     }
 }
 
@@ -217,7 +217,7 @@ fn new_enough(version: &str, minimum: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Kind, install_instructions, choose, field, new_enough};
+    use super::{Choice, Kind, choose, field, install_instructions, new_enough};
 
     fn chosen(wanted: Option<Kind>, there: &[Kind], can_install: bool) -> String {
         let probe = |kind| Ok(there.contains(&kind).then_some(kind));

@@ -49,14 +49,27 @@ impl Packet {
             self.multiplier,
             LENGTH as u8,
         ];
-        let words = [self.my_discriminator, self.your_discriminator, micros(self.desired_tx), micros(self.required_rx), 0];
+        let words = [
+            self.my_discriminator,
+            self.your_discriminator,
+            micros(self.desired_tx),
+            micros(self.required_rx),
+            0,
+        ];
         head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
     }
 
     /// `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
-        let &[[first, flags, multiplier, length], my_discriminator, your_discriminator, tx, rx, _, ..] =
-            datagram.as_chunks::<4>().0
+        let &[
+            [first, flags, multiplier, length],
+            my_discriminator,
+            your_discriminator,
+            tx,
+            rx,
+            _,
+            ..,
+        ] = datagram.as_chunks::<4>().0
         else {
             return None;
         };
@@ -77,7 +90,8 @@ impl Packet {
             && flags & (AUTHENTICATED | MULTIPOINT) == 0
             && multiplier != 0
             && packet.my_discriminator != 0
-            && (packet.your_discriminator != 0 || matches!(packet.state, State::Down | State::AdminDown));
+            && (packet.your_discriminator != 0
+                || matches!(packet.state, State::Down | State::AdminDown));
         is_valid.then_some(packet)
     }
 }

@@ -79,7 +79,9 @@ impl Session {
 
     /// Handles a packet from the peer's address.
     pub fn receive(&mut self, packet: Packet, now: Instant) {
-        if ![0, self.discriminator].contains(&packet.your_discriminator) || self.state == State::AdminDown {
+        if ![0, self.discriminator].contains(&packet.your_discriminator)
+            || self.state == State::AdminDown
+        {
             return;
         }
         self.last_received = Some((packet, now));
@@ -113,7 +115,8 @@ impl Session {
         if !is_final {
             self.transmit_deadline(now).filter(|at| *at <= now)?;
             self.last_sent = Some(now);
-            self.jitter_state = self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            self.jitter_state =
+                self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         }
         Some(Packet {
             diagnostic: self.diagnostic,
@@ -145,7 +148,11 @@ impl Session {
     }
 
     fn desired_tx(&self) -> Duration {
-        if self.state == State::Up { self.timers.transmit } else { self.timers.transmit.max(SLOW_INTERVAL) }
+        if self.state == State::Up {
+            self.timers.transmit
+        } else {
+            self.timers.transmit.max(SLOW_INTERVAL)
+        }
     }
 
     /// The longer of both ends' intervals, minus 10 to 25% jitter (§6.8.7). `None` if the peer wants no packets.
@@ -258,7 +265,8 @@ mod tests {
     fn packets_of_another_session_and_malformed_ones_change_nothing() {
         let mut pair = Pair::up(Timers::default());
         let good = pair.sent.iter().rfind(|it| it.0 == 1).unwrap().2;
-        pair.ends[0].receive(Packet { state: State::Down, your_discriminator: 8, ..good }, pair.now);
+        pair.ends[0]
+            .receive(Packet { state: State::Down, your_discriminator: 8, ..good }, pair.now);
         assert_eq!(pair.states(), [State::Up; 2]);
         // Version, authentication, multipoint, multiplier, length twice, each discriminator.
         for (at, value) in

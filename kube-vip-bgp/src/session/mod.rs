@@ -272,9 +272,17 @@ impl Session {
 
     /// The number of routes that the router has from this session.
     pub fn announced(&self) -> usize {
-        let Some(advertised) = self.advertised.as_ref().filter(|_| self.end.is_none()) else { return 0 };
-        let sent = Family::BOTH.map(|family| self.next_hop(&advertised.next_hops, family).is_some());
-        advertised.offer.routes.keys().filter(|address| sent[usize::from(address.is_ipv6())]).count()
+        let Some(advertised) = self.advertised.as_ref().filter(|_| self.end.is_none()) else {
+            return 0;
+        };
+        let sent =
+            Family::BOTH.map(|family| self.next_hop(&advertised.next_hops, family).is_some());
+        advertised
+            .offer
+            .routes
+            .keys()
+            .filter(|address| sent[usize::from(address.is_ipv6())])
+            .count()
     }
 
     /// Why offered routes of an established session are not announced, for each family that this concerns.
@@ -377,7 +385,8 @@ impl Session {
         if self.advertised.as_ref().is_some_and(is_same) {
             return;
         }
-        let (is_first, advertised) = (self.advertised.is_none(), self.advertised.take().unwrap_or_default());
+        let (is_first, advertised) =
+            (self.advertised.is_none(), self.advertised.take().unwrap_or_default());
         let mut out = Vec::new();
         for family in Family::BOTH.into_iter().filter(|it| remote.families.contains(it)) {
             let [old_hop, new_hop] =

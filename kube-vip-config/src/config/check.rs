@@ -101,7 +101,8 @@ fn port(port: u16) -> Option<String> {
 }
 
 fn time(time: Duration, bounds: &RangeInclusive<Duration>) -> Option<String> {
-    (!bounds.contains(&time)).then(|| rules::invalid_duration(&rules::format_duration(time), bounds))
+    (!bounds.contains(&time))
+        .then(|| rules::invalid_duration(&rules::format_duration(time), bounds))
 }
 
 #[cfg(test)]

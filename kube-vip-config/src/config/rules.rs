@@ -58,10 +58,7 @@ pub fn unfit_as_vip(address: IpAddr) -> Option<&'static str> {
 pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
     let canonical = address.to_canonical();
     if canonical != address {
-        return Some(format!(
-            "{} is an IPv4-mapped IPv6 address; use {canonical}",
-            quote(text)
-        ));
+        return Some(format!("{} is an IPv4-mapped IPv6 address; use {canonical}", quote(text)));
     }
     let kind = match address {
         _ if address.is_unspecified() => "the unspecified address",
@@ -74,9 +71,7 @@ pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
 
 pub(crate) fn vip(address: IpAddr) -> Option<String> {
     let kind = unfit_as_vip(address)?;
-    Some(format!(
-        "{address} is a {kind} address; use an unused address in the hosts' subnet"
-    ))
+    Some(format!("{address} is a {kind} address; use an unused address in the hosts' subnet"))
 }
 
 pub(crate) fn vip_count(count: usize) -> Option<String> {
@@ -122,7 +117,13 @@ impl DistinctPeers {
     /// Adds a peer. If it duplicates an earlier one, returns the field name and an error message.
     pub(crate) fn add(&mut self, peer: &Peer, path: &str) -> Option<(&'static str, String)> {
         let id = self.ids.get(&peer.id).map(|other| {
-            ("id", format!("{} is already the id of {other}; peer ids must be unique", quote(&peer.id)))
+            (
+                "id",
+                format!(
+                    "{} is already the id of {other}; peer ids must be unique",
+                    quote(&peer.id)
+                ),
+            )
         });
         let address = peer.addresses.iter().find_map(|address| {
             let other = self.addresses.get(address)?;

@@ -33,12 +33,12 @@ pub struct Service {
     pub last_owner: Option<String>,
     /// The status with stale addresses removed; `None` if it has no stale address.
     pub true_status: Option<Vec<Ingress>>,
-    pub troubles: Vec<Trouble>,
+    pub troubles: Vec<ServiceCondition>,
 }
 
 /// A reason why a Service cannot be served as specified.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Trouble {
+pub struct ServiceCondition {
     /// Machine-readable reason, such as `PortTaken`.
     pub reason: &'static str,
     /// Human-readable message and remedy.
@@ -47,7 +47,7 @@ pub struct Trouble {
     pub waits: bool,
 }
 
-impl Trouble {
+impl ServiceCondition {
     /// The reason for a port that is left to the service proxy.
     pub const DELEGATED: &str = "LeftToKubeProxy";
 
@@ -99,7 +99,9 @@ impl Config {
             }
             match name.and_then(|name| self.services.get_mut(name)) {
                 Some(service) => {
-                    Arc::make_mut(service).troubles.push(Trouble::new("NotOnThisNode", why));
+                    Arc::make_mut(service)
+                        .troubles
+                        .push(ServiceCondition::new("NotOnThisNode", why));
                 }
                 None => self.notices.push(format!("skipping a VIP resolved from `address`: {why}")),
             }

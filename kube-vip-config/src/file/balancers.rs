@@ -102,7 +102,10 @@ impl Seen {
     fn check(&mut self, entry: &Section<'_>, name: &str, frontend: (bool, Protocol, u16)) {
         if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
-            entry.problem("name", format!("{shown} is already the name of {other}; names must be unique"));
+            entry.problem(
+                "name",
+                format!("{shown} is already the name of {other}; names must be unique"),
+            );
         }
         if let Some(other) = self.frontends.insert(frontend, entry.path.clone()) {
             let (on_vip, protocol, port) = frontend;
@@ -219,8 +222,7 @@ fn affinity(entry: &Section<'_>) -> Affinity {
             "None" => Affinity::None,
             "ClientIP" => Affinity::ClientIp,
             other => {
-                let message =
-                    format!("{} is invalid: expected None or ClientIP", quote(other));
+                let message = format!("{} is invalid: expected None or ClientIP", quote(other));
                 entry.problem("sessionAffinity", message);
                 Affinity::None
             }

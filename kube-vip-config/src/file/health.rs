@@ -124,9 +124,10 @@ pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
     let (key, message) = match (file, anybody) {
         (Some(file), false) if file.is_absolute() => return Some(Trust::CaFile(file)),
         (None, true) => return Some(Trust::Anybody),
-        (Some(file), false) => {
-            ("caFile", format!("{} is invalid: expected an absolute path", quote(&file.display().to_string())))
-        }
+        (Some(file), false) => (
+            "caFile",
+            format!("{} is invalid: expected an absolute path", quote(&file.display().to_string())),
+        ),
         (Some(_), true) => {
             ("insecureSkipVerify", "conflicts with `caFile`; remove one of them".into())
         }

@@ -24,15 +24,12 @@ pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
     let flows = number("flows", defaults.flows, 1 << 24);
     let half_open = number("halfOpen", defaults.half_open, 1 << 24);
     let nat = number("nat", defaults.nat, 1 << 23);
-    let all = [
-        ("frontends", needs.frontends, MAX_FRONTENDS),
-        ("backends", needs.backends, MAX_BACKENDS),
-    ];
+    let all =
+        [("frontends", needs.frontends, MAX_FRONTENDS), ("backends", needs.backends, MAX_BACKENDS)];
     for (what, needed, most) in all.into_iter().filter(|(_, needed, most)| *needed > *most as usize)
     {
-        let message = format!(
-            "too many {what}: {needed}, counted once per address (maximum {most})"
-        );
+        let message =
+            format!("too many {what}: {needed}, counted once per address (maximum {most})");
         section.problem("loadBalancers", message);
     }
     let raise = |key: &str, (written, default): (Option<u32>, u32), needed: usize| {

@@ -18,7 +18,7 @@ mod source_ranges;
 mod top_level;
 mod uplinks;
 
-pub use overrides::{Given, Key};
+pub use overrides::{Key, Overrides};
 pub use sample::{MANIFEST, SAMPLE};
 
 #[cfg(test)]
@@ -27,3 +27,6 @@ mod overrides_tests;
 mod properties;
 #[cfg(test)]
 mod tests;
+
+#[deprecated = "renamed to `Overrides`"]
+pub type Given = Overrides;

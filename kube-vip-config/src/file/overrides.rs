@@ -45,11 +45,11 @@ struct Override {
 
 /// The flags and variables that override the file; later ones win.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Given {
+pub struct Overrides {
     words: Vec<Override>,
 }
 
-impl Given {
+impl Overrides {
     /// Adds an override, unless its value is empty.
     pub fn add(&mut self, name: &str, key: Key, text: &str) {
         if !text.is_empty() {
@@ -147,7 +147,10 @@ impl Given {
             };
             match word.key {
                 Key::NoVip if !matches!(boolean(&word.text), Value::Bool(_)) => {
-                    problems.push(problem(&format!("{} is invalid: expected true or false", quote(&word.text))));
+                    problems.push(problem(&format!(
+                        "{} is invalid: expected true or false",
+                        quote(&word.text)
+                    )));
                 }
                 Key::NoVip if boolean(&word.text).is_true() && !single_node => {
                     let message = "requires --singleNode; multiple hosts need a VIP";

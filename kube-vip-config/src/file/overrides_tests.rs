@@ -6,20 +6,20 @@ use std::net::IpAddr;
 use super::*;
 use crate::config::*;
 
-fn given(words: &[(&str, Key, &str)]) -> Given {
-    let mut given = Given::default();
+fn given(words: &[(&str, Key, &str)]) -> Overrides {
+    let mut given = Overrides::default();
     words.iter().for_each(|(name, key, text)| given.add(name, *key, text));
     given
 }
 
-fn variables(words: &[(&str, &str)]) -> Given {
+fn variables(words: &[(&str, &str)]) -> Overrides {
     let words: BTreeMap<&str, &str> = words.iter().copied().collect();
-    let mut given = Given::default();
+    let mut given = Overrides::default();
     given.add_variables(|name| words.get(name).map(ToString::to_string));
     given
 }
 
-fn parse(file: &str, given: &Given) -> Result<Config, String> {
+fn parse(file: &str, given: &Overrides) -> Result<Config, String> {
     Config::parse_given(file.as_bytes(), "f", "host", given).map_err(|error| error.to_string())
 }
 
@@ -91,15 +91,31 @@ fn variables_override_a_file() {
 #[test]
 fn a_mistake_is_told_by_the_name_of_its_variable() {
     for (name, text, said) in [
-        ("vip_address", "10.0.0", r#"vip_address: vip: "10.0.0" is invalid: expected an IP address"#),
-        ("vip_arp", "maybe", r#"vip_arp: gratuitousARP: "maybe" is invalid: expected true or false"#),
+        (
+            "vip_address",
+            "10.0.0",
+            r#"vip_address: vip: "10.0.0" is invalid: expected an IP address"#,
+        ),
+        (
+            "vip_arp",
+            "maybe",
+            r#"vip_arp: gratuitousARP: "maybe" is invalid: expected true or false"#,
+        ),
         ("vip_interface", "eth/0", r#"vip_interface: interface: "eth/0" is invalid"#),
         ("vip_localpeer", "a", r#"vip_localpeer: "a" is invalid: expected id:address:port"#),
         ("vip_localpeer", "a:fd00::1:1", r#"vip_localpeer: "a:fd00::1:1" is invalid"#),
         ("vip_localpeer", "a:10.0.0.1,b:10.0.0.2", "vip_localpeer: names several hosts"),
-        ("vip_localpeer", "a:10.0.0.1:0", "vip_localpeer: localPeer.port: \"0\" is invalid: expected a port"),
+        (
+            "vip_localpeer",
+            "a:10.0.0.1:0",
+            "vip_localpeer: localPeer.port: \"0\" is invalid: expected a port",
+        ),
         ("vip_peers", "b:10.0.0.2:1,b:[fd00::2]:2", r#"vip_peers: "b" has two ports"#),
-        ("vip_peers", "b:10.0.0.1", "vip_peers: remotePeers[0].address: 10.0.0.1 is already used by"),
+        (
+            "vip_peers",
+            "b:10.0.0.1",
+            "vip_peers: remotePeers[0].address: 10.0.0.1 is already used by",
+        ),
         ("lb_port", "http", "lb_port: loadBalancers[0].port: \"http\" is invalid: expected a port"),
         ("lb_backends", "web:80", "lb_backends: loadBalancers[0].backends[0].address: \"web\" is"),
         ("lb_type", "dccp", "lb_type: loadBalancers[0].type: \"dccp\" is invalid: expected tcp"),
@@ -143,7 +159,8 @@ fn virtual_ips_are_left_to_somebody_else_by_a_single_node_only() {
 fn a_file_made_from_flags_says_the_same() {
     let set = variables(&WHOLE);
     let text = set.render().unwrap();
-    let mut config = parse(&text, &Given::default()).unwrap_or_else(|it| panic!("{it}\n{text}"));
+    let mut config =
+        parse(&text, &Overrides::default()).unwrap_or_else(|it| panic!("{it}\n{text}"));
     let Election::Quorum(quorum) = &mut config.election else { panic!("{text}") };
     assert_eq!(quorum.secret, SecretSource::File("/etc/kube-vip/secret".into()));
     quorum.secret = SecretSource::Environment;

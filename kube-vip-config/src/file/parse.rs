@@ -1,6 +1,6 @@
 //! Entry points for parsing a configuration file.
 
-use super::{Given, top_level};
+use super::{Overrides, top_level};
 use crate::config::{Config, ConfigError};
 use crate::text::MAX_FILE_BYTES;
 use crate::text::encoding::{self, DecodeError};
@@ -9,12 +9,12 @@ impl Config {
     /// Parses and validates a file, reporting all errors. `source` names the file in messages; `host` is the default
     /// peer id with `singleNode`.
     pub fn parse(text: &str, source: &str, host: &str) -> Result<Self, ConfigError> {
-        top_level::read(text, source, host, &Given::default())
+        top_level::read(text, source, host, &Overrides::default())
     }
 
     /// Like [`Config::parse`], but first checks the size and encoding.
     pub fn parse_bytes(bytes: &[u8], source: &str, host: &str) -> Result<Self, ConfigError> {
-        Self::parse_given(bytes, source, host, &Given::default())
+        Self::parse_given(bytes, source, host, &Overrides::default())
     }
 
     /// Like [`Config::parse_bytes`], with overrides from flags and variables.
@@ -22,7 +22,7 @@ impl Config {
         bytes: &[u8],
         source: &str,
         host: &str,
-        given: &Given,
+        given: &Overrides,
     ) -> Result<Self, ConfigError> {
         if bytes.len() > MAX_FILE_BYTES {
             let message = format!("the file is larger than {} MiB", MAX_FILE_BYTES >> 20);
@@ -30,7 +30,9 @@ impl Config {
         }
         match encoding::text(bytes) {
             Ok(text) => top_level::read(&text, source, host, given),
-            Err(DecodeError { line, message }) => Err(ConfigError::whole(source, Some(line), message)),
+            Err(DecodeError { line, message }) => {
+                Err(ConfigError::whole(source, Some(line), message))
+            }
         }
     }
 }

@@ -101,7 +101,9 @@ impl Reader<'_> {
             let refusal = match value.parse::<IpNet>() {
                 Err(_) => "is invalid: expected a CIDR, e.g. 10.244.1.0/24".to_owned(),
                 Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
-                Ok(net) if net.prefix_len() == 0 => "is invalid: a Pod CIDR cannot be /0".to_owned(),
+                Ok(net) if net.prefix_len() == 0 => {
+                    "is invalid: a Pod CIDR cannot be /0".to_owned()
+                }
                 Ok(net) if self.vips.iter().any(|vip| net.contains(vip)) => {
                     "must not contain a VIP".to_owned()
                 }

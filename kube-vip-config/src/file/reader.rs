@@ -66,7 +66,8 @@ impl<'a> Section<'a> {
             diagnostics.problem(node.line, &path, message);
             return None;
         };
-        let mut section = Self { entries, line: node.line, path, diagnostics, mistyped: Vec::new() };
+        let mut section =
+            Self { entries, line: node.line, path, diagnostics, mistyped: Vec::new() };
         for (index, entry) in entries.iter().enumerate() {
             // Keys are case-insensitive, as in Go kube-vip, which writes them capitalised.
             if let Some(first) = entries[..index].iter().find(|first| first.is(&entry.key)) {
@@ -146,7 +147,11 @@ impl<'a> Section<'a> {
 
     fn wrong<T>(&self, key: &str, node: &Node, wanted: &str) -> Option<T> {
         let found = describe(&node.value);
-        self.diagnostics.problem(node.line, &self.path_of(key), format!("{found} is invalid: expected {wanted}"));
+        self.diagnostics.problem(
+            node.line,
+            &self.path_of(key),
+            format!("{found} is invalid: expected {wanted}"),
+        );
         None
     }
 
@@ -259,7 +264,10 @@ impl<'a> Section<'a> {
                     words.extend(split(&Located { value: text.clone(), line: node.line, path }));
                 }
                 other => {
-                    let message = format!("{} is invalid: expected a string; put it in quotes", describe(other));
+                    let message = format!(
+                        "{} is invalid: expected a string; put it in quotes",
+                        describe(other)
+                    );
                     self.diagnostics.problem(node.line, &path, message);
                 }
             }
@@ -298,7 +306,10 @@ fn split(text: &Located<String>) -> Vec<Located<String>> {
 }
 
 /// Parses a unicast IP address, and records an error if it is invalid.
-pub(super) fn address(text: &Located<String>, diagnostics: &Diagnostics) -> Option<Located<IpAddr>> {
+pub(super) fn address(
+    text: &Located<String>,
+    diagnostics: &Diagnostics,
+) -> Option<Located<IpAddr>> {
     let refuse = |message: String| {
         diagnostics.problem(text.line, &text.path, message);
         None
@@ -309,7 +320,9 @@ pub(super) fn address(text: &Located<String>, diagnostics: &Diagnostics) -> Opti
         Err(_) => {
             let bare = text.value.split(['/', '%']).next().unwrap_or_default();
             if bare != text.value && bare.parse::<IpAddr>().is_ok() {
-                return refuse(format!("{shown} must not have a prefix length or zone; use {bare}"));
+                return refuse(format!(
+                    "{shown} must not have a prefix length or zone; use {bare}"
+                ));
             }
             return refuse(format!(
                 "{shown} is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"

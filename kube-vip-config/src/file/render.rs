@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::overrides::Given;
+use super::overrides::Overrides;
 use super::top_level;
 use crate::config::ConfigError;
 use crate::text::host_name;
@@ -20,7 +20,7 @@ const SECRET: &str = "\
 secretFile: /etc/kube-vip/secret
 ";
 
-impl Given {
+impl Overrides {
     /// Validates the flags and renders the equivalent configuration file.
     pub fn render(&self) -> Result<String, ConfigError> {
         let config = top_level::read("", "the command line", &host_name(), self)?;

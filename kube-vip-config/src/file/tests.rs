@@ -212,7 +212,10 @@ fn limits_grow_with_the_file() {
             ipv6: true
         }
     );
-    assert_eq!(config.notices, ["limits.frontends: raised to 128, to fit twice the configured entries"]);
+    assert_eq!(
+        config.notices,
+        ["limits.frontends: raised to 128, to fit twice the configured entries"]
+    );
 }
 
 #[test]
@@ -479,9 +482,7 @@ fn a_balancers_name_fits_a_line() {
     let config = good(&text);
     let name = &config.load_balancers[0].name;
     assert!(name.starts_with("a\u{fffd}bc") && name.chars().count() == 253, "{name}");
-    assert!(
-        config.notices.iter().any(|line| line.starts_with("loadBalancers[0].name: too long"))
-    );
+    assert!(config.notices.iter().any(|line| line.starts_with("loadBalancers[0].name: too long")));
 }
 
 #[test]
@@ -625,7 +626,10 @@ fn what_is_wrong_with_a_check_is_named() {
         ("{type: http, path: x}", "path: \"x\" is invalid: expected a path"),
         ("{type: http, path: \"/a b\"}", "is invalid: expected a path"),
         ("{type: http, host: \"a\\r\\nb\"}", "is invalid: expected a hostname"),
-        ("{type: http, status: 299-200}", "status: \"299-200\" is invalid: expected an HTTP status"),
+        (
+            "{type: http, status: 299-200}",
+            "status: \"299-200\" is invalid: expected an HTTP status",
+        ),
         ("{type: http, status: 99}", "status: \"99\" is invalid: expected an HTTP status"),
         ("{period: 1s, timeout: 2s}", "timeout: must not exceed `period`"),
         ("{period: 1ms}", "period: \"1ms\" is invalid: expected a duration from 100ms to 1h"),
@@ -658,11 +662,11 @@ fn who_may_use_a_load_balancer_is_a_list_of_networks() {
     assert_eq!(of("'10.0.0.0/8, ::/0'").as_deref(), Some("10.0.0.0/8 ::/0"));
     for (inner, expected) in [
         ("sourceRanges: [home]", "sourceRanges[0]: \"home\" is invalid: expected a CIDR"),
-        ("sourceRanges: 10.0.0.1/8", "sourceRanges: \"10.0.0.1/8\" has host bits set; use 10.0.0.0/8"),
         (
-            "sourceRanges: 10.0.0.0/8, forwardingMethod: bypass",
-            "sourceRanges: cannot be enforced",
+            "sourceRanges: 10.0.0.1/8",
+            "sourceRanges: \"10.0.0.1/8\" has host bits set; use 10.0.0.0/8",
         ),
+        ("sourceRanges: 10.0.0.0/8, forwardingMethod: bypass", "sourceRanges: cannot be enforced"),
     ] {
         assert!(parse(&balancer(inner)).expect_err(inner).contains(expected), "{inner}");
     }
@@ -704,8 +708,7 @@ fn segments_are_limited_in_words_or_bytes() {
     }
     for text in ["535", "65496", "-1", "99999999999", "some"] {
         let error = clamp(text).expect_err(text);
-        let named =
-            format!("mssClamp: \"{text}\" is invalid: expected auto, off, or a number");
+        let named = format!("mssClamp: \"{text}\" is invalid: expected auto, off, or a number");
         assert!(error.contains(&named), "{error}");
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::balancers::{self, Balancers, Defaults};
-use super::overrides::Given;
+use super::overrides::Overrides;
 use super::peers::{self, Peers};
 use super::reader::{Diagnostics, Located, Section, address};
 use super::{forwarding, limits, monitoring, quorum, retired, uplinks};
@@ -58,7 +58,7 @@ pub(super) fn read(
     text: &str,
     source: &str,
     host: &str,
-    given: &Given,
+    given: &Overrides,
 ) -> Result<Config, ConfigError> {
     let mut root =
         yaml::parse(text).map_err(|error| ConfigError::whole(source, error.line, error.message))?;

@@ -17,9 +17,7 @@ impl Settings {
         let method = self.value("lb_fwdmethod");
         if self.is_on("lb_enable") && forwarding(&method.text).is_none() {
             let (place, shown) = (method.place(), quote(&method.text));
-            lines.push(format!(
-                "{place}: {shown} is not a known forwarding method; using auto"
-            ));
+            lines.push(format!("{place}: {shown} is not a known forwarding method; using auto"));
         }
         if self.is_on("lb_enable") && self.text("vip_leaderelectiontype") == "etcd" {
             let place = self.value("lb_enable").place();
@@ -36,9 +34,7 @@ impl Settings {
         let address = self.value("address");
         if self.is_on("svc_enable") && !self.is_on("cp_enable") && !address.text.is_empty() {
             let place = address.place();
-            lines.push(format!(
-                "{place}: has no effect without cp_enable (--controlplane)"
-            ));
+            lines.push(format!("{place}: has no effect without cp_enable (--controlplane)"));
         }
         let mut vips = words::list(&address.text).chain(words::list(self.text("vip_address")));
         if self.is_on("vip_ddns") && !(self.is_on("cp_enable") && vips.any(looks_like_a_name)) {

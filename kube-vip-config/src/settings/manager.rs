@@ -36,7 +36,7 @@ pub struct Manager {
     /// The interface for VIPs; defaults to that of the default route.
     pub interface: Option<String>,
     /// Ownership policy while the interface is down.
-    pub unlinked: Unlinked,
+    pub unlinked: LinkDownPolicy,
     pub dns_mode: DnsMode,
     pub dhcp: Dhcp,
     /// Keep a lost VIP on the interface until a new owner is known.
@@ -146,7 +146,7 @@ pub struct ControlPlane {
     pub port: u16,
     pub lease: Lease,
     /// The election backend.
-    pub agreement: Agreement,
+    pub agreement: ElectionBackend,
     pub balancer: Option<Balancer>,
     /// Health check of the local API server, used when all nodes announce the VIP.
     pub health: Option<HealthCheck>,
@@ -171,7 +171,7 @@ pub struct Lease {
 
 /// The leader election backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Agreement {
+pub enum ElectionBackend {
     /// A Kubernetes Lease.
     Lease,
     /// Raft among the agents.
@@ -286,8 +286,8 @@ impl Class {
 impl ControlPlane {
     pub fn raft(&self) -> Option<&Raft> {
         match &self.agreement {
-            Agreement::Raft(raft) => Some(raft),
-            Agreement::Lease | Agreement::Etcd(_) => None,
+            ElectionBackend::Raft(raft) => Some(raft),
+            ElectionBackend::Lease | ElectionBackend::Etcd(_) => None,
         }
     }
 }
@@ -301,7 +301,7 @@ impl Lease {
 
 /// Ownership policy while the uplink is down. By default the host releases all VIPs at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unlinked {
+pub struct LinkDownPolicy {
     /// Grace period before VIPs are released.
     pub patience: Duration,
     /// Take unowned VIPs anyway, for local processes.

@@ -26,8 +26,7 @@ pub fn page() -> String {
     let mut page = HEAD.to_owned();
     for group in &GROUPS {
         let _ = write!(page, "\n## {}\n\n{}\n\n", group.title, group.about);
-        page +=
-            "| flag | variable | file key | default | meaning |\n|---|---|---|---|---|\n";
+        page += "| flag | variable | file key | default | meaning |\n|---|---|---|---|---|\n";
         for setting in group.settings {
             page += &row(setting);
         }

@@ -26,14 +26,14 @@ use std::path::Path;
 pub use arguments::{Flags, help, takes_next};
 pub use file::File;
 pub use manager::{
-    Agreement, Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, HealthCheck, Kubernetes, Lease,
-    Manager, Mode, Raft, Services, Unlinked,
+    Balancer, Bgp, Class, ControlPlane, Dhcp, DnsMode, ElectionBackend, HealthCheck, Kubernetes,
+    Lease, LinkDownPolicy, Manager, Mode, Raft, Services,
 };
 pub use markdown::page;
 pub use resolve::{Origin, Problem, Settings, Value, Words, resolve};
 pub use routers::{OtherFamily, router_address, routers, system};
 pub use setting::{Empty, Group, Kind, Setting, State};
-pub use table::{GROUPS, NameKind, OLD, Old, all};
+pub use table::{GROUPS, NameKind, OLD, ObsoleteSetting, all};
 
 /// Loads settings from the flags, the environment and the configuration file, if one is named.
 pub fn load(flags: &Flags) -> Settings {
@@ -53,3 +53,10 @@ fn with_file(flags: &Flags, variables: &Words) -> Settings {
 
 #[cfg(test)]
 mod tests;
+
+#[deprecated = "renamed to `ElectionBackend`"]
+pub type Agreement = ElectionBackend;
+#[deprecated = "renamed to `LinkDownPolicy`"]
+pub type Unlinked = LinkDownPolicy;
+#[deprecated = "renamed to `ObsoleteSetting`"]
+pub type Old = ObsoleteSetting;

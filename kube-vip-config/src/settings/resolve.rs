@@ -153,7 +153,7 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
 /// A warning for each obsolete flag or variable that is set.
 fn old_names(flags: &Words, variables: &Words) -> Vec<String> {
     let said = |words: &Words, name| find(words, name).is_some_and(|text| !text.is_empty());
-    let line = |old: &table::Old| match old.place {
+    let line = |old: &table::ObsoleteSetting| match old.place {
         NameKind::Variable if said(variables, old.name) => {
             Some(format!("{}: {}", old.name, old.why))
         }
@@ -172,7 +172,8 @@ fn repeated_flags(flags: &Words) -> Vec<String> {
         let said = flags.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str());
         let said: Vec<&str> = said.collect();
         let last = said.last()?;
-        let all = || said.iter().map(|text| quote(text)).collect::<Vec<_>>().join(", ");
+        let show = |text: &&str| if setting.secret { "***".to_owned() } else { quote(text) };
+        let all = || said.iter().map(show).collect::<Vec<_>>().join(", ");
         let differs = said.iter().any(|text| text != last);
         differs.then(|| {
             format!("--{name}: given {} times ({}); using the last value", said.len(), all())
@@ -303,5 +304,16 @@ impl fmt::Display for Origin {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.place, self.message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_repeated_flag_shows_no_password() {
+        for flag in ["peerPass", "bgppeers"] {
+            let flags = ["hunter1", "hunter2"].map(|it| (flag.to_owned(), it.to_owned()));
+            assert!(!super::repeated_flags(&flags.into()).concat().contains("hunter"));
+        }
     }
 }

@@ -100,7 +100,9 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
     let remote_as = match (asn.trim(), &address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => None,
-        ("", RouterAddress::Numbered(_)) => return Err(format!("the AS is missing; expected {FORM}")),
+        ("", RouterAddress::Numbered(_)) => {
+            return Err(format!("the AS is missing; expected {FORM}"));
+        }
         (asn, _) => Some(system(asn).map_err(|why| format!("AS: {why}"))?),
     };
     let mut router = Router::new(address, remote_as);
@@ -207,7 +209,10 @@ fn term(text: &str) -> Result<LabelTerm, String> {
     };
     let fits = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(fits) {
-        return Err(format!("{} is invalid: expected key, !key, key=value or key!=value", quote(text)));
+        return Err(format!(
+            "{} is invalid: expected key, !key, key=value or key!=value",
+            quote(text)
+        ));
     }
     Ok(LabelTerm { key: key.to_owned(), value: value.map(str::to_owned), negated })
 }
@@ -218,7 +223,12 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
     let (enable, receive, transmit, multiplier) = match fields[..] {
         [enable] => (enable, "", "", ""),
         [enable, receive, transmit, multiplier] => (enable, receive, transmit, multiplier),
-        _ => return Err(format!("{} is invalid: expected four fields, like true;300;300;3", quote(text))),
+        _ => {
+            return Err(format!(
+                "{} is invalid: expected four fields, like true;300;300;3",
+                quote(text)
+            ));
+        }
     };
     if enable.is_empty() || !switch(enable)? {
         return Ok(None);
@@ -241,12 +251,15 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
 }
 
 fn switch(text: &str) -> Result<bool, String> {
-    words::boolean(text).ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
+    words::boolean(text)
+        .ok_or_else(|| format!("{} is invalid: expected true or false", quote(text)))
 }
 
 fn within(text: &str, min: u32, max: u32) -> Result<u32, String> {
     let number = text.trim().parse().ok().filter(|number| (min..=max).contains(number));
-    number.ok_or_else(|| format!("{} is invalid: expected an integer from {min} to {max}", quote(text)))
+    number.ok_or_else(|| {
+        format!("{} is invalid: expected an integer from {min} to {max}", quote(text))
+    })
 }
 
 pub(super) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, String> {
@@ -350,11 +363,20 @@ mod tests {
                 "10.0.0.1:1:hush:::communities=1:65536",
                 "communities: invalid BGP community \"1:65536\"",
             ),
-            ("10.0.0.1:1:hush:::mpbgp_nexthop=self", "mpbgp_nexthop: \"self\" is invalid: expected fixed"),
-            ("10.0.0.1:1:hush:::mpbgp_ipv4=::1", "mpbgp_ipv4: \"::1\" is invalid: expected an IPv4 address"),
+            (
+                "10.0.0.1:1:hush:::mpbgp_nexthop=self",
+                "mpbgp_nexthop: \"self\" is invalid: expected fixed",
+            ),
+            (
+                "10.0.0.1:1:hush:::mpbgp_ipv4=::1",
+                "mpbgp_ipv4: \"::1\" is invalid: expected an IPv4 address",
+            ),
             ("10.0.0.1:1:hush:::nodes=(a)", "nodes: \"(a)\" is invalid: expected key"),
             ("10.0.0.1:1:hush::::true;300", "BFD: \"true;300\" is invalid: expected four fields"),
-            ("10.0.0.1:1:hush::::true;1;;", "BFD: receive interval: \"1\" is invalid: expected an integer from 10"),
+            (
+                "10.0.0.1:1:hush::::true;1;;",
+                "BFD: receive interval: \"1\" is invalid: expected an integer from 10",
+            ),
             ("10.0.0.1:1:hush::::true;;;0", "BFD: multiplier: \"0\""),
             ("unnumbered:eth1:::::passive=true", "passive: not supported"),
             ("10.0.0.9:2", "10.0.0.9 is listed twice"),

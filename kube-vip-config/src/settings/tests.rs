@@ -359,7 +359,7 @@ fn etcd_knows_no_nodes() {
     };
     let settings = by_etcd(&[("etcdEndpoints", "10.0.0.1:2379,https://n2:2379")]);
     let plane = settings.manager().unwrap().control_plane.unwrap();
-    let Agreement::Etcd(endpoints) = plane.agreement else { panic!("{:?}", plane.agreement) };
+    let ElectionBackend::Etcd(endpoints) = plane.agreement else { panic!("{:?}", plane.agreement) };
     assert_eq!((endpoints.urls.len(), plane.balancer), (2, None));
     let expected = "lb_enable: has no effect with etcd election, which provides no node list";
     assert_eq!(settings.without_effect(), [expected]);
@@ -411,7 +411,11 @@ fn what_does_not_fit_together_is_refused() {
         ),
         ("vip_retryperiod", "0", "vip_retryperiod: must be at least 1 second"),
         ("vip_leasename", "a/", "vip_leasename: \"a/\" is invalid: expected NAME"),
-        ("prometheus_server", "2112", "prometheus_server: \"2112\" is invalid: expected IP:PORT or :PORT"),
+        (
+            "prometheus_server",
+            "2112",
+            "prometheus_server: \"2112\" is invalid: expected IP:PORT or :PORT",
+        ),
         ("health_check_port", "80", "health_check_port: 80 is too low: the minimum is 1024"),
         ("health_check_port", "2112", "health_check_port: conflicts with prometheus_server"),
         ("instance_name", "a b", "instance_name: must be up to 243 letters"),

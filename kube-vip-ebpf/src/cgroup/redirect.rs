@@ -13,7 +13,7 @@ use kube_vip_common::stats::Reason;
 use super::Verdict;
 use super::client::Client;
 use super::reverse::key;
-use super::socket::{Call, SocketAddress, AddressFamily};
+use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::family::{Ports, protocol};
 use crate::ingress::pick;
 use crate::maps::{self, BACKENDS, CLIENTS, FILTER};
@@ -111,7 +111,8 @@ fn known(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
     let end = maps::endpoint(&CLIENTS, &key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
     let name = SocketAddress::new(&address, port);
-    let there = flags & (IN_USE | DOWN) == IN_USE && name == SocketAddress::new(&end.address, end.port);
+    let there =
+        flags & (IN_USE | DOWN) == IN_USE && name == SocketAddress::new(&end.address, end.port);
     there.then_some(Selected { name, id: end.backend })
 }
 

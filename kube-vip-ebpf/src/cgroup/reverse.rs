@@ -3,7 +3,7 @@
 use kube_vip_common::client::{ClientKey, TO_VIP};
 
 use super::Verdict;
-use super::socket::{Call, SocketAddress, AddressFamily};
+use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::frame::Key as _;
 use crate::maps::{self, CLIENTS};
 

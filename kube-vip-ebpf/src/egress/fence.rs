@@ -56,7 +56,9 @@ pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
         return Action::Next;
     };
     let mut claim_source = claim_source(&ctx);
-    if claim_source == ClaimSource::Process && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0) {
+    if claim_source == ClaimSource::Process
+        && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0)
+    {
         // The kernel sends these through an internal socket, so they appear to come from a process.
         claim_source = ClaimSource::Kernel;
     }

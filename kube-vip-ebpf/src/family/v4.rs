@@ -8,12 +8,12 @@ use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
 use kube_vip_common::flow::{Endpoint4, Tuple4};
 use kube_vip_common::hash::{FlowHash, addresses4, ports};
-use kube_vip_common::mark::ORDINARY_TTL;
+use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat4, REPLY};
 use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv4Hdr;
 
-use super::{Family, NatState, Link, Payload, Ports, Records, Translation, protocol};
+use super::{Family, Link, NatState, Payload, Ports, Records, Translation, protocol};
 use crate::frame::{Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
@@ -121,7 +121,7 @@ impl Family for V4 {
         // Version 4, five words; don't fragment, so that the identification may be 0 (RFC 6864).
         let first = [0x45, 0, high, low];
         let second = [0, 0, 0x40, 0];
-        let third = [ORDINARY_TTL, protocol, 0, 0];
+        let third = [DEFAULT_TTL, protocol, 0, 0];
         let sum = [first, second, third, source, destination]
             .into_iter()
             .fold(Sum::default(), |sum, word| sum.add(u32::from_ne_bytes(word)));
@@ -131,7 +131,7 @@ impl Family for V4 {
             tot_len: [high, low],
             id: [0, 0],
             frags: [0x40, 0],
-            ttl: ORDINARY_TTL,
+            ttl: DEFAULT_TTL,
             proto: protocol,
             check: sum.checksum().to_ne_bytes(),
             src_addr: source,
@@ -184,7 +184,11 @@ impl Family for V4 {
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
         let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
-        helpers::has_connected_socket(ctx, &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()], 12)
+        helpers::has_connected_socket(
+            ctx,
+            &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), ports.wire()],
+            12,
+        )
     }
 
     #[inline(always)]

@@ -8,12 +8,12 @@ use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
 use kube_vip_common::flow::{Endpoint6, Tuple6};
 use kube_vip_common::hash::{FlowHash, ports};
-use kube_vip_common::mark::ORDINARY_TTL;
+use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
 use network_types::ip::Ipv6Hdr;
 
-use super::{Family, NatState, Link, Payload, Ports, Records, Translation, extensions, protocol};
+use super::{Family, Link, NatState, Payload, Ports, Records, Translation, extensions, protocol};
 use crate::frame::{self, Cursor, Key as _};
 use crate::helpers;
 use crate::hook::{Frame, Hook};
@@ -119,7 +119,7 @@ impl Family for V6 {
             vcf: [0x60, 0, 0, 0],
             payload_len: length.to_be_bytes(),
             next_hdr: protocol,
-            hop_limit: ORDINARY_TTL,
+            hop_limit: DEFAULT_TTL,
             src_addr: source.octets(),
             dst_addr: destination.octets(),
         };

@@ -4,8 +4,8 @@
 //! segment is delivered to a reserved closed port. The kernel sends the RST, and the egress program rewrites it like
 //! any reply.
 
-use kube_vip_common::backend::NOBODY;
-use kube_vip_common::mark::ORDINARY_TTL;
+use kube_vip_common::backend::NO_BACKEND;
+use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::node::THIS_NODE;
 use network_types::eth::EthHdr;
 
@@ -35,9 +35,9 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let reply_ports = Ports { source: port, destination: ports.source, protocol: ports.protocol };
     let reply = F::tuple(here, client, reply_ports);
     // The source may be spoofed, so the record goes into the half-open table.
-    F::half().insert(&reply, F::endpoint(vip, ports.destination, NOBODY), 0).ok()?;
+    F::half().insert(&reply, F::endpoint(vip, ports.destination, NO_BACKEND), 0).ok()?;
     transport.set_destination(ctx, port, F::change(vip, here));
     F::set_destination(ctx, ip, here);
-    F::set_ttl(ctx, ip, ORDINARY_TTL);
+    F::set_ttl(ctx, ip, DEFAULT_TTL);
     Some(Action::Pass)
 }

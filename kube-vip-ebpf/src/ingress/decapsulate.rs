@@ -10,7 +10,7 @@ use kube_vip_common::vip::OWN;
 use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
-use super::{Action, Arrival, Verdict, is_for_other_host, classify};
+use super::{Action, Arrival, Verdict, classify, is_for_other_host};
 use crate::family::{Family, Ports};
 use crate::frame::{Cursor, Word, addresses, addresses_of, is_for};
 use crate::hook::{Headroom, Hook};

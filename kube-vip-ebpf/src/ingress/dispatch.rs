@@ -3,9 +3,9 @@
 //! Stages are grouped to minimise comparisons, and a final verdict returns early.
 
 use super::verdict::{
-    UNKNOWN, BEGIN, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND, MAYBE_NAT,
-    LOCATED, UNESTABLISHED, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, RECORDED, REDIRECT, REFUSE,
-    STRAY, TUNNEL, UNBALANCED, SLOW_PATH,
+    BEGIN, CLIENT_PORT, DECAPSULATE, ERROR, FIRST_FRAGMENT, FOLLOW, GUARDED, KIND, LOCATED,
+    MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, RECORDED, REDIRECT, REFUSE,
+    SLOW_PATH, STRAY, TUNNEL, UNBALANCED, UNESTABLISHED, UNKNOWN,
 };
 use super::{
     Action, Verdict, client_port, create_flow, decapsulate, egress_reply, error, fragments,

@@ -1,7 +1,7 @@
 //! Echo requests to a VIP (RFC 792, RFC 4443 §4.1), answered while it is owned or routed.
 
 use kube_vip_common::checksum::Sum;
-use kube_vip_common::mark::ORDINARY_TTL;
+use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::Vip;
 use network_types::eth::EthHdr;
@@ -41,7 +41,7 @@ pub(super) fn handle<F: Family>(
     *check = change.update(u16::from_ne_bytes(*check)).to_ne_bytes();
     *kind = reply;
     F::turn(ip);
-    F::set_ttl(ctx, ip, ORDINARY_TTL);
+    F::set_ttl(ctx, ip, DEFAULT_TTL);
     turn(ethernet);
     count::reason(Reason::EchoAnswered);
     Some(Action::Transmit)

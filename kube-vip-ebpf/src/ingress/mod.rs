@@ -82,6 +82,7 @@ pub mod second_chance;
 pub mod slow_path;
 mod source_ranges;
 pub mod stray;
+mod trace;
 pub(crate) mod transport;
 pub mod tunnel;
 pub mod unbalanced;
@@ -137,6 +138,7 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         ethertype::ARP => Action::from_number(arp::run(packet)),
         _ => Action::Next,
     };
+    trace::verdict(packet, action);
     if tags != 0 && action != Action::Drop {
         return Action::from_number(vlan::push(packet, tags, action as u32).into());
     }

@@ -3,7 +3,7 @@
 //!
 //! This stage handles existing flows; [`nat_open`](super::nat_open) handles new ones.
 
-use kube_vip_common::mark::{self, ORDINARY_TTL};
+use kube_vip_common::mark::{self, DEFAULT_TTL};
 use kube_vip_common::nat;
 use kube_vip_common::node::Hop;
 use kube_vip_common::stats::Reason;
@@ -11,10 +11,11 @@ use network_types::eth::EthHdr;
 
 use super::transport::Transport;
 use super::{
-    Action, Chosen, Refusal, Verdict, agent, deliver, flooded, is_for_other_host, is_unicast, locate,
+    Action, Chosen, Refusal, Verdict, agent, deliver, flooded, is_for_other_host, is_unicast,
+    locate,
 };
-use crate::family::{Family, NatState, Link, NatEntry as _};
-use crate::frame::{addresses, addresses_of, is_for, set_addresses, reversed};
+use crate::family::{Family, Link, NatEntry as _, NatState};
+use crate::frame::{addresses, addresses_of, is_for, reversed, set_addresses};
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
 use crate::packet::{Packet, length};
@@ -226,11 +227,7 @@ pub(super) fn out<F: Family>(
 #[inline(always)]
 pub(super) fn next_ttl(ttl: u8) -> u8 {
     let next = ttl.wrapping_sub(1);
-    if mark::position(ttl).is_some() || mark::position(next).is_some() {
-        ORDINARY_TTL
-    } else {
-        next
-    }
+    if mark::position(ttl).is_some() || mark::position(next).is_some() { DEFAULT_TTL } else { next }
 }
 
 /// The tuple of the other direction.

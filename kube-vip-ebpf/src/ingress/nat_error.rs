@@ -10,7 +10,7 @@ use kube_vip_common::stats::Reason;
 use super::error::{self, IcmpError};
 use super::{Action, Verdict, nat};
 use crate::count;
-use crate::family::{Family, Ports, NatEntry as _};
+use crate::family::{Family, NatEntry as _, Ports};
 use crate::hook::Hook;
 use crate::maps::SETTINGS;
 use crate::packet::{Packet, length};

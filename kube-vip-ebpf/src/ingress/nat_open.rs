@@ -6,7 +6,7 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::ROUTED;
 use network_types::eth::EthHdr;
 
-use super::nat::{link, drop_verdict};
+use super::nat::{drop_verdict, link};
 use super::{Action, Chosen, Verdict, flooded, forward, is_for_other_host, locate, source_ranges};
 use crate::family::Family;
 use crate::hook::Hook;

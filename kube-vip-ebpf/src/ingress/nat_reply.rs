@@ -41,7 +41,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             return None;
         }
         let may_be_pending = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
-        if !may_be_pending || transport.ports.destination < FIRST_PORT || is_for_other_host(ctx, ethernet) {
+        if !may_be_pending
+            || transport.ports.destination < FIRST_PORT
+            || is_for_other_host(ctx, ethernet)
+        {
             return None;
         }
         // The entry may still be in replication. Drop, because the kernel would send an RST.

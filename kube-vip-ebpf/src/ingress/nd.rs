@@ -193,7 +193,11 @@ impl PackedMac {
 
 /// Rewrites the solicitation into its advertisement (RFC 4861 §7.2.4).
 #[inline(never)]
-fn advertise(mut packet: Packet<'_, impl Hook>, own: PackedMac, requester: PackedMac) -> Option<()> {
+fn advertise(
+    mut packet: Packet<'_, impl Hook>,
+    own: PackedMac,
+    requester: PackedMac,
+) -> Option<()> {
     /// Length of an advertisement with one option.
     const LENGTH: usize = 32;
     let mut cursor = Cursor::new(&mut packet);

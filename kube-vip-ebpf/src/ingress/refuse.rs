@@ -64,13 +64,15 @@ fn may_send_error() -> bool {
     const INTERVAL: u32 = rate::interval(1000);
     // One global bucket, under an unused frontend id.
     let all = Client { address: Address::default(), frontend: u32::MAX, pad: 0 };
-    maps::SETTINGS.get(0).is_none_or(|it| it.flags & LIMITS_ERRORS == 0) || maps::admits(&all, INTERVAL)
+    maps::SETTINGS.get(0).is_none_or(|it| it.flags & LIMITS_ERRORS == 0)
+        || maps::admits(&all, INTERVAL)
 }
 
 #[inline(always)]
 fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
     let ctx = packet.context();
-    if Cursor::new(packet).peek::<EthHdr>().is_none_or(|ethernet| is_for_other_host(ctx, &ethernet)) {
+    if Cursor::new(packet).peek::<EthHdr>().is_none_or(|ethernet| is_for_other_host(ctx, &ethernet))
+    {
         return flooded();
     }
     let answer = match refusal & 0xff {

@@ -4,7 +4,7 @@
 //! A new flow from a peer that finds no local backend goes to the slot's host, and may return to that peer once. If
 //! no candidate remains, the packet is rejected, or dropped while hosts may still be converging.
 
-use kube_vip_common::backend::NOBODY;
+use kube_vip_common::backend::NO_BACKEND;
 use kube_vip_common::history::{self, Past};
 use kube_vip_common::mark;
 use kube_vip_common::node::{Hop, LINK, NAT, THIS_NODE};
@@ -14,7 +14,8 @@ use network_types::eth::EthHdr;
 
 use super::forward::is_client_of;
 use super::{
-    Chosen, TunnelTarget, Refusal, Verdict, balance, flooded, forward, is_for_other_host, pick, transport,
+    Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host, pick,
+    transport,
 };
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -54,7 +55,10 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let changes = maps::frontend(F::frontend_key(F::destination(ip), ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
     let vip = maps::vip(&F::address(F::destination(ip)));
-    changes || vip.is_some_and(ownership::awaits_replication) || maps::takes_over() || maps::is_cut_off()
+    changes
+        || vip.is_some_and(ownership::awaits_replication)
+        || maps::takes_over()
+        || maps::is_cut_off()
 }
 
 /// Forwards to the next candidate host; `None` if there is none.
@@ -116,7 +120,7 @@ fn forward_to_next<F: Family>(
     let (hop, _) = hop::<F>(ip, node)?;
     Some(match hop.way {
         LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),
-        _ => Verdict::Tunnel(TunnelTarget { slot: Slot::new(NOBODY, node.into()), position }),
+        _ => Verdict::Tunnel(TunnelTarget { slot: Slot::new(NO_BACKEND, node.into()), position }),
     })
 }
 

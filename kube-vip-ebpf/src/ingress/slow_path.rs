@@ -3,7 +3,9 @@
 
 use network_types::eth::EthHdr;
 
-use super::{Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_for_other_host};
+use super::{
+    Action, FIRST_FRAGMENT, TransportOffset, Verdict, error, fragments, is_for_other_host,
+};
 use crate::family::{Family, Payload, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;

@@ -1,7 +1,7 @@
 //! Parses and rewrites TCP, UDP and SCTP headers.
 
 use kube_vip_common::checksum::Sum;
-use kube_vip_common::nat::Signs;
+use kube_vip_common::nat::TcpFlags;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
@@ -26,7 +26,7 @@ pub(crate) struct Transport<'a> {
     /// A SYN without ACK, or an SCTP INIT. Always false for UDP.
     pub(super) opens: bool,
     /// TCP flags; all false for other protocols.
-    pub(super) signs: Signs,
+    pub(super) signs: TcpFlags,
     /// The TCP acknowledgement number or SCTP verification tag, encoded by [`sequence`]; 0 if absent.
     pub(super) acknowledges: u64,
 }
@@ -36,8 +36,8 @@ pub(super) type Headers<'a, F> = (&'a mut EthHdr, &'a mut <F as Family>::Header,
 
 /// A segment's flags.
 #[inline(always)]
-pub(crate) fn signs(tcp: &TcpHdr) -> Signs {
-    Signs { syn: tcp.syn() != 0, ack: tcp.ack() != 0, fin: tcp.fin() != 0, rst: tcp.rst() != 0 }
+pub(crate) fn signs(tcp: &TcpHdr) -> TcpFlags {
+    TcpFlags { syn: tcp.syn() != 0, ack: tcp.ack() != 0, fin: tcp.fin() != 0, rst: tcp.rst() != 0 }
 }
 
 /// Parses the Ethernet, IP and transport headers of a packet or first fragment.
@@ -79,7 +79,7 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
         let opens = cursor.peek::<u8>() == Some(INIT);
         let acknowledges = sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
-        let signs = Signs::default();
+        let signs = TcpFlags::default();
         Some(Transport { ports, source, destination, check, opens, signs, acknowledges })
     } else {
         let UdpHdr { src, dst, check, .. } = cursor.take::<UdpHdr>()?;
@@ -89,7 +89,7 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             destination: dst,
             check,
             opens: false,
-            signs: Signs::default(),
+            signs: TcpFlags::default(),
             acknowledges: 0,
         })
     }

@@ -39,7 +39,11 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let (client, vip, claimed) = (F::source(ip), F::destination(ip), F::length(ip));
     // A forwarded frame does not reveal the next hop to the client.
     let from_agent = agent::position::<F>(&ethernet, ip).is_some();
-    if !is_unicast(&ethernet) || !F::is_answerable(client) || from_agent || quoted > MAX_QUOTED_WORDS {
+    if !is_unicast(&ethernet)
+        || !F::is_answerable(client)
+        || from_agent
+        || quoted > MAX_QUOTED_WORDS
+    {
         return None;
     }
     let kind = match (F::ICMP, protocol) {

@@ -2,7 +2,7 @@
 
 use aya_ebpf::bindings::xdp_action;
 
-use super::{Chosen, TunnelTarget, Refusal, TransportOffset};
+use super::{Chosen, Refusal, TransportOffset, TunnelTarget};
 
 /// The final action for a frame.
 #[repr(u32)]

@@ -11,7 +11,7 @@ use super::connect::connect_as_super_admin;
 use super::fallback_credentials::{FallbackLayer, unconfigured_client};
 use super::kubeconfig::{ADMIN, SUPER_ADMIN};
 use super::response_limit::ResponseLimitLayer;
-use super::{ConnectError, Wishes, connect, transport};
+use super::{ClientOptions, ConnectError, connect, transport};
 use crate::freshness::Freshness;
 use crate::requests::Requests;
 
@@ -19,7 +19,7 @@ use crate::requests::Requests;
 /// credentials and addresses can change. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    options: Wishes,
+    options: ClientOptions,
     requests: Requests,
     freshness: Freshness,
     found: Arc<Mutex<Option<String>>>,
@@ -29,7 +29,7 @@ pub struct Access {
 
 impl Access {
     /// The configured kubeconfig need not exist yet.
-    pub fn new(options: Wishes) -> Self {
+    pub fn new(options: ClientOptions) -> Self {
         Self { options, ..Self::default() }
     }
 
@@ -75,7 +75,9 @@ impl Access {
     /// Logs the first use of the fallback credentials.
     pub(super) fn log_fallback(&self) {
         if !self.fallback_logged.swap(true, Ordering::Relaxed) {
-            info!("{ADMIN} has no RBAC permissions yet; using {SUPER_ADMIN} until kubeadm grants them");
+            info!(
+                "{ADMIN} has no RBAC permissions yet; using {SUPER_ADMIN} until kubeadm grants them"
+            );
         }
     }
 

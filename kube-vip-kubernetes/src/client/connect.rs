@@ -10,7 +10,9 @@ use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::kubeconfig::{ADMIN, Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
+use super::kubeconfig::{
+    ADMIN, ClientOptions, CredentialSources, Credentials, KubeContext, NoCredentials, Server,
+};
 
 /// The mount point of the Pod's service account.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -28,12 +30,9 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum ConnectError {
     /// There is no kubeconfig and no service account.
     #[error(transparent)]
-    NoWay(#[from] NoWay),
+    NoWay(#[from] NoCredentials),
     #[error("failed to load kubeconfig {path}")]
-    File {
-        path: PathBuf,
-        source: Box<KubeconfigError>,
-    },
+    File { path: PathBuf, source: Box<KubeconfigError> },
     #[error("failed to load the service account in {SERVICE_ACCOUNT}")]
     ServiceAccount(#[source] Box<kube::config::InClusterError>),
     #[error("invalid kubernetes_addr {0:?}: expected https://host:port or host:port")]
@@ -42,17 +41,17 @@ pub enum ConnectError {
 
 /// Loads the client configuration without contacting the API server. A service account's token and CA are reloaded
 /// when they change.
-pub async fn connect(options: &Wishes) -> Result<Config, ConnectError> {
+pub async fn connect(options: &ClientOptions) -> Result<Config, ConnectError> {
     load(options, options.context(&discover(options))?).await
 }
 
 /// Like [`connect`], with kubeadm's `super-admin.conf`. `None` unless `admin.conf` is in use and both exist.
-pub(super) async fn connect_as_super_admin(options: &Wishes) -> Option<Config> {
+pub(super) async fn connect_as_super_admin(options: &ClientOptions) -> Option<Config> {
     let context = options.context(&discover(options)).ok()?.with_super_admin()?;
     load(options, context).await.ok()
 }
 
-async fn load(options: &Wishes, context: KubeContext) -> Result<Config, ConnectError> {
+async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, ConnectError> {
     let mut config = match context.credentials {
         Credentials::ServiceAccount => {
             Config::incluster().map_err(|source| ConnectError::ServiceAccount(Box::new(source)))?
@@ -88,7 +87,7 @@ async fn load(options: &Wishes, context: KubeContext) -> Result<Config, ConnectE
 
 /// Whether the server address resolves to a VIP, which may have no owner yet. An unresolvable name counts as a VIP,
 /// since it is equally unreachable.
-async fn resolves_to_vip(options: &Wishes, config: &Config) -> bool {
+async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
     let host = config.cluster_url.host().unwrap_or_default();
     let host = host.trim_matches(['[', ']']);
     if options.names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
@@ -120,14 +119,14 @@ pub fn own_namespace() -> Option<String> {
     std::fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("namespace")).ok()
 }
 
-fn discover(options: &Wishes) -> Surroundings {
+fn discover(options: &ClientOptions) -> CredentialSources {
     let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
     let home = home.map(|home| Path::new(&home).join(".kube/config"));
     let files = [options.kubeconfig.clone(), Some(ADMIN.into()), home.clone()];
     let files = files.into_iter().flatten().filter(|path| path.is_file()).collect();
     let in_cluster = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
         && Path::new(SERVICE_ACCOUNT).join("token").is_file();
-    Surroundings { files, home, in_cluster }
+    CredentialSources { files, home, in_cluster }
 }
 
 async fn read(path: &Path) -> Result<Config, KubeconfigError> {

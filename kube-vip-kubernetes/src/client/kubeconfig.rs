@@ -12,7 +12,7 @@ pub(super) const SUPER_ADMIN: &str = "/etc/kubernetes/super-admin.conf";
 
 /// The settings that select the API server and credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct ClientOptions {
     /// `k8s_config_file`: a kubeconfig.
     pub kubeconfig: Option<PathBuf>,
     /// `kubernetes_addr`: the API server, as URL or `host:port`.
@@ -31,7 +31,7 @@ pub struct Wishes {
 
 /// The credential sources available on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct CredentialSources {
     /// The candidate kubeconfigs that exist.
     pub files: Vec<PathBuf>,
     /// The path of `~/.kube/config`.
@@ -65,20 +65,16 @@ pub enum Server {
     At(String),
     /// The name `kubernetes`, which the manifests set in `hostAliases`. Falls back to loopback if it does not
     /// resolve, as in a static Pod.
-    Alias {
-        port: u16,
-    },
+    Alias { port: u16 },
     /// 127.0.0.1, with the TLS server name `kubernetes`, since the certificate may not list the address.
-    Loopback {
-        port: u16,
-    },
+    Loopback { port: u16 },
 }
 
 /// No credentials were found. Holds the sources that were tried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct NoWay(Vec<String>);
+pub struct NoCredentials(Vec<String>);
 
-impl fmt::Display for NoWay {
+impl fmt::Display for NoCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -89,9 +85,9 @@ impl fmt::Display for NoWay {
     }
 }
 
-impl Wishes {
+impl ClientOptions {
     /// Selects the available credentials with the highest precedence, and their server.
-    pub fn context(&self, there: &Surroundings) -> Result<KubeContext, NoWay> {
+    pub fn context(&self, there: &CredentialSources) -> Result<KubeContext, NoCredentials> {
         let exists = |path: &Path| there.files.iter().any(|file| file == path);
         let to = |path: &Path, server| {
             let credentials = Credentials::File(path.to_owned());
@@ -116,7 +112,7 @@ impl Wishes {
         }
         let files = [own, Some(Path::new(ADMIN)), home].into_iter().flatten();
         let files = files.map(|path| path.display().to_string());
-        Err(NoWay(files.chain(["a service account".to_owned()]).collect()))
+        Err(NoCredentials(files.chain(["a service account".to_owned()]).collect()))
     }
 
     /// The local API server, on a control-plane node without `kubernetes_addr`.
@@ -139,22 +135,22 @@ impl KubeContext {
 mod tests {
     use super::*;
 
-    fn there(files: &[&str], in_cluster: bool) -> Surroundings {
-        Surroundings {
+    fn there(files: &[&str], in_cluster: bool) -> CredentialSources {
+        CredentialSources {
             files: files.iter().map(PathBuf::from).collect(),
             home: Some("/root/.kube/config".into()),
             in_cluster,
         }
     }
 
-    fn file(path: &str, server: Server) -> Result<KubeContext, NoWay> {
+    fn file(path: &str, server: Server) -> Result<KubeContext, NoCredentials> {
         Ok(KubeContext { credentials: Credentials::File(path.into()), server })
     }
 
     #[test]
     fn the_order_is_that_of_the_go_program() {
-        let options = Wishes { port: 6443, ..Wishes::default() };
-        let named = Wishes { kubeconfig: Some("/k".into()), ..options.clone() };
+        let options = ClientOptions { port: 6443, ..ClientOptions::default() };
+        let named = ClientOptions { kubeconfig: Some("/k".into()), ..options.clone() };
         let all = there(&["/k", ADMIN, "/root/.kube/config"], true);
         assert_eq!(named.context(&all), file("/k", Server::AsTheySay));
         assert_eq!(options.context(&all), file(ADMIN, Server::AsTheySay));
@@ -174,8 +170,13 @@ mod tests {
         ];
         for (address, detect, server) in cases {
             let address = address.map(str::to_owned);
-            let options =
-                Wishes { address, detect, control_plane: true, port: 6444, ..Wishes::default() };
+            let options = ClientOptions {
+                address,
+                detect,
+                control_plane: true,
+                port: 6444,
+                ..ClientOptions::default()
+            };
             assert_eq!(options.context(&there), file(ADMIN, server));
         }
     }
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn an_error_names_all_that_was_looked_for() {
-        let options = Wishes { kubeconfig: Some("/k".into()), ..Wishes::default() };
+        let options = ClientOptions { kubeconfig: Some("/k".into()), ..ClientOptions::default() };
         let error = options.context(&there(&[], false)).unwrap_err().to_string();
         for part in ["/k", ADMIN, "/root/.kube/config", "a service account", "k8s_config_file"] {
             assert!(error.contains(part), "{part}: {error}");

@@ -20,7 +20,9 @@ pub use access::Access;
 pub(crate) use access::LazyClient;
 pub use connect::{ConnectError, connect, own_namespace};
 pub(crate) use fallback_credentials::NotConfigured;
-pub use kubeconfig::{Credentials, KubeContext, NoWay, Server, Surroundings, Wishes};
+pub use kubeconfig::{
+    ClientOptions, CredentialSources, Credentials, KubeContext, NoCredentials, Server,
+};
 pub(crate) use response_limit::ResponseTooLarge;
 
 type Response = http::Response<Box<kube::client::DynBody>>;
@@ -28,3 +30,10 @@ type Response = http::Response<Box<kube::client::DynBody>>;
 fn is_watch(uri: &http::Uri) -> bool {
     uri.query().unwrap_or_default().split('&').any(|it| it == "watch=true")
 }
+
+#[deprecated = "renamed to `ClientOptions`"]
+pub type Wishes = ClientOptions;
+#[deprecated = "renamed to `NoCredentials`"]
+pub type NoWay = NoCredentials;
+#[deprecated = "renamed to `CredentialSources`"]
+pub type Surroundings = CredentialSources;

@@ -11,7 +11,7 @@ use tracing::{info, warn};
 use super::gateway::{self, KeyPrefix};
 use super::{Action, Answer, Candidate, Event, Request};
 use crate::campaign::{Campaign, Pending, Protocol};
-use crate::elector::{Elector, Fence, Control};
+use crate::elector::{Control, Elector, Fence};
 use crate::error::LastError;
 use crate::lease::{Standing, Timing};
 
@@ -82,9 +82,9 @@ impl Protocol for EtcdProtocol {
         Some(Box::pin(async move {
             let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
             match timeout(length, client.request(http)).await {
-                Ok(Ok(body)) => prefix
-                    .answer(request, &body)
-                    .ok_or_else(|| format!("invalid response: {body}")),
+                Ok(Ok(body)) => {
+                    prefix.answer(request, &body).ok_or_else(|| format!("invalid response: {body}"))
+                }
                 Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),
                 Err(_) => Err(format!("request timed out after {length:?}")),
             }

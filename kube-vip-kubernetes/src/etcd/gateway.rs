@@ -31,16 +31,10 @@ pub struct Endpoints {
 pub enum SetupError {
     /// A file is unreadable, or the URL is invalid.
     #[error("failed to create an etcd client for {url}")]
-    Settings {
-        url: String,
-        source: Box<KubeconfigError>,
-    },
+    Settings { url: String, source: Box<KubeconfigError> },
     /// The certificates cannot be used.
     #[error("failed to create an etcd client for {url}")]
-    Client {
-        url: String,
-        source: Box<kube::Error>,
-    },
+    Client { url: String, source: Box<kube::Error> },
 }
 
 impl Endpoints {

@@ -299,7 +299,11 @@ mod tests {
             assert_eq!(to, regarding);
             assert_eq!(object.note.unwrap().len(), MAX_NOTE_BYTES, "the note is truncated");
             let object = self::object(&"n".repeat(253), &event, Timestamp::UNIX_EPOCH);
-            assert_eq!(object.reporting_instance.unwrap().len(), MAX_INSTANCE_BYTES, "the name is truncated");
+            assert_eq!(
+                object.reporting_instance.unwrap().len(),
+                MAX_INSTANCE_BYTES,
+                "the name is truncated"
+            );
         }
     }
 }

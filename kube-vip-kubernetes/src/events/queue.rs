@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Event, Subject};
-use crate::rate_limit::{RateLimiter, Rate};
+use crate::rate_limit::{Rate, RateLimiter};
 
 /// Queue limit per namespace; further events are dropped. It is reached when a host takes over thousands of Services.
 const MAX_QUEUED: usize = 128;

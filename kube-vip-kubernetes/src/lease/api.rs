@@ -10,7 +10,7 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 
 use super::{
-    Answer, LeaseName, Observer, Record, Request, Sight, Snapshot, Timing, shards, snapshot,
+    Answer, LeaseName, ObservedLease, Observer, Record, Request, Snapshot, Timing, shards, snapshot,
 };
 use crate::client::Access;
 use crate::objects::Lease;
@@ -59,11 +59,11 @@ impl LeaseApi {
     }
 
     /// Remembers the object's metadata, and extracts its version and record.
-    pub(super) fn see(&mut self, lease: Option<Lease>) -> Sight {
+    pub(super) fn see(&mut self, lease: Option<Lease>) -> ObservedLease {
         if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
             observer.observe(&Snapshot::of(lease));
         }
-        let Some(Lease { metadata, spec }) = lease else { return Sight { lease: None } };
+        let Some(Lease { metadata, spec }) = lease else { return ObservedLease { lease: None } };
         let version = metadata.resource_version.clone().unwrap_or_default();
         let record = spec.as_ref().map(record).unwrap_or_default();
         // Most versions arrive twice: as a response and through the watch.
@@ -72,7 +72,7 @@ impl LeaseApi {
             self.recent.pop_front();
         }
         self.recent.push_back(metadata);
-        Sight { lease: Some((version, record)) }
+        ObservedLease { lease: Some((version, record)) }
     }
 
     /// Prepares a request; what it resolves to goes to [`Self::ended`].
@@ -103,7 +103,9 @@ impl LeaseApi {
     ) -> (Answer, Option<kube::Error>) {
         match result {
             Ok(lease) => match self.see(lease) {
-                Sight { lease: Some((version, _)) } if !looked => (Answer::Written(version), None),
+                ObservedLease { lease: Some((version, _)) } if !looked => {
+                    (Answer::Written(version), None)
+                }
                 sight => (Answer::Is(sight), None),
             },
             // The Lease was changed, created or deleted concurrently. Reads cannot conflict.

@@ -21,7 +21,7 @@ pub enum Event {
     /// The [`Candidate::wake`] timer fired. Spurious wakeups are harmless.
     Wake,
     /// A watch event, which may be stale.
-    Heard(Sight),
+    Heard(ObservedLease),
     /// The request in flight completed.
     Answered(Answer),
     /// Whether this host is eligible. An ineligible host releases the Lease.
@@ -32,7 +32,7 @@ pub enum Event {
 
 /// An observed version of the Lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sight {
+pub struct ObservedLease {
     /// The `resourceVersion` and election record; `None` if the Lease does not exist.
     pub lease: Option<(String, Record)>,
 }
@@ -41,7 +41,7 @@ pub struct Sight {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The result of a read.
-    Is(Sight),
+    Is(ObservedLease),
     /// The write succeeded, with this new `resourceVersion`.
     Written(String),
     /// The write failed because the Lease had changed.
@@ -102,7 +102,7 @@ pub struct Candidate {
     tried: Vec<UnconfirmedWrite>,
     pending: Option<Pending>,
     /// A watch event that contradicts the known state, to be verified by a read.
-    unverified: Option<Sight>,
+    unverified: Option<ObservedLease>,
     term: Option<Term>,
     /// When the next request is due.
     next: Duration,
@@ -246,7 +246,7 @@ impl Candidate {
         observed.is_some_and(|observed| self.fit || observed.version.is_some())
     }
 
-    fn on_watch_event(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
+    fn on_watch_event(&mut self, now: Now, sight: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&sight) {
             return;
         }
@@ -290,7 +290,7 @@ impl Candidate {
             Answer::Written(version) => {
                 if let Some(tried) = self.tried.last() {
                     let lease = Some((version, tried.record.clone()));
-                    self.see(now, Sight { lease }, actions);
+                    self.see(now, ObservedLease { lease }, actions);
                 }
                 self.plan(now);
             }
@@ -319,13 +319,13 @@ impl Candidate {
         observed.is_some_and(|observed| record != observed && record.is_edit_of(observed))
     }
 
-    fn is_known(&self, sight: &Sight) -> bool {
+    fn is_known(&self, sight: &ObservedLease) -> bool {
         let version = sight.lease.as_ref().map(|(version, _)| version);
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
     /// Updates the observed state. Seeing one of this host's records confirms that write.
-    fn see(&mut self, now: Now, sight: Sight, actions: &mut Vec<Action>) {
+    fn see(&mut self, now: Now, sight: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&sight) {
             return;
         }
@@ -422,7 +422,11 @@ impl Candidate {
             let look = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
             // Jitter lets the other candidates see the first write before they try.
             let jitter = self.timing.retry.mul_f64(self.next_random() / 40.0);
-            if self.fit { look.min((free + self.head_start()).max(now.boot) + jitter) } else { look }
+            if self.fit {
+                look.min((free + self.head_start()).max(now.boot) + jitter)
+            } else {
+                look
+            }
         };
     }
 

@@ -48,7 +48,8 @@ mod tests {
         assert_eq!(parse_addresses(&lease).count(), 0);
         lease.metadata.name = Some("plndr-cp-lock".to_owned());
         lease.metadata.annotations = Some([control_plane_annotation(&all)].into());
-        let found: Vec<_> = parse_addresses(&lease).map(|(address, lease)| (address, lease.name)).collect();
+        let found: Vec<_> =
+            parse_addresses(&lease).map(|(address, lease)| (address, lease.name)).collect();
         assert_eq!(found, all.map(|address| (address, "plndr-cp-lock".to_owned())));
     }
 }

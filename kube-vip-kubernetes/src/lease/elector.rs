@@ -14,10 +14,12 @@ use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 use super::api::{self, LeaseApi};
-use super::{Action, Candidate, Event, LeaseName, Many, Now, Observer, Request, Standing, Timing};
+use super::{
+    Action, Candidate, Event, LeaseName, Now, Observer, Request, SharedWatch, Standing, Timing,
+};
 use crate::campaign::{Campaign, Pending, Protocol};
 use crate::client::Access;
-use crate::elector::{Elector, Fence, Control};
+use crate::elector::{Control, Elector, Fence};
 use crate::error::{self, LastError};
 use crate::objects::Lease;
 use crate::relist::{self, Restarts};
@@ -37,8 +39,8 @@ pub struct Settings {
     /// VIPs before the Lease expires.
     pub fenced: bool,
     /// The shared watch and request limit, if this host competes for many Leases.
-    pub many: Option<Many>,
-    /// The number of [shards](super::Several), if this Lease is the first shard.
+    pub many: Option<SharedWatch>,
+    /// The number of [shards](super::Shards), if this Lease is the first shard.
     pub number: Option<u32>,
     /// Name and UID of the Service that owns this Lease, for garbage collection.
     pub service: Option<(Arc<str>, Arc<str>)>,
@@ -129,7 +131,8 @@ impl Protocol for LeaseProtocol {
                 answer.await
             });
             let result = result.await;
-            let late = |_| kube::Error::Service(format!("request timed out after {length:?}").into());
+            let late =
+                |_| kube::Error::Service(format!("request timed out after {length:?}").into());
             (looks, result.map_err(late).and_then(|result| result))
         }))
     }

@@ -20,13 +20,26 @@ mod tests;
 mod timing;
 
 pub use api::client;
-pub use candidate::{Action, Answer, Candidate, Event, Now, Request, Sight, Standing, Term};
+pub use candidate::{
+    Action, Answer, Candidate, Event, Now, ObservedLease, Request, Standing, Term,
+};
 pub use control_plane::{control_plane_annotation, control_planes};
 pub use creator::stranger;
 pub use elector::{Settings, stand, stand_observed};
 pub use name::{LeaseName, NameError};
 pub use record::Record;
-pub use shards::{Inspector, Said, Several, index_of};
-pub use shared_watch::Many;
+pub use shards::{ShardChecker, ShardCount, Shards, index_of};
+pub use shared_watch::SharedWatch;
 pub use snapshot::{Observer, Snapshot};
 pub use timing::{Timing, TimingError};
+
+#[deprecated = "renamed to `ObservedLease`"]
+pub type Sight = ObservedLease;
+#[deprecated = "renamed to `Shards`"]
+pub type Several = Shards;
+#[deprecated = "renamed to `SharedWatch`"]
+pub type Many = SharedWatch;
+#[deprecated = "renamed to `ShardCount`"]
+pub type Said = ShardCount;
+#[deprecated = "renamed to `ShardChecker`"]
+pub type Inspector = ShardChecker;

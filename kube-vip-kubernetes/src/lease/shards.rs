@@ -18,7 +18,7 @@ use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{LeaseName, Many, Record, api};
+use super::{LeaseName, Record, SharedWatch, api};
 use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::Lease;
@@ -59,14 +59,14 @@ pub fn index_of(address: &IpAddr, number: u32) -> u32 {
 
 /// The Leases that addresses are sharded over.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Several {
+pub struct Shards {
     /// The first shard, which has the unsharded Lease's name.
     pub first: LeaseName,
     /// The shard count, including the first.
     pub number: u32,
 }
 
-impl Several {
+impl Shards {
     /// The name of the shard with this zero-based index.
     pub fn name(&self, index: u32) -> LeaseName {
         let Self { first: LeaseName { namespace, name }, number } = self;
@@ -89,7 +89,11 @@ impl Several {
     }
 
     /// Watches the shard count on the first shard. The value is `None` until the Lease is seen.
-    pub fn follow(&self, many: &Many, server: &Access) -> watch::Receiver<Option<Said>> {
+    pub fn follow(
+        &self,
+        many: &SharedWatch,
+        server: &Access,
+    ) -> watch::Receiver<Option<ShardCount>> {
         let (sender, receiver) = watch::channel(None);
         let mut heard = Box::pin(many.follow(server, &self.first));
         tokio::spawn(async move {
@@ -103,8 +107,10 @@ impl Several {
                     // The holder recreates a deleted Lease.
                     Some(None) => {}
                     Some(Some(lease)) => {
-                        let new = Some(Said::by(&lease));
-                        sender.send_if_modified(|shard_count| std::mem::replace(shard_count, new.clone()) != new);
+                        let new = Some(ShardCount::by(&lease));
+                        sender.send_if_modified(|shard_count| {
+                            std::mem::replace(shard_count, new.clone()) != new
+                        });
                     }
                 }
             }
@@ -115,13 +121,13 @@ impl Several {
 
 /// The shard count and holder recorded on the first shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ShardCount {
     pub number: u32,
     /// Empty if the Lease was released.
     pub holder: String,
 }
 
-impl Said {
+impl ShardCount {
     fn by(first: &Lease) -> Self {
         let record = first.spec.as_ref().map(api::record).unwrap_or_default();
         Self { number: shard_count(first), holder: record.holder }
@@ -129,23 +135,24 @@ impl Said {
 }
 
 /// Detects hosts that hold Leases with a different shard count.
-pub struct Inspector {
-    several: Several,
+pub struct ShardChecker {
+    several: Shards,
     server: LazyClient,
     request_timeout: Duration,
     /// Held shards of other counts, each with its record and when that was first seen.
     others: BTreeMap<String, (Record, Instant)>,
 }
 
-impl Inspector {
-    pub fn new(several: Several, server: Access, request_timeout: Duration) -> Self {
+impl ShardChecker {
+    pub fn new(several: Shards, server: Access, request_timeout: Duration) -> Self {
         Self { several, server: LazyClient::new(server), request_timeout, others: BTreeMap::new() }
     }
 
     /// Describes a Lease with a conflicting shard count, if there is one.
     pub async fn look(&mut self) -> Result<Option<String>, String> {
         let looked = timeout(self.request_timeout, self.check()).await;
-        let looked = looked.map_err(|_| format!("request timed out after {:?}", self.request_timeout));
+        let looked =
+            looked.map_err(|_| format!("request timed out after {:?}", self.request_timeout));
         let found = looked.and_then(|found| found.map_err(|error| error::of_request(&error)));
         if found.is_err() {
             self.server.renew();
@@ -154,7 +161,7 @@ impl Inspector {
     }
 
     async fn check(&mut self) -> kube::Result<Option<String>> {
-        let Several { first, number } = &self.several;
+        let Shards { first, number } = &self.several;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
         if *number == 1 {
             // Skip the list if sharding has never been used.
@@ -215,9 +222,9 @@ impl Inspector {
 mod tests {
     use super::*;
 
-    fn several(number: u32) -> Several {
+    fn several(number: u32) -> Shards {
         let first = LeaseName { namespace: "a".to_owned(), name: "lock".to_owned() };
-        Several { first, number }
+        Shards { first, number }
     }
 
     fn lease(name: &str, holder: &str, transitions: u32, number: Option<u32>) -> Lease {
@@ -236,7 +243,7 @@ mod tests {
     }
 
     fn judged(number: u32, leases: &[Lease]) -> Option<String> {
-        let mut inspector = Inspector::new(several(number), Access::default(), Duration::ZERO);
+        let mut inspector = ShardChecker::new(several(number), Access::default(), Duration::ZERO);
         inspector.evaluate(leases, Instant::now()).0
     }
 
@@ -277,14 +284,17 @@ mod tests {
         let text = |text: &str| Some(text.to_owned());
         assert_eq!(judged(3, &of(None)), text("lock is held by n1, which has svc_leases=1"));
         assert_eq!(judged(1, &of(None)), text("lock-2-of-3 is held by n2, which has svc_leases=3"));
-        assert_eq!(judged(8, &of(Some(8))), text("lock-2-of-3 is held by n2, which has svc_leases=3"));
+        assert_eq!(
+            judged(8, &of(Some(8))),
+            text("lock-2-of-3 is held by n2, which has svc_leases=3")
+        );
         let given_back = [lease("lock", "n1", 7, Some(8)), lease("lock-2-of-3", "", 0, None)];
         assert_eq!(judged(8, &given_back), None);
     }
 
     #[test]
     fn one_that_is_held_by_nobody_alive_is_waited_for_once() {
-        let mut inspector = Inspector::new(several(1), Access::default(), Duration::ZERO);
+        let mut inspector = ShardChecker::new(several(1), Access::default(), Duration::ZERO);
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let held = [lease("lock-2-of-3", "n2", 0, None)];
         assert!(inspector.evaluate(&held, now).0.is_some());

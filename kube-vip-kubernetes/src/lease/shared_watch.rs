@@ -21,15 +21,18 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 
 /// The watches and request limit shared by Lease elections. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct Many {
+pub struct SharedWatch {
     /// A namespace is watched while any of its Leases has a subscriber.
     namespaces: Arc<Mutex<BTreeMap<String, Weak<Namespace>>>>,
     turns: Arc<Semaphore>,
 }
 
-impl Default for Many {
+impl Default for SharedWatch {
     fn default() -> Self {
-        Self { namespaces: Arc::default(), turns: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
+        Self {
+            namespaces: Arc::default(),
+            turns: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+        }
     }
 }
 
@@ -53,7 +56,7 @@ struct Leases {
 /// `None` if the Lease does not exist.
 type LeaseUpdate = Option<Lease>;
 
-impl Many {
+impl SharedWatch {
     /// Waits for a permit to send an API request.
     pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
@@ -214,7 +217,11 @@ mod tests {
     fn who_follows_late_hears_what_is_kept_and_has_to_ask_for_the_rest() {
         let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
         let mut early = followed.follow("a");
-        assert_eq!((latest(&mut early), followed.delivers("a")), (None, true), "the list is pending");
+        assert_eq!(
+            (latest(&mut early), followed.delivers("a")),
+            (None, true),
+            "the list is pending"
+        );
         followed.apply(&mut listed, Event::Init);
         followed.apply(&mut listed, Event::InitApply(lease("a", "1")));
         followed.apply(&mut listed, Event::InitDone);

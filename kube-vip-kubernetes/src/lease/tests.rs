@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::{
-    Action, Answer, Candidate, Event, Now, Record, Request, Sight, Standing, Term, Timing,
+    Action, Answer, Candidate, Event, Now, ObservedLease, Record, Request, Standing, Term, Timing,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -20,8 +20,8 @@ fn candidate() -> Candidate {
     Candidate::new("n1".to_owned(), Timing::default(), true, 7)
 }
 
-fn sight(version: u32, record: &Record) -> Sight {
-    Sight { lease: Some((version.to_string(), record.clone())) }
+fn sight(version: u32, record: &Record) -> ObservedLease {
+    ObservedLease { lease: Some((version.to_string(), record.clone())) }
 }
 
 fn held_by(name: &str) -> Record {
@@ -58,7 +58,7 @@ fn owner() -> (Candidate, Record) {
 fn makes_a_lease_that_is_not_there() {
     let mut it = candidate();
     it.step(at(0.0), Event::Wake);
-    it.step(at(0.1), Event::Answered(Answer::Is(Sight { lease: None })));
+    it.step(at(0.1), Event::Answered(Answer::Is(ObservedLease { lease: None })));
     let actions = it.step(at(0.2), Event::Wake);
     let (over, record) = written(&actions);
     assert_eq!((over, record.transitions, record.seconds), (None, 0, 15));
@@ -72,7 +72,7 @@ fn who_is_told_does_not_ask() {
     let mut alone = it.clone();
     assert_eq!(alone.step(at(2.0), Event::Wake), look(), "no watch event arrived");
 
-    it.step(at(0.1), Event::Heard(Sight { lease: None }));
+    it.step(at(0.1), Event::Heard(ObservedLease { lease: None }));
     let actions = it.step(at(0.2), Event::Wake);
     assert_eq!(written(&actions).0, None, "creates the Lease");
     // Another host wins, and its watch event arrives before the conflict response.
@@ -129,7 +129,7 @@ fn a_release_is_noticed_at_once() {
 fn a_lease_that_was_given_back_at_the_time_of_its_taking_is_held_all_the_same() {
     let mut it = candidate();
     it.step(at(0.0), Event::Wake);
-    it.step(at(0.1), Event::Answered(Answer::Is(Sight { lease: None })));
+    it.step(at(0.1), Event::Answered(Answer::Is(ObservedLease { lease: None })));
     // Another host won and has since released the Lease. Both round up to the same second.
     let first = written(&it.step(at(0.2), Event::Wake)).1.renewed;
     let next = (first / 1_000_000 + 1) * 1_000_000;
@@ -230,8 +230,8 @@ fn its_own_delayed_write_is_not_a_namesake() {
     let (mut it, _) = owner();
     let delayed = written(&it.step(at(3.0), Event::Wake)).1.clone();
     it.step(at(4.0), Event::Answered(Answer::Lost));
-    assert_eq!(it.step(at(4.1), Event::Heard(Sight { lease: None })), look());
-    written(&it.step(at(4.2), Event::Answered(Answer::Is(Sight { lease: None }))));
+    assert_eq!(it.step(at(4.1), Event::Heard(ObservedLease { lease: None })), look());
+    written(&it.step(at(4.2), Event::Answered(Answer::Is(ObservedLease { lease: None }))));
     assert_eq!(it.step(at(4.3), Event::Answered(Answer::Conflict)), look());
     it.step(at(4.4), Event::Answered(Answer::Is(sight(4, &delayed))));
     assert!(!it.has_namesake());
@@ -326,9 +326,9 @@ fn record() -> impl Strategy<Value = Record> {
     })
 }
 
-fn seen() -> impl Strategy<Value = Sight> {
+fn seen() -> impl Strategy<Value = ObservedLease> {
     let lease = prop::option::of((0..5u32, record()));
-    lease.prop_map(|it| Sight { lease: it.map(|(version, it)| (version.to_string(), it)) })
+    lease.prop_map(|it| ObservedLease { lease: it.map(|(version, it)| (version.to_string(), it)) })
 }
 
 fn answer() -> impl Strategy<Value = Answer> {

@@ -54,10 +54,7 @@ impl Timing {
             return refuse("leaseDuration", lease, problem);
         }
         if lease > Self::LONGEST {
-            let problem = format!(
-                "would delay failover too long; use at most {:?}",
-                Self::LONGEST
-            );
+            let problem = format!("would delay failover too long; use at most {:?}", Self::LONGEST);
             return refuse("leaseDuration", lease, problem);
         }
         if lease <= renew {

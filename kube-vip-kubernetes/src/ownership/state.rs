@@ -9,7 +9,7 @@ use std::time::Duration;
 use kube_vip_base::{CowMap, CowSet};
 use tracing::error;
 
-use crate::Part;
+use crate::Participation;
 use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
 
 /// The fence, per address.
@@ -229,16 +229,16 @@ impl<K: Kernel> Ownership<K> {
     }
 
     /// How to compete for Leases that are only companions: they follow the owner of their address.
-    pub fn companion_parts(&self) -> BTreeMap<LeaseName, Part> {
+    pub fn companion_parts(&self) -> BTreeMap<LeaseName, Participation> {
         let mut parts = BTreeMap::new();
         for (address, companions) in &self.companions {
             let part = match self.assignments.get(address) {
-                Some(lease) if self.tenure(lease).is_some() => Part::Takes,
-                Some(lease) if self.holder(lease) == Holder::Peer => Part::Leaves,
-                _ => Part::Waits,
+                Some(lease) if self.tenure(lease).is_some() => Participation::Takes,
+                Some(lease) if self.holder(lease) == Holder::Peer => Participation::Leaves,
+                _ => Participation::Waits,
             };
             for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
-                if part == Part::Takes || !parts.contains_key(lease) {
+                if part == Participation::Takes || !parts.contains_key(lease) {
                     parts.insert(lease.clone(), part);
                 }
             }

@@ -27,7 +27,7 @@ use crate::error::{self, LastError};
 use crate::events::Events;
 use crate::lease::{self, Standing};
 use crate::nodes::Nodes;
-use crate::rate_limit::{RateLimiter, Rate};
+use crate::rate_limit::{Rate, RateLimiter};
 use crate::services::Name;
 use crate::write_conflict::ConflictReporter;
 use crate::{cache, objects};
@@ -138,7 +138,12 @@ struct Due {
 }
 
 impl<'a> Leader<'a> {
-    fn begin(epoch: u64, gate: &'a AllocatorFence, events: &'a Events, settings: &'a Settings) -> Self {
+    fn begin(
+        epoch: u64,
+        gate: &'a AllocatorFence,
+        events: &'a Events,
+        settings: &'a Settings,
+    ) -> Self {
         let server = &settings.election.server;
         let Name { namespace, name } = settings.config_map.clone();
         let config_map = move |client| Api::namespaced(client, &namespace);
@@ -226,10 +231,9 @@ impl<'a> Leader<'a> {
 
         let again = self.tried.iter().filter(|(_, tried)| tried.at.elapsed() >= RETRY_INTERVAL);
         let again = again.map(|(name, tried)| (name.clone(), tried.assignment.clone()));
-        let due = wanted
-            .into_iter()
-            .chain(again)
-            .filter_map(|(name, assignment)| Some(Due { version: version(&name)?.clone(), name, assignment }));
+        let due = wanted.into_iter().chain(again).filter_map(|(name, assignment)| {
+            Some(Due { version: version(&name)?.clone(), name, assignment })
+        });
         let due = due.collect();
         let problems = problems.into_iter().filter_map(|(name, problem)| {
             let uid = Arc::clone(&services.get(&name)?.uid);
@@ -262,11 +266,15 @@ impl<'a> Leader<'a> {
         }
         let at = Instant::now();
         self.tried.extend(due.iter().map(|Due { name, version, assignment }| {
-            (name.clone(), UnconfirmedWrite { over: version.clone(), assignment: assignment.clone(), at })
+            (
+                name.clone(),
+                UnconfirmedWrite { over: version.clone(), assignment: assignment.clone(), at },
+            )
         }));
         let writes = due.iter().map(|due| timeout(length, write(client.clone(), due)));
         for (Due { name, assignment, .. }, result) in due.iter().zip(join_all(writes).await) {
-            let late = |_| kube::Error::Service(format!("request timed out after {length:?}").into());
+            let late =
+                |_| kube::Error::Service(format!("request timed out after {length:?}").into());
             let result = match result.map_err(late).and_then(|result| result) {
                 // The Service was changed or deleted concurrently; the watch triggers another pass.
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),

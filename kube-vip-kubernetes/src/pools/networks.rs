@@ -110,7 +110,9 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
         }
         let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
         let networks = |own: &BTreeMap<Name, ClusterIps>| {
-            own.iter().map(|(name, ClusterIps(networks))| (name.clone(), networks.clone())).collect()
+            own.iter()
+                .map(|(name, ClusterIps(networks))| (name.clone(), networks.clone()))
+                .collect()
         };
         pass_on(followed, &sender, networks).await;
     });
@@ -220,7 +222,8 @@ mod tests {
         assert_eq!(shown(networks), "10.96.0.0/16 fd00:10:96::/112");
         let own = |all: Value| {
             let object = json!({ "spec": { "clusterIPs": all } });
-            ClusterIps::read(&serde_json::from_value(object).unwrap()).map(|ClusterIps(networks)| shown(networks))
+            ClusterIps::read(&serde_json::from_value(object).unwrap())
+                .map(|ClusterIps(networks)| shown(networks))
         };
         assert_eq!(own(json!(["10.96.0.10", "fd96::a"])).unwrap(), "10.96.0.10/32 fd96::a/128");
         assert_eq!((own(json!(["None"])), own(json!(null))), (None, None));

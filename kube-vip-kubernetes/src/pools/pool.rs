@@ -122,7 +122,10 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     if first == last && first.is_unspecified() {
         return Ok((first, last));
     }
-    if Family::of(first) != Family::of(last) || first > last {
+    if Family::of(first) != Family::of(last) {
+        return Err(format!("{shown:?} mixes IPv4 and IPv6"));
+    }
+    if first > last {
         return Err(format!("{shown:?} ends before it begins"));
     }
     match [first, last].into_iter().find(|end| is_special(*end)) {
@@ -192,7 +195,7 @@ mod tests {
             ("10.0.0.0/24,10.0.1/24", "invalid entry \"10.0.1/24\": expected a CIDR like"),
             ("10.0.0.1-", "invalid entry \"10.0.0.1-\""),
             ("10.0.0.9-10.0.0.1", "\"10.0.0.9-10.0.0.1\" ends before it begins"),
-            ("10.0.0.9-fd00::1", "\"10.0.0.9-fd00::1\" ends before it begins"),
+            ("10.0.0.9-fd00::1", "\"10.0.0.9-fd00::1\" mixes IPv4 and IPv6"),
             ("224.0.0.0/24", "\"224.0.0.0/24\" contains 224.0.0.0, which is not a valid"),
         ] {
             let error = Pool::read(text, false).unwrap_err();

@@ -20,12 +20,12 @@ pub struct Slice {
     /// The backends of the first port, sorted by address. Shared with readers, since there may be thousands.
     pub backends: Arc<[Backend]>,
     /// Why part of the object was dropped, if any was.
-    pub lacks: Option<Lack>,
+    pub lacks: Option<Omission>,
 }
 
 /// Why a slice is not fully cached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum Omission {
     /// The Service does not use the dropped ports. Holds a digest of its ports, or `None` if there is no Service of
     /// type LoadBalancer.
     Unasked(Option<u64>),
@@ -51,7 +51,7 @@ impl Slice {
         let name = object.name_any().into();
         match serving(object) {
             Ok((ports, backends)) => Self { name, ports, backends, lacks: None },
-            Err(why) => Self { name, lacks: Some(Lack::Sense(why.into())), ..Self::default() },
+            Err(why) => Self { name, lacks: Some(Omission::Sense(why.into())), ..Self::default() },
         }
     }
 
@@ -85,7 +85,7 @@ impl Slice {
     }
 
     /// A placeholder that keeps only the name.
-    pub(super) fn without(&self, lacks: Lack) -> Self {
+    pub(super) fn without(&self, lacks: Omission) -> Self {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
@@ -232,13 +232,13 @@ mod tests {
             |number: i64| json!([{ "name": "a", "port": 80 }, { "name": "b", "port": number }]);
         for number in [i64::from(i32::MIN), -1, 0, 65_536, 70_000, i64::from(i32::MAX)] {
             let slice = read(&ports(number), &pod);
-            let why = Lack::Sense(format!("invalid port {number}").into());
+            let why = Omission::Sense(format!("invalid port {number}").into());
             assert_eq!((slice.lacks, slice.ports.len()), (Some(why), 0));
         }
         assert_eq!(read(&ports(65_535), &pod).lacks, None);
         for address in ["", "010.1.1.2", "web.example", "10.1.1.2/32"] {
             let slice = read(&ports(81), &[pod[0].clone(), (address, json!({}))]);
-            let why = Lack::Sense(format!("invalid IP address {address:?}").into());
+            let why = Omission::Sense(format!("invalid IP address {address:?}").into());
             assert_eq!((slice.serves(), slice.lacks), (false, Some(why)));
         }
         assert!(!read(&json!(null), &pod).serves());

@@ -9,7 +9,7 @@ use serde_json::from_slice;
 
 use super::slices::{self, Labelled};
 use super::{Name, Service, Services, Slices};
-use crate::cache::{Cached, Cache};
+use crate::cache::{Cache, Cached};
 use crate::nodes::{Node, Nodes};
 use crate::objects::EndpointSlice;
 

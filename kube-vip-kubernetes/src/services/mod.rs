@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 pub use self::cluster_ip::api_cluster_ip;
-pub use self::endpoints::{Backend, Lack, Slice};
+pub use self::endpoints::{Backend, Omission, Slice};
 pub use self::service::{Annotations, Families, Ingress, IngressPort, Port, Service, boolean};
 pub use self::slice_watch::follow_slices;
 pub use self::slices::Slices;
@@ -85,3 +85,6 @@ where
         None => Api::all(client),
     }
 }
+
+#[deprecated = "renamed to `Omission`"]
+pub type Lack = Omission;

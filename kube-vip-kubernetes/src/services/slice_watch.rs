@@ -22,7 +22,7 @@ use crate::cache::{self, Reflector, SMALL_PAGE_SIZE};
 use crate::client::{Access, LazyClient};
 use crate::error;
 use crate::objects::EndpointSlice;
-use crate::rate_limit::{RateLimiter, Rate};
+use crate::rate_limit::{Rate, RateLimiter};
 
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 

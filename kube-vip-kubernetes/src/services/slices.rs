@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use kube::ResourceExt as _;
 
-use super::endpoints::Lack;
+use super::endpoints::Omission;
 use super::{Name, Port, Service, Services, Slice};
-use crate::cache::{Cached, Cache};
+use crate::cache::{Cache, Cached};
 use crate::objects::EndpointSlice;
 
 /// The label that names a slice's Service.
@@ -153,17 +153,18 @@ impl Slices {
 
     /// Trims a slice to its Service's ports, and applies the cache limits.
     fn part(&self, service: &Name, asks: Option<&Service>, mut slice: Slice) -> Slice {
-        let Some(asks) = asks else { return slice.without(Lack::Unasked(None)) };
+        let Some(asks) = asks else { return slice.without(Omission::Unasked(None)) };
         if slice.lacks.is_none() && !slice.keep(&asks.ports) {
-            slice.lacks = Some(Lack::Unasked(Some(digest(&asks.ports))));
+            slice.lacks = Some(Omission::Unasked(Some(digest(&asks.ports))));
         }
         let (before, others): (Vec<_>, Vec<_>) =
             self.of(service).iter().partition(|it| it.name == slice.name);
-        let others = others.iter().filter(|it| it.lacks != Some(Lack::Room)).count();
+        let others = others.iter().filter(|it| it.lacks != Some(Omission::Room)).count();
         let amount = self.amounts.get(&service.namespace).copied().unwrap_or_default()
             - before.iter().map(|it| it.amount()).sum::<usize>();
-        let fits = amount + slice.amount() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
-        if fits { slice } else { slice.without(Lack::Room) }
+        let fits =
+            amount + slice.amount() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
+        if fits { slice } else { slice.without(Omission::Room) }
     }
 
     /// Frees unused slices, and returns the Services whose slices must be relisted. `retry` includes slices that
@@ -188,9 +189,9 @@ impl Slices {
             };
             let amount = || self.amounts.get(&name.namespace).copied().unwrap_or_default();
             let lacks = |slice: &Arc<Slice>| match &slice.lacks {
-                Some(Lack::Unasked(then)) => *then != Some(digest(&service.ports)),
-                Some(Lack::Room) => retry && amount() < MAX_NAMESPACE_ENTRIES / 2,
-                Some(Lack::Sense(_)) | None => false,
+                Some(Omission::Unasked(then)) => *then != Some(digest(&service.ports)),
+                Some(Omission::Room) => retry && amount() < MAX_NAMESPACE_ENTRIES / 2,
+                Some(Omission::Sense(_)) | None => false,
             };
             lacking.extend(slices.iter().any(lacks).then(|| name.clone()));
         }
@@ -198,7 +199,7 @@ impl Slices {
             let Some(mut slices) = self.all.remove(&name) else { continue };
             for slice in &mut slices {
                 self.forget(&name.namespace, slice);
-                *slice = Arc::new(slice.without(Lack::Unasked(None)));
+                *slice = Arc::new(slice.without(Omission::Unasked(None)));
             }
             self.all.insert(name, slices);
         }
@@ -372,7 +373,8 @@ mod tests {
             let (_, mut cached) = labelled(service, name, 1);
             cached.as_mut().unwrap().slice.backends = backends[..size].into();
             slices.set(of(name), cached);
-            let lacks = slices.of(&of(service)).iter().filter(|it| it.lacks == Some(Lack::Room));
+            let lacks =
+                slices.of(&of(service)).iter().filter(|it| it.lacks == Some(Omission::Room));
             (lacks.count(), slices.lacking(&services, true).len())
         };
         let half = MAX_NAMESPACE_ENTRIES / 2;

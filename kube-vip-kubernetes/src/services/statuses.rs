@@ -20,7 +20,7 @@ use super::{Ingress, IngressPort, Name, Service, Services};
 use crate::client::{Access, LazyClient};
 use crate::error::{self, LastError};
 use crate::objects::FullService;
-use crate::rate_limit::{RateLimiter, Rate};
+use crate::rate_limit::{Rate, RateLimiter};
 use crate::write_conflict::ConflictReporter;
 use crate::{CowMap, Symbol};
 

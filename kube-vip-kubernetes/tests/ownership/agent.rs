@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use kube_vip_kubernetes::Part;
+use kube_vip_kubernetes::Participation;
 use kube_vip_kubernetes::lease::{
     Action, Answer, Candidate, Event, LeaseName, Now, Snapshot, Standing, Term, Timing,
 };
@@ -46,7 +46,7 @@ const CLAIMER: u64 = 0;
 struct Elector {
     id: u64,
     candidate: Candidate,
-    part: Part,
+    part: Participation,
     uid: String,
     term: Option<Term>,
 }
@@ -175,7 +175,7 @@ impl Agent {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
         let mut parts: BTreeMap<_, _> =
-            ownership.leases().map(|it| (it.clone(), Part::Takes)).collect();
+            ownership.leases().map(|it| (it.clone(), Participation::Takes)).collect();
         parts.extend(ownership.companion_parts());
         drop(ownership);
         self.stand(now, parts);
@@ -206,7 +206,7 @@ impl Agent {
                 .values()
                 .filter(|_| is_go)
                 .flat_map(|it| &it.companions)
-                .map(|it| (it.clone(), Part::Takes)),
+                .map(|it| (it.clone(), Participation::Takes)),
         );
         self.stand(now, parts);
         let deadlines = self.vips.iter().filter_map(|(address, vip)| {
@@ -223,23 +223,29 @@ impl Agent {
         self.fence.deadlines.replace(deadlines.collect());
     }
 
-    fn stand(&mut self, now: Now, mut parts: BTreeMap<LeaseName, Part>) {
+    fn stand(&mut self, now: Now, mut parts: BTreeMap<LeaseName, Participation>) {
         if self.mode != Mode::PerService {
-            parts.insert(self.mode.shared().first, Part::Takes);
+            parts.insert(self.mode.shared().first, Participation::Takes);
         }
         for (lease, _) in self.electors.extract_if(.., |lease, _| !parts.contains_key(lease)) {
             self.ownership.lock().forget(&lease);
         }
         for (lease, part) in parts {
-            let part = if self.is_stopping { Part::Leaves } else { part };
+            let part = if self.is_stopping { Participation::Leaves } else { part };
             let elector = self.electors.entry(lease.clone()).or_insert_with(|| {
                 let id = self.rng.next() | 1;
                 let candidate = Candidate::new(self.name.clone(), TIMING, true, id);
-                Elector { id, candidate, part: Part::Takes, uid: String::new(), term: None }
+                Elector {
+                    id,
+                    candidate,
+                    part: Participation::Takes,
+                    uid: String::new(),
+                    term: None,
+                }
             });
             if std::mem::replace(&mut elector.part, part) != part {
-                self.step(now, &lease, Event::Waits(part == Part::Waits), None);
-                self.step(now, &lease, Event::Fit(part != Part::Leaves), None);
+                self.step(now, &lease, Event::Waits(part == Participation::Waits), None);
+                self.step(now, &lease, Event::Fit(part != Participation::Leaves), None);
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::lease::{LeaseName, Several, index_of};
+use kube_vip_kubernetes::lease::{LeaseName, Shards, index_of};
 
 use crate::server::Service;
 
@@ -27,10 +27,10 @@ impl Mode {
         Self::OnDemand,
     ];
 
-    pub(crate) fn shared(self) -> Several {
+    pub(crate) fn shared(self) -> Shards {
         let name = if self == Self::Renamed { "renamed" } else { "plndr-svcs-lock" };
         let number = if let Self::Shared(number) = self { number } else { 1 };
-        Several { first: LeaseName { namespace: "kube-system".into(), name: name.into() }, number }
+        Shards { first: LeaseName { namespace: "kube-system".into(), name: name.into() }, number }
     }
 }
 

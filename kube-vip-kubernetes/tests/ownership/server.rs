@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use kube_vip_kubernetes::lease::{Answer, LeaseName, Request, Sight, Snapshot};
+use kube_vip_kubernetes::lease::{Answer, LeaseName, ObservedLease, Request, Snapshot};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
@@ -28,8 +28,10 @@ pub(crate) fn lease_of(service: char) -> LeaseName {
 /// A Lease with its `resourceVersion`.
 pub(crate) type Object = (u64, Snapshot);
 
-pub(crate) fn sight(object: Option<&Object>) -> Sight {
-    Sight { lease: object.map(|(version, lease)| (version.to_string(), lease.record.clone())) }
+pub(crate) fn sight(object: Option<&Object>) -> ObservedLease {
+    ObservedLease {
+        lease: object.map(|(version, lease)| (version.to_string(), lease.record.clone())),
+    }
 }
 
 #[derive(Clone, Debug)]

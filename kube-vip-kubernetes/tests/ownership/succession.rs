@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_kubernetes::Part;
+use kube_vip_kubernetes::Participation;
 use kube_vip_kubernetes::lease::LeaseName;
 
 use crate::agent::TIMING;
@@ -105,18 +105,22 @@ impl Successions {
         &self,
         vips: &Vips,
         holder: impl Fn(&LeaseName) -> Holder,
-    ) -> BTreeMap<LeaseName, Part> {
+    ) -> BTreeMap<LeaseName, Participation> {
         let mut parts: BTreeMap<_, _> =
-            vips.values().map(|vip| (vip.lease.clone(), Part::Takes)).collect();
+            vips.values().map(|vip| (vip.lease.clone(), Participation::Takes)).collect();
         for (address, (old, state)) in
             self.0.iter().filter(|(_, it)| !matches!(it.1, State::Ours(_)))
         {
             let (new, follows) =
                 (vips.get(address).map(|vip| &vip.lease), matches!(state, State::Following));
             let takes_old = follows || new.is_some_and(|new| holder(new) == Holder::This);
-            parts.entry(old.clone()).or_insert(if takes_old { Part::Takes } else { Part::Leaves });
+            parts.entry(old.clone()).or_insert(if takes_old {
+                Participation::Takes
+            } else {
+                Participation::Leaves
+            });
             if !(follows && holder(old) == Holder::This) {
-                parts.extend(new.map(|new| (new.clone(), Part::Waits)));
+                parts.extend(new.map(|new| (new.clone(), Participation::Waits)));
             }
         }
         parts

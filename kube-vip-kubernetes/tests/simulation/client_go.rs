@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kube_vip_kubernetes::lease::{Answer, Now, Record, Request, Sight, Timing};
+use kube_vip_kubernetes::lease::{Answer, Now, ObservedLease, Record, Request, Timing};
 
 use crate::rng::Rng;
 
@@ -111,11 +111,11 @@ impl ClientGo {
                 self.phase = Phase::Get;
                 Some(Request::Look)
             }
-            (Phase::Get, Answer::Is(Sight { lease: None })) => {
+            (Phase::Get, Answer::Is(ObservedLease { lease: None })) => {
                 self.version = None;
                 Some(self.write(Phase::Write, self.own()))
             }
-            (Phase::Get, Answer::Is(Sight { lease: Some((version, record)) })) => {
+            (Phase::Get, Answer::Is(ObservedLease { lease: Some((version, record)) })) => {
                 self.version = Some(version.clone());
                 let raw = as_json(record);
                 if self.raw.as_ref() != Some(&raw) {
@@ -134,7 +134,7 @@ impl ClientGo {
                 Some(self.write(Phase::Write, record))
             }
             (Phase::Get | Phase::Write, _) => self.done(now, false),
-            (Phase::ReleaseGet, Answer::Is(Sight { lease: Some((version, record)) }))
+            (Phase::ReleaseGet, Answer::Is(ObservedLease { lease: Some((version, record)) }))
                 // client-go checks its cached record, not the one that it has just read.
                 if self.is_leader() =>
             {

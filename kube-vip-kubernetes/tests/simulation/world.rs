@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube_vip_kubernetes::lease::{
-    Action, Answer, Candidate, Event, Record, Request, Sight, Term, Timing,
+    Action, Answer, Candidate, Event, ObservedLease, Record, Request, Term, Timing,
 };
 
 use crate::client_go::ClientGo;
@@ -73,7 +73,7 @@ enum SimEvent {
     Fault(Fault),
     Arrives { host: usize, process: u64, number: u64, request: Request },
     Answered { host: usize, process: u64, number: u64, answer: Answer },
-    Heard { host: usize, process: u64, sight: Sight },
+    Heard { host: usize, process: u64, sight: ObservedLease },
     Wakes { host: usize, process: u64, number: u64 },
     Acts { host: usize, process: u64, actions: Vec<Action>, asked: u64 },
     Starts { host: usize },
@@ -313,9 +313,7 @@ impl World {
             // Pause the process between a decision and its execution.
             let length = self.rng.between(MS, 30 * SECOND);
             self.hosts[index].frozen = time + length;
-            self.note(|| {
-                format!("n{index} pauses for {} ms before {actions:?}", length / MS)
-            });
+            self.note(|| format!("n{index} pauses for {} ms before {actions:?}", length / MS));
             self.schedule(
                 time + length,
                 SimEvent::Acts { host: index, process, actions, asked: time },
@@ -414,9 +412,11 @@ impl World {
         Ok(())
     }
 
-    fn sight(&self) -> Sight {
+    fn sight(&self) -> ObservedLease {
         let lease = self.lease.as_ref();
-        Sight { lease: lease.map(|(version, record)| (version.to_string(), record.clone())) }
+        ObservedLease {
+            lease: lease.map(|(version, record)| (version.to_string(), record.clone())),
+        }
     }
 
     /// Applies an accepted write, and checks the safety invariants in true time.

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::nodes::{first, link};
-use super::{Detour, NextHop, Node, Through, paths};
+use super::{AlternatePath, HopKind, NextHop, Node, paths};
 use crate::config::{Config, Forwarding};
 use crate::view::{PathState, View};
 
-type AlternatePaths = BTreeMap<String, Detour>;
+type AlternatePaths = BTreeMap<String, AlternatePath>;
 
 /// Each path uses one of the 256 `NODES` entries. Above this limit, per-link paths are dropped in favour of the
 /// default link.
@@ -39,14 +39,14 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let tunnels = peers.filter_map(|peer| {
         let node = nodes.get(&peer.id)?;
         let hop = |v4| {
-            let link = node.hop(v4).filter(|hop| hop.through == Through::Link)?;
+            let link = node.hop(v4).filter(|hop| hop.through == HopKind::Link)?;
             first(&view.config.local_peer, v4).and(first(peer, v4))?;
-            Some(NextHop { through: Through::Tunnel, ..link.clone() })
+            Some(NextHop { through: HopKind::Tunnel, ..link.clone() })
         };
         let (hop4, hop6) = (hop(true), hop(false));
         let peer = peer.id.clone();
         let any = hop4.is_some() || hop6.is_some();
-        any.then(|| (Detour::tunnel(&peer), Detour { peer, hop4, hop6 }))
+        any.then(|| (AlternatePath::tunnel(&peer), AlternatePath { peer, hop4, hop6 }))
     });
     tunnels.collect()
 }
@@ -79,8 +79,8 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
             if let Some(hop) = hops.find(|hop| hop.interface == *index) {
                 let (peer, hop) = (peer.clone(), Some(hop));
                 detours.insert(
-                    Detour::over(name, &peer),
-                    Detour { peer, hop4: hop.clone(), hop6: hop },
+                    AlternatePath::over(name, &peer),
+                    AlternatePath { peer, hop4: hop.clone(), hop6: hop },
                 );
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kube_vip_base::CowSet;
 
-use super::Last;
+use super::PreviousPlan;
 use super::changes::exchange;
 use super::routes::{self, Routing};
 use super::vips::{self, Vips};
@@ -47,7 +47,7 @@ pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
 pub(super) fn replan(
     view: &View,
     vips: &Vips,
-    last: &Last<'_>,
+    last: &PreviousPlan<'_>,
     changed: &BTreeSet<IpAddr>,
 ) -> Announcements {
     let mut link = last.desired.announcements.link.clone();

@@ -9,7 +9,8 @@ use kube_vip_base::Symbol;
 
 use super::vips::Vips;
 use super::{
-    Backend, Detour, Node, Through, Way, Ways, nat, nodes, peers, seed, uplinks, wireguard,
+    AlternatePath, Backend, ForwardingPath, HopKind, Node, NodePaths, nat, nodes, peers, seed,
+    uplinks, wireguard,
 };
 use crate::config::{self, Forwarding, LoadBalancer, Peer};
 use crate::view::{Hop, Mac, View};
@@ -25,21 +26,21 @@ pub(super) struct Topology<'a> {
     pub(super) view: &'a View,
     pub(super) seed: u64,
     pub(super) nodes: &'a BTreeMap<String, Node>,
-    pub(super) detours: &'a BTreeMap<String, Detour>,
+    pub(super) detours: &'a BTreeMap<String, AlternatePath>,
     pub(super) vips: &'a Vips,
     /// The addresses of all hosts.
     pub(super) hosts: HashSet<IpAddr>,
     /// Host ids by MAC address, computed lazily.
     by_mac: OnceCell<BTreeMap<Mac, String>>,
     /// Cache of the paths to each node's Pods.
-    ways: RefCell<BTreeMap<PathKey<'a>, Arc<Ways>>>,
+    ways: RefCell<BTreeMap<PathKey<'a>, Arc<NodePaths>>>,
 }
 
 impl<'a> Topology<'a> {
     pub(super) fn new(
         view: &'a View,
         nodes: &'a BTreeMap<String, Node>,
-        detours: &'a BTreeMap<String, Detour>,
+        detours: &'a BTreeMap<String, AlternatePath>,
         vips: &'a Vips,
     ) -> Self {
         let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().collect();
@@ -53,17 +54,17 @@ impl<'a> Topology<'a> {
     }
 
     /// The path to each node's Pods, for traffic to `vip`.
-    pub(super) fn ways(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<Ways> {
-        let (v4, shows_clients) = (vip.is_ipv4(), nat::shows_clients(balancer));
-        let key = (v4, self.view.config.interface_of(&vip), shows_clients);
+    pub(super) fn ways(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<NodePaths> {
+        let (v4, preserves_client_ip) = (vip.is_ipv4(), nat::preserves_client_ip(balancer));
+        let key = (v4, self.view.config.interface_of(&vip), preserves_client_ip);
         let mut known = self.ways.borrow_mut();
         let ways = known.entry(key).or_insert_with(|| {
             let config = &self.view.config;
             let way = |peer: &Peer| match peers::obstacle(self.seed, &self.view.probes, peer, v4) {
-                _ if peer.id == config.local_peer.id => Way::Here,
+                _ if peer.id == config.local_peer.id => ForwardingPath::Here,
                 None => self.to_peer(peer, vip),
-                Some(why) if shows_clients => Way::None(why),
-                Some(why) => nat::to_pods(self.view, peer, v4).unwrap_or(Way::None(why)),
+                Some(why) if preserves_client_ip => ForwardingPath::None(why),
+                Some(why) => nat::to_pods(self.view, peer, v4).unwrap_or(ForwardingPath::None(why)),
             };
             Arc::new(config.peers().map(|peer| (peer.id.clone(), way(peer))).collect())
         });
@@ -88,20 +89,21 @@ impl<'a> Topology<'a> {
         };
         if local.addresses.contains(&address) || own() && !self.is_virtual(&address) {
             let way = if own() {
-                Way::Here
+                ForwardingPath::Here
             } else {
-                Way::None(format!("{address} is no longer assigned to this host"))
+                ForwardingPath::None(format!("{address} is no longer assigned to this host"))
             };
             return at(Some(&local.id), way);
         }
         let method = balancer.forwarding;
-        let excluded =
-            |why: &str| Way::None(format!("forwardingMethod is {}: {why}", method.word()));
+        let excluded = |why: &str| {
+            ForwardingPath::None(format!("forwardingMethod is {}: {why}", method.word()))
+        };
         let node = backend.node.as_deref();
         let host = node.or_else(|| self.host_of(address));
         if host == Some(&local.id) {
             // A local Pod, which the kernel routes to.
-            return at(host, Way::Here);
+            return at(host, ForwardingPath::Here);
         }
         let runs_on = |peer: &&Peer| Some(&*peer.id) == host || peer.addresses.contains(&address);
         let peer = config.remote_peers.iter().find(runs_on);
@@ -125,13 +127,13 @@ impl<'a> Topology<'a> {
                 let obstacle = peers::obstacle(self.seed, &view.probes, peer, v4)
                     .or_else(|| peers::lacks(view, balancer, peer, vip));
                 match (through, obstacle) {
-                    (Some(Through::Tunnel), _) if method == Forwarding::DirectRoute => {
+                    (Some(HopKind::Tunnel), _) if method == Forwarding::DirectRoute => {
                         excluded("the peer can only be reached through a tunnel")
                     }
-                    (Some(Through::Link), None) if method == Forwarding::Tunnel => {
-                        let tunnel = detours.get(&Detour::tunnel(&peer.id));
+                    (Some(HopKind::Link), None) if method == Forwarding::Tunnel => {
+                        let tunnel = detours.get(&AlternatePath::tunnel(&peer.id));
                         match tunnel.and_then(|tunnel| tunnel.hop(v4)) {
-                            Some(_) => Way::Tunnel,
+                            Some(_) => ForwardingPath::Tunnel,
                             None => excluded("this host or the peer has no address of the family"),
                         }
                     }
@@ -139,11 +141,11 @@ impl<'a> Topology<'a> {
                     // Fall back to NAT, as for a host without an agent.
                     (_, Some(why)) if method == Forwarding::Auto => {
                         match nat::way(view, balancer, address, node) {
-                            Way::None(_) => Way::None(why),
+                            ForwardingPath::None(_) => ForwardingPath::None(why),
                             way => way,
                         }
                     }
-                    (_, Some(why)) => Way::None(why),
+                    (_, Some(why)) => ForwardingPath::None(why),
                 }
             }
             (Forwarding::Bypass, None) => excluded("packets are left to the kernel"),
@@ -177,11 +179,11 @@ impl<'a> Topology<'a> {
     }
 
     /// The path to a usable peer, for traffic to `vip`.
-    fn to_peer(&self, peer: &Peer, vip: IpAddr) -> Way {
+    fn to_peer(&self, peer: &Peer, vip: IpAddr) -> ForwardingPath {
         let v4 = vip.is_ipv4();
         match self.nodes.get(&peer.id).and_then(|node| node.hop(v4)) {
-            Some(_) => self.over_link(vip, peer).map_or(Way::Peer, Way::Link),
-            None => Way::None(nodes::obstacle(self.view, peer, v4)),
+            Some(_) => self.over_link(vip, peer).map_or(ForwardingPath::Peer, ForwardingPath::Link),
+            None => ForwardingPath::None(nodes::obstacle(self.view, peer, v4)),
         }
     }
 
@@ -190,7 +192,7 @@ impl<'a> Topology<'a> {
         if self.detours.is_empty() {
             return None;
         }
-        let name = Detour::over(self.view.config.interface_of(&vip)?, &peer.id);
+        let name = AlternatePath::over(self.view.config.interface_of(&vip)?, &peer.id);
         self.detours.contains_key(&name).then_some(name)
     }
 }

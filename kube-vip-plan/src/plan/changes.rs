@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use kube_vip_base::CowSet;
 use kube_vip_kubernetes::services::Name;
 
-use super::{HeldAddress, Last, reporter, routes};
+use super::{HeldAddress, PreviousPlan, reporter, routes};
 use crate::config::{Protocol, Service, TransportAddr};
 use crate::view::{Link, View};
 
@@ -25,14 +25,16 @@ pub(super) struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// Returns `None` if a full plan is needed: the changes are too many, or affect all addresses.
-    pub(super) fn since(last: &Last<'a>, view: &'a View) -> Option<Self> {
+    pub(super) fn since(last: &PreviousPlan<'a>, view: &'a View) -> Option<Self> {
         if !has_same_rest(last.view, view) {
             return None;
         }
         let (old, new) = (&last.view.config, &view.config);
         let standings = last.view.standings.changes(&view.standings).map(|it| it.key);
         let mut addresses: BTreeSet<IpAddr> =
-            collect_bounded(standings.chain(old.vips.differences(&new.vips)).copied())?.into_iter().collect();
+            collect_bounded(standings.chain(old.vips.differences(&new.vips)).copied())?
+                .into_iter()
+                .collect();
         let changed = collect_bounded(old.services.changes(&new.services))?;
         let mut services: BTreeMap<_, _> = changed.iter().map(|it| (it.key, it.new)).collect();
         // Services whose VIP was added or removed are already in `changed`.
@@ -52,7 +54,11 @@ impl<'a> Changes<'a> {
     }
 
     /// The Service ports that changed or are on a changed address; `None` if there are too many.
-    pub(super) fn places(&self, last: &Last<'_>, view: &View) -> Option<BTreeSet<TransportAddr>> {
+    pub(super) fn places(
+        &self,
+        last: &PreviousPlan<'_>,
+        view: &View,
+    ) -> Option<BTreeSet<TransportAddr>> {
         let (old, new) = (&last.view.ports, &view.ports);
         let mut places = BTreeSet::from_iter(collect_bounded(old.changes(new).map(|it| *it.key))?);
         let known = &last.desired.dataplane.frontends;
@@ -69,7 +75,7 @@ impl<'a> Changes<'a> {
 
 /// Whether the address driver must relist: another process may have changed the host's addresses, or a changed VIP is
 /// on an interface where the last plan did not put it.
-pub fn has_foreign_addresses(last: &Last<'_>, view: &View) -> bool {
+pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
     let (old, new) = (&last.view.config.vips, &view.config.vips);
     let Some(changed) = collect_bounded(old.differences(new).copied()) else { return true };
     let is_foreign = |((name, before), now): ((&String, &Link), &Link)| {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use kube_vip_quorum::readiness::Sight;
+use kube_vip_quorum::readiness::CheckResult;
 
 use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health};
@@ -22,13 +22,13 @@ pub fn local_server(config: &Config) -> Option<Check> {
 }
 
 /// The L4 backends' health, to report to peers. HTTP backends are excluded, since each proxy decides locally.
-pub fn sights(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeMap<String, Sight> {
+pub fn sights(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeMap<String, CheckResult> {
     let mut sights = BTreeMap::new();
     for check in balanced(config) {
         let sight = match health.get(&check) {
-            Some(Health { sure: true, up: true, .. }) => Sight::Up,
-            Some(Health { sure: true, up: false, .. }) => Sight::Down,
-            Some(_) | None => Sight::Unsure,
+            Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
+            Some(Health { sure: true, up: false, .. }) => CheckResult::Down,
+            Some(_) | None => CheckResult::Unsure,
         };
         // Checks that differ only in timers or CA share a key; merge their results.
         let known = sights.entry(check.question()).or_insert(sight);

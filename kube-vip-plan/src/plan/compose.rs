@@ -6,8 +6,8 @@ use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::ownership::Ownership;
 use super::{
-    BackendNetworks, Clients, DataPlane, Desired, Last, alternate_paths, egress, frontends, mss,
-    network, nodes, ownership, proxies, routes, seed, uplinks, wireguard,
+    BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, egress, frontends,
+    mss, network, nodes, ownership, proxies, routes, seed, uplinks, wireguard,
 };
 use crate::config::{ChangedPorts, Config, Election, Routing, ServicePorts, TransportAddr};
 use crate::view::View;
@@ -21,7 +21,7 @@ pub fn plan(view: &View) -> Desired {
 }
 
 /// Like [`plan`], but reuses the unchanged parts of the last plan.
-pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
+pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     let config = &view.config;
     let nodes = nodes::plan(view);
     let detours = alternate_paths::plan(view, &nodes);
@@ -41,7 +41,8 @@ pub fn replan(view: &View, last: Option<Last<'_>>) -> Desired {
     let without_listener = frontends::without_listener(config, &frontends, &vips);
     // During a graceful restart, routers keep sending traffic, so addresses must not expire.
     let awaited = config.routing.as_ref().is_some_and(Routing::restarts_gracefully);
-    let addresses_expire = config.election.fails_over() && addresses.len() <= MAX_EXPIRING_ADDRESSES && !awaited;
+    let addresses_expire =
+        config.election.fails_over() && addresses.len() <= MAX_EXPIRING_ADDRESSES && !awaited;
     // Routes in a table outlive a killed agent, so something else must serve them.
     let routes_expire =
         config.routing.as_ref().is_some_and(|it| it.table.is_none() || view.has_service_proxy);

@@ -99,7 +99,7 @@ pub struct DataPlane {
     /// proxy would reset a segment instead of passing it on.
     pub stopped: BTreeSet<String>,
     /// Alternate paths to peers, by path name.
-    pub detours: BTreeMap<String, Detour>,
+    pub detours: BTreeMap<String, AlternatePath>,
     /// Next hops of NAT traffic (routers, or hosts without an agent), by name.
     pub hops: BTreeMap<String, NextHop>,
     /// Source ports for NAT from this host's own address.
@@ -253,14 +253,14 @@ impl Node {
 
 /// An alternate path to a peer: a forced tunnel, or another shared link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Detour {
+pub struct AlternatePath {
     /// The peer's id.
     pub peer: String,
     pub hop4: Option<NextHop>,
     pub hop6: Option<NextHop>,
 }
 
-impl Detour {
+impl AlternatePath {
     /// The name of the tunnel path to a peer. The leading space avoids collisions with peer ids.
     pub fn tunnel(peer: &str) -> String {
         format!(" tunnel to {peer}")
@@ -283,7 +283,7 @@ pub struct NextHop {
     pub mac: Mac,
     /// Index of the outgoing interface.
     pub interface: u32,
-    pub through: Through,
+    pub through: HopKind,
     /// The effective path MTU, in bytes.
     pub mtu: u32,
     /// The MTU according to interfaces and routes, before probing lowers it.
@@ -292,7 +292,7 @@ pub struct NextHop {
 
 /// How packets are forwarded to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Through {
+pub enum HopKind {
     /// Directly, on a shared L2 link.
     Link,
     /// Encapsulated in an IP tunnel.
@@ -343,11 +343,11 @@ pub struct Pods {
     /// Selects the IPv4 backends rather than IPv6.
     pub v4: bool,
     /// The path to each node.
-    pub ways: Arc<Ways>,
+    pub ways: Arc<NodePaths>,
 }
 
 /// How the Pods of each node are reached.
-pub type Ways = BTreeMap<String, Way>;
+pub type NodePaths = BTreeMap<String, ForwardingPath>;
 
 impl Frontend {
     /// All backends of the frontend's IP family, ready or not, including `pods`.
@@ -367,7 +367,7 @@ impl Frontend {
 
     /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
     pub(super) fn has_hops(&self) -> bool {
-        self.backends.values().any(|backend| matches!(backend.way, Way::Nat(_)))
+        self.backends.values().any(|backend| matches!(backend.way, ForwardingPath::Nat(_)))
     }
 }
 
@@ -378,7 +378,7 @@ pub struct Backend {
     pub node: Option<Symbol>,
     pub weight: u16,
     /// The forwarding path, or why there is none.
-    pub way: Way,
+    pub way: ForwardingPath,
     /// The local health check result, if any.
     pub health: Option<Box<Health>>,
     /// The cluster-wide health verdict; `None` without consensus or a health check.
@@ -389,7 +389,7 @@ pub struct Backend {
 
 impl Backend {
     /// Creates a backend without health state.
-    pub fn new(node: Option<Symbol>, weight: u16, way: Way) -> Self {
+    pub fn new(node: Option<Symbol>, weight: u16, way: ForwardingPath) -> Self {
         Self { node, weight, way, health: None, agreed: None, excluded: false }
     }
 
@@ -398,7 +398,7 @@ impl Backend {
     pub(super) fn is_down(&self, owned: bool) -> bool {
         let seen = self.health.as_ref().is_some_and(|health| !health.up);
         match self.agreed {
-            Some(up) => !up || seen && owned && matches!(self.way, Way::Nat(_)),
+            Some(up) => !up || seen && owned && matches!(self.way, ForwardingPath::Nat(_)),
             None => seen,
         }
     }
@@ -410,13 +410,13 @@ impl Backend {
 
     /// Whether the backend has a path and a non-zero weight, regardless of health.
     pub(super) fn is_usable(&self) -> bool {
-        self.weight > 0 && !matches!(self.way, Way::None(_))
+        self.weight > 0 && !matches!(self.way, ForwardingPath::None(_))
     }
 }
 
 /// How packets get to a backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ForwardingPath {
     /// Local delivery.
     Here,
     /// Forwarded to the backend's host over the default path.

@@ -48,12 +48,23 @@ pub use self::nodes::{run_on_peers, wanted};
 pub use self::ownership::unbalanced;
 pub use self::paths::degradation;
 pub use self::peers::{standings, targets};
-pub use self::previous::Last;
+pub use self::previous::PreviousPlan;
 pub use self::routes::{Routing, Withheld, has_lost_all_peers, is_server_up, withheld};
 pub use self::seed::from as seed;
 pub use self::statuses::{Extras, Status};
 pub use self::wireguard::{OwnedTunnel, TunnelDevice, WireGuardPlan};
 pub use desired::{
-    Backend, Clients, DataPlane, Desired, Detour, Frontend, Grant, HeldAddress, Mss, NextHop, Node,
-    Pods, Proxy, Through, Uplink, Upstream, Vip, Way, Ways,
+    AlternatePath, Backend, Clients, DataPlane, Desired, ForwardingPath, Frontend, Grant,
+    HeldAddress, HopKind, Mss, NextHop, Node, NodePaths, Pods, Proxy, Uplink, Upstream, Vip,
 };
+
+#[deprecated = "renamed to `ForwardingPath`"]
+pub type Way = ForwardingPath;
+#[deprecated = "renamed to `NodePaths`"]
+pub type Ways = NodePaths;
+#[deprecated = "renamed to `AlternatePath`"]
+pub type Detour = AlternatePath;
+#[deprecated = "renamed to `HopKind`"]
+pub type Through = HopKind;
+#[deprecated = "renamed to `PreviousPlan`"]
+pub type Last<'a> = PreviousPlan<'a>;

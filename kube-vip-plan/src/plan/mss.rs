@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::nodes::link;
-use super::{Detour, Mss, Node, Through, paths};
+use super::{AlternatePath, HopKind, Mss, Node, paths};
 use crate::config::MssClamp;
 use crate::view::View;
 
@@ -16,7 +16,7 @@ const TCP: u32 = 20;
 pub(super) fn of(
     view: &View,
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, Detour>,
+    detours: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
     let configured = plan(view.config.mss_clamp, nodes, detours);
     // Tunnels to routed peers are expected, and left to `mssClamp`.
@@ -38,7 +38,7 @@ pub(super) fn of(
 fn plan(
     clamp: MssClamp,
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, Detour>,
+    detours: &BTreeMap<String, AlternatePath>,
 ) -> Mss {
     let narrowest = |v4| narrowest(nodes, detours, v4);
     match clamp {
@@ -58,12 +58,12 @@ fn fits(mtu: u32, headers: u32) -> u16 {
 
 fn narrowest(
     nodes: &BTreeMap<String, Node>,
-    detours: &BTreeMap<String, Detour>,
+    detours: &BTreeMap<String, AlternatePath>,
     v4: bool,
 ) -> Option<u32> {
     let hops = nodes.values().filter(|node| !node.local).filter_map(|node| node.hop(v4));
     let hops = hops.chain(detours.values().filter_map(|detour| detour.hop(v4)));
-    hops.filter(|hop| hop.through == Through::Tunnel).map(|hop| hop.mtu).min()
+    hops.filter(|hop| hop.through == HopKind::Tunnel).map(|hop| hop.mtu).min()
 }
 
 #[cfg(test)]
@@ -72,8 +72,8 @@ mod tests {
     use crate::plan::NextHop;
     use crate::view::Mac;
 
-    fn peers(ways: &[(Through, u32)]) -> BTreeMap<String, Node> {
-        let node = |(through, mtu): &(Through, u32)| {
+    fn peers(ways: &[(HopKind, u32)]) -> BTreeMap<String, Node> {
+        let node = |(through, mtu): &(HopKind, u32)| {
             let (mac, through) = (Mac([2, 0, 0, 0, 0, 1]), *through);
             let hop = NextHop { mac, interface: 1, through, mtu: *mtu, full: *mtu };
             Node {
@@ -92,7 +92,7 @@ mod tests {
     fn the_narrowest_tunnel_limits() {
         let none = BTreeMap::new();
         let nodes =
-            peers(&[(Through::Tunnel, 1500), (Through::Tunnel, 1400), (Through::Link, 1300)]);
+            peers(&[(HopKind::Tunnel, 1500), (HopKind::Tunnel, 1400), (HopKind::Link, 1300)]);
         assert_eq!(plan(MssClamp::Auto, &nodes, &none), Mss { v4: 1340, v6: 1300 });
         assert_eq!(plan(MssClamp::Off, &nodes, &none), Mss::default());
         assert_eq!(plan(MssClamp::To(1200), &nodes, &none), Mss { v4: 1200, v6: 1180 });
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn without_a_tunnel_nothing_is_limited() {
         assert_eq!(
-            plan(MssClamp::Auto, &peers(&[(Through::Link, 1500)]), &BTreeMap::new()),
+            plan(MssClamp::Auto, &peers(&[(HopKind::Link, 1500)]), &BTreeMap::new()),
             Mss::default()
         );
     }

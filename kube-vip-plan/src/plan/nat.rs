@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use super::frontends::Frontends;
 use super::nodes::{first, mtu, unresolved_error};
 use super::peers::obstacle;
-use super::{NextHop, Through, Way, nodes, uplinks};
+use super::{ForwardingPath, HopKind, NextHop, nodes, uplinks};
 use crate::config::{Config, Forwarding, LoadBalancer, NatSource, Peer};
-use crate::view::{Forwards, Hop, View};
+use crate::view::{Hop, IpForwarding, View};
 
 /// Whether NAT uses the host's address and `natPorts`. Frontends on host addresses must, because the kernel may use
 /// any other port.
@@ -19,7 +19,7 @@ pub(super) fn is_from_node(balancer: &LoadBalancer) -> bool {
 }
 
 /// Whether the client IP must be preserved, which rules out NAT.
-pub(super) fn shows_clients(balancer: &LoadBalancer) -> bool {
+pub(super) fn preserves_client_ip(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Nobody
 }
 
@@ -29,15 +29,15 @@ pub(super) fn way(
     balancer: &LoadBalancer,
     address: IpAddr,
     node: Option<&str>,
-) -> Way {
-    if shows_clients(balancer) {
-        return Way::None(format!(
+) -> ForwardingPath {
+    if preserves_client_ip(balancer) {
+        return ForwardingPath::None(format!(
             "the node of {address} has no agent, and NAT would hide the client IP that \
              externalTrafficPolicy: Local preserves"
         ));
     }
     if is_from_node(balancer) && view.config.nat_ports.is_none() {
-        return Way::None(format!(
+        return ForwardingPath::None(format!(
             "{address} is not on a peer and needs NAT, but no source ports are configured; \
              set natPorts, or bindToVip: true"
         ));
@@ -45,29 +45,29 @@ pub(super) fn way(
     if is_from_node(balancer)
         && !view.config.local_peer.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())
     {
-        return Way::None(format!("localPeer has no address to reach {address} from"));
+        return ForwardingPath::None(format!("localPeer has no address to reach {address} from"));
     }
     match hop_to(view, address, node) {
         // Replies would arrive on an interface with no program to reverse the NAT.
         Ok(hop) if !uplinks::is_uplink_index(view, hop.interface) => {
-            Way::None(nodes::non_uplink_error(view, address, hop.interface))
+            ForwardingPath::None(nodes::non_uplink_error(view, address, hop.interface))
         }
-        Ok(hop) => Way::Nat(name(&hop)),
-        Err(reason) => Way::None(reason),
+        Ok(hop) => ForwardingPath::Nat(name(&hop)),
+        Err(reason) => ForwardingPath::None(reason),
     }
 }
 
 /// The NAT path to a host's Pods, if any.
-pub(super) fn to_pods(view: &View, peer: &Peer, v4: bool) -> Option<Way> {
-    hop_to_pods(view, peer, v4).ok().map(|hop| Way::Nat(name(&hop)))
+pub(super) fn to_pods(view: &View, peer: &Peer, v4: bool) -> Option<ForwardingPath> {
+    hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(name(&hop)))
 }
 
 /// The NAT path for the nftables data plane, which masquerades from any port of the host's address.
-pub(super) fn by_nftables(view: &View, forwards: &Forwards, address: IpAddr) -> Way {
+pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr) -> ForwardingPath {
     let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
     match obstacle.clone().map_or_else(|| hop(view, address), Err) {
-        Ok(hop) => Way::Nat(name(&hop)),
-        Err(reason) => Way::None(reason),
+        Ok(hop) => ForwardingPath::Nat(name(&hop)),
+        Err(reason) => ForwardingPath::None(reason),
     }
 }
 
@@ -110,7 +110,7 @@ fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {
             let (mac, interface) = (*mac, *interface);
             let full = mtu(view, interface);
-            Ok(NextHop { mac, interface, through: Through::Nat, mtu: full, full })
+            Ok(NextHop { mac, interface, through: HopKind::Nat, mtu: full, full })
         }
         Some(Hop::Routed { gateway, mac: None, .. }) => {
             Err(format!("no ARP/NDP reply from router {gateway}, the next hop to {address}"))
@@ -133,7 +133,7 @@ fn name(hop: &NextHop) -> String {
 /// is this host's.
 pub(super) fn hops(frontends: &Frontends, view: &View, digest: u64) -> BTreeMap<String, NextHop> {
     let backends = frontends.values().flat_map(|frontend| &frontend.backends);
-    let nat = backends.filter(|(_, backend)| matches!(backend.way, Way::Nat(_)));
+    let nat = backends.filter(|(_, backend)| matches!(backend.way, ForwardingPath::Nat(_)));
     let taken = nat.filter_map(|(address, it)| hop_to(view, address.ip(), it.node.as_deref()).ok());
     let hosts = if view.ports.is_empty() { &[][..] } else { &view.config.remote_peers };
     let families = hosts.iter().flat_map(|peer| [(peer, true), (peer, false)]);

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::vips::{self, Vips};
 use crate::config::{DhcpClient, LinkGroups, Macvlan, Vlan, is_network};
-use crate::view::{Hop, Link, Mac, Standing, View};
+use crate::view::{Hop, Link, Mac, View, VipRole};
 
 /// The plan for the `sublinks`, `dhcp` and `upnp` drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -108,8 +108,8 @@ fn vlan(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
 
 fn is_responsible(view: &View, client: &DhcpClient) -> bool {
     match client.address.and_then(|it| view.standings.get(&it)) {
-        Some(Standing::Owner { .. }) => true,
-        Some(Standing::Follower { owner: Some(owner) })
+        Some(VipRole::Owner { .. }) => true,
+        Some(VipRole::Follower { owner: Some(owner) })
             if owner.as_str() != view.config.local_peer.id =>
         {
             false

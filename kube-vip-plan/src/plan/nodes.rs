@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::alternate_paths::asks_for_tunnels;
-use super::{NextHop, Node, Through, paths, uplinks};
+use super::{HopKind, NextHop, Node, paths, uplinks};
 use crate::config::{Backend, Config, Peer, ServicePorts};
 use crate::view::{Hop, Mac, PathState, Probe, View};
 
@@ -16,7 +16,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     let uplink = view.links.get(&view.config.interface).map(|link| NextHop {
         mac: link.mac,
         interface: link.index,
-        through: Through::Link,
+        through: HopKind::Link,
         mtu: link.mtu,
         full: link.mtu,
     });
@@ -77,7 +77,7 @@ pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
         Some(Hop::Neighbour { mac, interface }) if uplinks::is_uplink_index(view, *interface) => {
             let full = mtu(view, *interface);
             let (mac, interface) = (*mac, *interface);
-            Some(NextHop { mac, interface, through: Through::Link, mtu: full, full })
+            Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
         }
         _ => None,
     }
@@ -95,7 +95,7 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
             let full = learnt.min(mtu(view, *interface));
             let mtu = tunnel_mtu(view, end, full);
             let (mac, interface) = (*mac, *interface);
-            Some(NextHop { mac, interface, through: Through::Tunnel, mtu, full })
+            Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full })
         }
         _ => None,
     }
@@ -106,7 +106,7 @@ fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option
     let end = first(&view.config.local_peer, v4).and(first(peer, v4))?;
     let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
     let mtu = tunnel_mtu(view, end, link.full);
-    is_blocked.then_some(NextHop { through: Through::Tunnel, mtu, ..*link })
+    is_blocked.then_some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
 }
 
 fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {

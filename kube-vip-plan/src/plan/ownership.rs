@@ -10,7 +10,7 @@ use kube_vip_kubernetes::services::Name;
 use super::changes::{Changes, exchange};
 use super::vips::Vips;
 use super::{
-    Announcements, HeldAddress, Last, Status, announcements, events, routes, statuses, vips,
+    Announcements, HeldAddress, PreviousPlan, Status, announcements, events, routes, statuses, vips,
 };
 use crate::config::{Service, ServicePorts};
 use crate::view::View;
@@ -37,8 +37,8 @@ pub(super) fn plan(view: &View) -> Ownership {
 }
 
 /// Updates the last plan for the changed addresses and Services.
-pub(super) fn replan(view: &View, last: &Last<'_>, changes: &Changes<'_>) -> Ownership {
-    let Last { view: old, desired } = *last;
+pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>) -> Ownership {
+    let PreviousPlan { view: old, desired } = *last;
     let before = &desired.dataplane.vips;
     let mut vips = before.clone();
     for vip in &changes.addresses {

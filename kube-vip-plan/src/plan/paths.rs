@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::nodes::{first, link};
-use super::{DataPlane, NextHop, Way, nat, vips};
+use super::{DataPlane, ForwardingPath, NextHop, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, Probes, View};
 
@@ -135,7 +135,9 @@ fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAdd
         balancers.flat_map(|it| it.on(&config.vips).map(|vip| (*vip, it.port, it.protocol)));
     let local = ports.filter(|port| {
         let frontend = desired.frontends.get(port);
-        frontend.is_some_and(|it| it.backends.values().any(|backend| backend.way == Way::Here))
+        frontend.is_some_and(|it| {
+            it.backends.values().any(|backend| backend.way == ForwardingPath::Here)
+        })
     });
     sample(local.map(|port| port.0), v4)
 }
@@ -148,7 +150,7 @@ fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     let local = ports.filter(|((vip, ..), it)| {
         let has_egress = || view.config.vips.get(vip).is_some_and(|it| it.egress);
         let has_pod = || it.backends.iter().any(|backend| backend.node.as_deref() == here);
-        uses_peers(it) && (!nat::shows_clients(it) || has_pod() || has_egress())
+        uses_peers(it) && (!nat::preserves_client_ip(it) || has_pod() || has_egress())
     });
     sample(local.map(|(port, _)| port.0), v4)
 }

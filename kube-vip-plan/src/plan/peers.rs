@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use kube_vip_common::hash::HASH_VERSION;
 
 use super::nodes::first;
-use super::{DataPlane, Node, Through, paths};
+use super::{DataPlane, HopKind, Node, paths};
 use crate::config::{Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
 
@@ -28,9 +28,9 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
             "{id} uses hash version {}, this host {HASH_VERSION}; run the same version on both",
             answer.hash
         )),
-        Probe::Answered(answer) if answer.digest != digest => Some(format!(
-            "{id} has a different peer list or secret; both must match on all hosts"
-        )),
+        Probe::Answered(answer) if answer.digest != digest => {
+            Some(format!("{id} has a different peer list or secret; both must match on all hosts"))
+        }
         Probe::Answered(answer) if !answer.has_agent() => {
             Some(format!("the agent of {id} has not been running for {} s or more", answer.age))
         }
@@ -108,6 +108,6 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
 
 /// The probe size for a tunnelled peer: the full MTU, to detect black holes.
 fn size(node: &Node, v4: bool) -> Option<u16> {
-    let hop = node.hop(v4).filter(|hop| hop.through == Through::Tunnel)?;
+    let hop = node.hop(v4).filter(|hop| hop.through == HopKind::Tunnel)?;
     Some(hop.full.min(u16::MAX.into()) as u16)
 }

@@ -10,12 +10,12 @@ use crate::view::View;
 
 /// The previous plan and the view that it was computed from.
 #[derive(Clone, Copy)]
-pub struct Last<'a> {
+pub struct PreviousPlan<'a> {
     pub view: &'a View,
     pub desired: &'a Desired,
 }
 
-impl<'a> Last<'a> {
+impl<'a> PreviousPlan<'a> {
     /// Whether all inputs to backend paths are unchanged, apart from the Services.
     pub(super) fn has_same_paths(&self, places: &Topology<'_>) -> bool {
         let Topology { view, seed, nodes, detours, .. } = *places;

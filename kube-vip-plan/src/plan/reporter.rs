@@ -3,7 +3,7 @@
 //! The last owner comes first because the host that wrote a status has to clear it.
 
 use super::nodes::first;
-use super::vips::is_everyones;
+use super::vips::is_anycast;
 use crate::config::{Peer, Service};
 use crate::view::{Probe, View};
 
@@ -22,7 +22,7 @@ pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
 
 /// Whether all hosts announce the Service and this host reports for it.
 pub(super) fn is_anycast_reporter(view: &View, service: &Service) -> bool {
-    service.vips.iter().any(|vip| is_everyones(view, vip)) && is_reporter(view, service)
+    service.vips.iter().any(|vip| is_anycast(view, vip)) && is_reporter(view, service)
 }
 
 /// Whether a peer's agent is running, or its probe is still pending.

@@ -7,7 +7,7 @@ use kube_vip_base::reuse;
 use kube_vip_bgp::Routes;
 
 use super::vips::Vips;
-use super::{Last, checks, nat};
+use super::{PreviousPlan, checks, nat};
 use crate::config::{
     self, Announce, ChangedPorts, Holding, LoadBalancer, Owner, Peering, Protocol, RoutingTable,
 };
@@ -72,7 +72,7 @@ impl Withheld {
     }
 }
 
-pub(super) fn plan(view: &View, vips: &Vips, last: Option<&Last<'_>>) -> Option<Routing> {
+pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) -> Option<Routing> {
     let routing = view.config.routing.as_ref()?;
     let served = view.config.vips.iter();
     let served = served.filter(|(address, vip)| obstacle(view, vips, address, vip).is_none());
@@ -136,7 +136,7 @@ fn lack(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> 
     }
     let own = Some(view.config.local_peer.id.as_str());
     let mut backends = balancer.backends.iter().filter(|it| it.address.is_ipv4() == vip.is_ipv4());
-    if nat::shows_clients(balancer) {
+    if nat::preserves_client_ip(balancer) {
         return (!backends.any(|it| it.node.as_deref() == own))
             .then_some(Withheld::NoLocalEndpoint);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kube_vip_base::{CowMap, Symbol};
 use kube_vip_kubernetes::services::{Ingress, Name, Wanted};
 
-use super::reporter::{is_reporter, is_anycast_reporter};
+use super::reporter::{is_anycast_reporter, is_reporter};
 use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;

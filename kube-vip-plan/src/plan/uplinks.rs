@@ -18,8 +18,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
     let names = config.interfaces().chain(wireguard::uplinks(view));
     let mut uplinks = choose_hooks(config.xdp_mode, names, &view.links);
-    let is_stacked_macvlan =
-        |link: &Link| link.kind == "macvlan" && link.parent.is_some_and(|it| is_uplink_index(view, it));
+    let is_stacked_macvlan = |link: &Link| {
+        link.kind == "macvlan" && link.parent.is_some_and(|it| is_uplink_index(view, it))
+    };
     for (name, uplink) in
         uplinks.iter_mut().filter(|(name, _)| is_stacked_macvlan(&view.links[*name]))
     {

@@ -6,7 +6,7 @@ use kube_vip_base::{CowMap, Symbol};
 
 use super::{Grant, Vip, network, routes};
 use crate::config::{Election, Owner, is_link_local};
-use crate::view::{Link, Standing, View};
+use crate::view::{Link, View, VipRole};
 
 pub(super) fn plan(view: &View) -> Vips {
     let config = &view.config;
@@ -47,13 +47,13 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     let macvlan = config.vips.macvlan(address);
     let has_virtual_mac = macvlan.is_some();
     let (grant, owner) = match standing {
-        Some(Standing::Owner { .. }) if macvlan.is_some_and(|it| !network::is_up(view, it)) => {
+        Some(VipRole::Owner { .. }) if macvlan.is_some_and(|it| !network::is_up(view, it)) => {
             (None, None)
         }
         // A host without the VIP's interface cannot own it.
-        Some(Standing::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
-        Some(Standing::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
-        Some(Standing::Follower { owner }) => (None, *owner),
+        Some(VipRole::Owner { .. }) if config.interface_of(address).is_none() => (None, None),
+        Some(VipRole::Owner { epoch }) => (Some(Grant { epoch: *epoch }), Some(own_id)),
+        Some(VipRole::Follower { owner }) => (None, *owner),
         None => (None, None),
     };
     let record = config.vips.get(address);
@@ -78,7 +78,7 @@ fn vip(view: &View, own_id: Symbol, address: &IpAddr, here: impl Iterator<Item =
     // from announcing the VIP.
     let stays = config.election == (Election::Lease { keeps_address: true })
         && view.fenced
-        && standing == Some(&Standing::Follower { owner: None });
+        && standing == Some(&VipRole::Follower { owner: None });
     let its_link = link(view, address).map(|link| link.index);
     // Pass traffic to the kernel only if the address is actually assigned.
     let held = { here }.any(|link| grant.is_some() || stays && Some(link) == its_link);
@@ -93,7 +93,7 @@ pub(super) fn is_owned(vips: &Vips, vip: &IpAddr) -> bool {
 }
 
 /// Whether all hosts answer for a VIP.
-pub(super) fn is_everyones(view: &View, vip: &IpAddr) -> bool {
+pub(super) fn is_anycast(view: &View, vip: &IpAddr) -> bool {
     view.config.routing.is_some()
         && view.config.vips.get(vip).is_some_and(|it| it.owner == Owner::Everyone)
 }

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::vips::Vips;
-use super::{Way, nat};
+use super::{ForwardingPath, nat};
 use crate::config::{LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local};
-use crate::view::{Link, Standing, View};
+use crate::view::{Link, View, VipRole};
 
 /// The plan for the `wireguard` driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -111,7 +111,7 @@ fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> Ow
 pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a Link)> {
     let (name, link) = view.links.get_key_value(&view.config.tunnel(vip)?.name)?;
     let is_ours = link.up && link.group == LinkGroups::of(&view.config.instance).wireguard();
-    let is_owned = matches!(view.standings.get(vip), Some(Standing::Owner { .. }));
+    let is_owned = matches!(view.standings.get(vip), Some(VipRole::Owner { .. }));
     (is_ours && is_owned).then_some((name, link))
 }
 
@@ -121,9 +121,11 @@ pub(super) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
 }
 
 /// The path to a backend on another host.
-pub(super) fn way(view: &View, balancer: &LoadBalancer) -> Way {
-    match nat::shows_clients(balancer) {
-        true => Way::None("it is on another node, and externalTrafficPolicy is Local".to_owned()),
-        false => Way::Kernel(view.config.local_peer.id.clone()),
+pub(super) fn way(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
+    match nat::preserves_client_ip(balancer) {
+        true => ForwardingPath::None(
+            "it is on another node, and externalTrafficPolicy is Local".to_owned(),
+        ),
+        false => ForwardingPath::Kernel(view.config.local_peer.id.clone()),
     }
 }

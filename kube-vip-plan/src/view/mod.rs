@@ -38,7 +38,7 @@ pub struct View {
     /// The hash seed derived from the shared secret, if any.
     pub secret: Option<u64>,
     /// Election state by VIP; an absent VIP has no owner.
-    pub standings: Standings,
+    pub standings: VipRoles,
     /// Whether this host holds the main Lease; `None` if there is no such Lease.
     pub leads: Option<bool>,
     /// The Leases of DHCP clients that this host holds.
@@ -62,7 +62,7 @@ pub struct View {
     /// This host should withdraw all its routes.
     pub drained: bool,
     /// IP forwarding status if the nftables data plane is in use; `None` with eBPF.
-    pub forwards: Option<Forwards>,
+    pub forwards: Option<IpForwarding>,
 }
 
 impl View {
@@ -81,7 +81,7 @@ impl View {
             health: BTreeMap::new(),
             unready: None,
             secret: None,
-            standings: Standings::default(),
+            standings: VipRoles::default(),
             leads: None,
             held_leases: BTreeSet::new(),
             external_addresses: BTreeMap::new(),
@@ -100,7 +100,7 @@ impl View {
 
 /// Why kernel IP forwarding is unavailable, per IP version; `None` if it works.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forwards {
+pub struct IpForwarding {
     pub v4: Option<String>,
     pub v6: Option<String>,
 }
@@ -265,7 +265,7 @@ pub struct Target {
 pub enum Probe {
     /// No result yet.
     Pending,
-    Answered(Answer),
+    Answered(ProbeReply),
     /// Probes timed out.
     Silent,
     /// The peer's agent announced its shutdown.
@@ -274,7 +274,7 @@ pub enum Probe {
 
 /// A peer's probe reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ProbeReply {
     /// When the last reply arrived.
     pub at: Instant,
     /// The peer's version: major, minor, patch.
@@ -298,7 +298,7 @@ pub struct Answer {
 /// Seconds without an agent after which a peer's data plane is considered outdated.
 const AGENT_TIMEOUT_SECS: u32 = 30;
 
-impl Answer {
+impl ProbeReply {
     /// Whether there is an agent that keeps the data plane up to date.
     pub fn has_agent(&self) -> bool {
         self.age <= AGENT_TIMEOUT_SECS && !self.stale
@@ -310,7 +310,7 @@ impl Probe {
     pub fn says(&self, other: &Self) -> bool {
         let timeless = |probe: &Self| match *probe {
             Self::Answered(answer) => {
-                let Answer { version, hash, digest, narrow, served, paths, .. } = answer;
+                let ProbeReply { version, hash, digest, narrow, served, paths, .. } = answer;
                 (1, Some((version, hash, digest, narrow, served, paths, answer.has_agent())))
             }
             Self::Pending => (0, None),
@@ -322,11 +322,11 @@ impl Probe {
 }
 
 /// This host's election state per VIP; VIPs may have different owners.
-pub type Standings = CowMap<IpAddr, Standing>;
+pub type VipRoles = CowMap<IpAddr, VipRole>;
 
 /// This host's role in the election for a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum VipRole {
     Owner {
         /// Increases with each new grant.
         epoch: u64,
@@ -366,3 +366,12 @@ impl std::fmt::Debug for Mac {
         std::fmt::Display::fmt(self, f)
     }
 }
+
+#[deprecated = "renamed to `IpForwarding`"]
+pub type Forwards = IpForwarding;
+#[deprecated = "renamed to `ProbeReply`"]
+pub type Answer = ProbeReply;
+#[deprecated = "renamed to `VipRoles`"]
+pub type Standings = VipRoles;
+#[deprecated = "renamed to `VipRole`"]
+pub type Standing = VipRole;

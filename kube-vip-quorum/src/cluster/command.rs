@@ -13,19 +13,11 @@ use crate::readiness::Verdicts;
 #[serde(rename_all = "camelCase")]
 pub enum Command {
     /// Adds or updates a member, replacing any member with the same name but another node ID.
-    Host {
-        node: NodeId,
-        host: Host,
-    },
+    Host { node: NodeId, host: Host },
     /// Removes a member.
-    Forget {
-        node: NodeId,
-    },
+    Forget { node: NodeId },
     /// Allows or forbids a host to join, overriding the configured peer list.
-    Admit {
-        name: String,
-        admitted: bool,
-    },
+    Admit { name: String, admitted: bool },
     /// Replaces the list of VIPs.
     Vips(BTreeMap<IpAddr, Vip>),
     /// Assigns a VIP to a host.
@@ -36,10 +28,7 @@ pub enum Command {
         to: NodeId,
     },
     /// Drains or undrains a host. A drained host gets no VIPs.
-    Drain {
-        node: NodeId,
-        drained: bool,
-    },
+    Drain { node: NodeId, drained: bool },
     /// Marks backends as ready or unready for all hosts.
     Ready(Verdicts),
 }
@@ -49,13 +38,9 @@ pub enum Command {
 #[serde(rename_all = "camelCase")]
 pub enum Refused {
     #[error("node {node:x} is not a cluster member; `kube-vip peers list` shows the members")]
-    NoSuchHost {
-        node: NodeId,
-    },
+    NoSuchHost { node: NodeId },
     #[error("{vip} is not in the cluster's list of VIPs")]
-    NoSuchVip {
-        vip: IpAddr,
-    },
+    NoSuchVip { vip: IpAddr },
     /// A concurrent assignment was committed first.
     #[error("{vip} was reassigned concurrently (epoch {epoch})")]
     Overtaken {

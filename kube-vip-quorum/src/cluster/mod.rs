@@ -20,12 +20,12 @@ pub type NodeId = u64;
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct TenureId {
+pub struct LeaderTerm {
     pub term: u64,
     pub leader: NodeId,
 }
 
-impl fmt::Display for TenureId {
+impl fmt::Display for LeaderTerm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{:x}", self.term, self.leader)
     }
@@ -92,3 +92,6 @@ impl Cluster {
         self.hosts.iter().find(|(_, host)| host.name == name).map(|(node, host)| (*node, host))
     }
 }
+
+#[deprecated = "renamed to `LeaderTerm`"]
+pub type TenureId = LeaderTerm;

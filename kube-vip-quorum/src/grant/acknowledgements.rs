@@ -9,13 +9,13 @@ use crate::time::Boot;
 /// For each voter, when the newest heartbeat that it has acknowledged was *sent*, by the leader's
 /// clock.
 #[derive(Clone, Debug)]
-pub struct Ledger {
+pub struct Acknowledgements {
     voters: Voters,
     sent: Option<Boot>,
     acknowledged: BTreeMap<NodeId, Boot>,
 }
 
-impl Ledger {
+impl Acknowledgements {
     pub fn new(voters: Voters) -> Self {
         Self { voters, sent: None, acknowledged: BTreeMap::new() }
     }

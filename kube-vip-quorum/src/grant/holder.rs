@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Answer, Ask, Held};
+use super::{GrantRequest, GrantResponse, Held};
 use crate::cluster::{Cluster, NodeId};
 use crate::time::{Boot, shortened};
 
@@ -62,10 +62,10 @@ impl Holder {
     }
 
     /// Builds a grant request. The caller must read the request's timestamp before this call.
-    pub fn ask(&self, applied: u64) -> Ask {
+    pub fn ask(&self, applied: u64) -> GrantRequest {
         let released = self.released.iter().map(|(vip, epoch)| Held { vip: *vip, epoch: *epoch });
         let Self { node, fit, reserve, .. } = *self;
-        Ask { node, fit, reserve, applied, released: released.collect() }
+        GrantRequest { node, fit, reserve, applied, released: released.collect() }
     }
 
     /// Handles the response to the request sent at `asked`, and returns the leases to write. `asked` must be recorded
@@ -74,7 +74,7 @@ impl Holder {
     pub fn answered(
         &mut self,
         asked: Boot,
-        answer: &Answer,
+        answer: &GrantResponse,
         cluster: &Cluster,
         now: Boot,
     ) -> Vec<Lease> {

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Answer, Ask, Granted, Held, Ledger, Voters};
+use super::{Acknowledgements, GrantRequest, GrantResponse, Granted, Held, Voters};
 use crate::assign::{self, Candidate};
-use crate::cluster::{Cluster, Command, Host, NodeId, TenureId};
+use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId};
 use crate::time::{Boot, Timing};
 
 /// How this host became the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum LeadershipOrigin {
     /// Regular election: all earlier grants have expired. The previous leader is considered dead until it sends a
     /// request.
     Elected {
@@ -29,14 +29,13 @@ pub enum MoveError {
     NoSuchVip(IpAddr),
     #[error("unknown host {0:?}; `kube-vip peers list` shows the cluster members")]
     NoSuchHost(String),
-    #[error("{0:?} cannot hold a VIP now: it is drained; run `kube-vip drain --undo {0}` to undrain it")]
+    #[error(
+        "{0:?} cannot hold a VIP now: it is drained; run `kube-vip drain --undo {0}` to undrain it"
+    )]
     Drained(String),
     /// The host reports itself ineligible, or its configuration lacks the VIP.
     #[error("{host:?} cannot hold {vip} now; run `kube-vip status` on that host for the reason")]
-    Unfit {
-        host: String,
-        vip: IpAddr,
-    },
+    Unfit { host: String, vip: IpAddr },
     /// The host has sent no grant request recently. This may be transient.
     #[error("{0:?} cannot hold a VIP now: it has not contacted the leader recently")]
     Silent(String),
@@ -45,10 +44,10 @@ pub enum MoveError {
 /// The leader's state for one term. A restarted leader must be re-elected, because it has lost the record of its
 /// grants.
 #[derive(Clone, Debug)]
-pub struct Tenure {
-    id: TenureId,
+pub struct LeaderState {
+    id: LeaderTerm,
     timing: Timing,
-    ledger: Ledger,
+    ledger: Acknowledgements,
     began: Boot,
     /// Until this time the previous leader's grants may be valid, so only released VIPs are reassigned.
     frozen_until: Boot,
@@ -91,18 +90,24 @@ impl PendingMove {
     }
 }
 
-impl Tenure {
+impl LeaderState {
     /// Starts a term. `voters` is the newest membership in the log, committed or not.
-    pub fn new(id: TenureId, timing: Timing, voters: Voters, claim: Claim, now: Boot) -> Self {
+    pub fn new(
+        id: LeaderTerm,
+        timing: Timing,
+        voters: Voters,
+        claim: LeadershipOrigin,
+        now: Boot,
+    ) -> Self {
         let (frozen_until, gone) = match claim {
-            Claim::Elected { after } => (now, after.filter(|after| *after != id.leader)),
-            Claim::Named => (now.plus(timing.withheld()), None),
+            LeadershipOrigin::Elected { after } => (now, after.filter(|after| *after != id.leader)),
+            LeadershipOrigin::Named => (now.plus(timing.withheld()), None),
         };
         let silent = LastRequest { at: None, fit: true, reserve: false };
         Self {
             id,
             timing,
-            ledger: Ledger::new(voters),
+            ledger: Acknowledgements::new(voters),
             began: now,
             frozen_until,
             closed: false,
@@ -112,12 +117,12 @@ impl Tenure {
         }
     }
 
-    pub fn id(&self) -> TenureId {
+    pub fn id(&self) -> LeaderTerm {
         self.id
     }
 
     /// The voters' heartbeat acknowledgements.
-    pub fn ledger(&mut self) -> &mut Ledger {
+    pub fn ledger(&mut self) -> &mut Acknowledgements {
         &mut self.ledger
     }
 
@@ -134,14 +139,15 @@ impl Tenure {
 
     /// Handles a grant request. `cluster` must include an entry of this term; until then the leader does not know
     /// what is committed, and must not respond.
-    pub fn answer(&mut self, ask: &Ask, cluster: &Cluster, now: Boot) -> Answer {
+    pub fn answer(&mut self, ask: &GrantRequest, cluster: &Cluster, now: Boot) -> GrantResponse {
         let last_request = LastRequest { at: Some(now), fit: ask.fit, reserve: ask.reserve };
         self.last_request.insert(ask.node, last_request);
         for held in &ask.released {
             self.released(ask.node, held, cluster);
         }
         let end = self.grants_until(now);
-        let mut answer = Answer { tenure: self.id, granted: Vec::new(), release: Vec::new() };
+        let mut answer =
+            GrantResponse { tenure: self.id, granted: Vec::new(), release: Vec::new() };
         for (vip, epoch) in cluster.of(ask.node) {
             let held = Held { vip, epoch };
             if let Some(moving) = self.moving.get(&vip).filter(|moving| moving.epoch == epoch) {
@@ -213,7 +219,7 @@ impl Tenure {
     }
 
     /// Returns the reassignments that are safe now, because no grant of the VIP is valid. Each is returned once and
-    /// must be proposed. `cluster` is as for [`Tenure::answer`].
+    /// must be proposed. `cluster` is as for [`LeaderState::answer`].
     pub fn plan(&mut self, cluster: &Cluster, now: Boot) -> Vec<Command> {
         if self.closed {
             return Vec::new();
@@ -280,7 +286,7 @@ impl Tenure {
         nodes
     }
 
-    /// The next time at which a timeout may change the result of [`Tenure::plan`].
+    /// The next time at which a timeout may change the result of [`LeaderState::plan`].
     pub fn wake(&self, now: Boot) -> Option<Boot> {
         let ends = self.issued.values().map(|issued| issued.basis.plus(self.timing.withheld()));
         let deaths = self.last_request.values().filter_map(|last_request| last_request.at);
@@ -290,7 +296,8 @@ impl Tenure {
 
     /// Whether a host has sent a request recently and is eligible to hold VIPs.
     pub fn alive(&self, node: NodeId, now: Boot) -> bool {
-        self.last_request.get(&node).is_none_or(|last_request| last_request.fit) && self.asks(node, now)
+        self.last_request.get(&node).is_none_or(|last_request| last_request.fit)
+            && self.asks(node, now)
     }
 
     /// Whether a host has sent a request recently, eligible or not.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{NodeId, TenureId};
+use crate::cluster::{LeaderTerm, NodeId};
 
 /// A VIP and the epoch of its assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct Held {
 
 /// A host's periodic request to renew its grants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct GrantRequest {
     pub node: NodeId,
     /// Whether the host can serve VIPs: its uplink works and it is not shutting down.
     pub fit: bool,
@@ -37,8 +37,8 @@ pub struct Granted {
 
 /// The leader's response to a grant request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
-    pub tenure: TenureId,
+pub struct GrantResponse {
+    pub tenure: LeaderTerm,
     pub granted: Vec<Granted>,
     /// Assignments that the host must release.
     pub release: Vec<Held>,

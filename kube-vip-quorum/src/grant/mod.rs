@@ -14,10 +14,21 @@ mod tests;
 mod voter;
 mod voters;
 
-pub use acknowledgements::Ledger;
+pub use acknowledgements::Acknowledgements;
 pub use election::Election;
 pub use holder::{Holder, Lease};
-pub use leader::{Claim, MoveError, Tenure};
-pub use messages::{Answer, Ask, Granted, Held};
+pub use leader::{LeaderState, LeadershipOrigin, MoveError};
+pub use messages::{GrantRequest, GrantResponse, Granted, Held};
 pub use voter::{Voter, Withheld};
 pub use voters::Voters;
+
+#[deprecated = "renamed to `Acknowledgements`"]
+pub type Ledger = Acknowledgements;
+#[deprecated = "renamed to `LeaderState`"]
+pub type Tenure = LeaderState;
+#[deprecated = "renamed to `LeadershipOrigin`"]
+pub type Claim = LeadershipOrigin;
+#[deprecated = "renamed to `GrantRequest`"]
+pub type Ask = GrantRequest;
+#[deprecated = "renamed to `GrantResponse`"]
+pub type Answer = GrantResponse;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::{Cluster, Command, Host, NodeId, TenureId, Vip};
+use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId, Vip};
 use crate::time::{Boot, Timing};
 
 const MS: u64 = 1_000_000;
@@ -20,8 +20,8 @@ fn voters(sets: &[&[NodeId]]) -> Voters {
     Voters::new(sets.iter().map(|set| set.iter().copied().collect()))
 }
 
-fn tenure_id(term: u64) -> TenureId {
-    TenureId { term, leader: 1 }
+fn tenure_id(term: u64) -> LeaderTerm {
+    LeaderTerm { term, leader: 1 }
 }
 
 fn vip() -> IpAddr {
@@ -40,8 +40,8 @@ fn cluster() -> Cluster {
     cluster
 }
 
-fn ask(node: NodeId) -> Ask {
-    Ask { node, fit: true, reserve: false, applied: 0, released: Vec::new() }
+fn ask(node: NodeId) -> GrantRequest {
+    GrantRequest { node, fit: true, reserve: false, applied: 0, released: Vec::new() }
 }
 
 fn held() -> Held {
@@ -49,20 +49,20 @@ fn held() -> Held {
 }
 
 /// A leader whose term began at 1000 ms, with its first heartbeat acknowledged by n2.
-fn tenure(claim: Claim) -> Tenure {
+fn tenure(claim: LeadershipOrigin) -> LeaderState {
     let mut tenure =
-        Tenure::new(tenure_id(2), Timing::default(), voters(&[&[1, 2, 3]]), claim, at(1000));
+        LeaderState::new(tenure_id(2), Timing::default(), voters(&[&[1, 2, 3]]), claim, at(1000));
     beat(&mut tenure, 1000);
     tenure
 }
 
-fn beat(tenure: &mut Tenure, ms: u64) {
+fn beat(tenure: &mut LeaderState, ms: u64) {
     tenure.ledger().sending(at(ms));
     tenure.ledger().acknowledged(1, at(ms));
     tenure.ledger().acknowledged(2, at(ms));
 }
 
-const ELECTED: Claim = Claim::Elected { after: None };
+const ELECTED: LeadershipOrigin = LeadershipOrigin::Elected { after: None };
 
 #[test]
 fn majority_of_every_set_counts() {
@@ -104,7 +104,7 @@ proptest! {
 
 #[test]
 fn ledger_takes_no_acknowledgement_of_what_was_not_sent() {
-    let mut ledger = Ledger::new(voters(&[&[1, 2, 3]]));
+    let mut ledger = Acknowledgements::new(voters(&[&[1, 2, 3]]));
     ledger.acknowledged(1, at(1));
     ledger.sending(at(10));
     ledger.acknowledged(2, at(11));
@@ -212,7 +212,7 @@ fn dead_owner_is_replaced_when_its_grant_has_run_out_on_every_clock() {
 #[test]
 fn proposal_that_was_refused_is_planned_anew() {
     let mut cluster = cluster();
-    let mut tenure = tenure(Claim::Elected { after: Some(2) });
+    let mut tenure = tenure(LeadershipOrigin::Elected { after: Some(2) });
     tenure.move_to(vip(), "n3", &cluster, at(1000)).unwrap();
     let commands = tenure.plan(&cluster, at(1000));
     assert_eq!(commands, [Command::Assign { vip: vip(), after: 1, to: 3 }]);
@@ -228,9 +228,9 @@ fn proposal_that_was_refused_is_planned_anew() {
 #[test]
 fn leader_that_was_replaced_is_dead_until_it_asks() {
     let cluster = cluster();
-    let mut tenure = tenure(Claim::Elected { after: Some(2) });
+    let mut tenure = tenure(LeadershipOrigin::Elected { after: Some(2) });
     assert_eq!(tenure.plan(&cluster, at(1000)).len(), 1, "nothing of its grants is left");
-    let mut tenure = self::tenure(Claim::Elected { after: Some(2) });
+    let mut tenure = self::tenure(LeadershipOrigin::Elected { after: Some(2) });
     tenure.answer(&ask(2), &cluster, at(1000));
     assert_eq!(tenure.plan(&cluster, at(1000)), [], "and alive when it does");
 }
@@ -238,7 +238,7 @@ fn leader_that_was_replaced_is_dead_until_it_asks() {
 #[test]
 fn owner_that_gives_back_is_replaced_at_once() {
     let cluster = cluster();
-    for claim in [ELECTED, Claim::Named] {
+    for claim in [ELECTED, LeadershipOrigin::Named] {
         let mut tenure = tenure(claim);
         assert_eq!(tenure.answer(&ask(2), &cluster, at(1000)).granted.len(), 1);
         tenure.move_to(vip(), "n3", &cluster, at(1001)).unwrap();
@@ -247,7 +247,7 @@ fn owner_that_gives_back_is_replaced_at_once() {
         assert_eq!(tenure.to_nudge(&cluster, at(1002)), BTreeSet::new(), "not at every turn");
         let answer = tenure.answer(&ask(2), &cluster, at(1002));
         assert_eq!((answer.granted, answer.release), (vec![], vec![held()]));
-        let gave_back = Ask { released: vec![held()], ..ask(2) };
+        let gave_back = GrantRequest { released: vec![held()], ..ask(2) };
         assert_eq!(tenure.answer(&gave_back, &cluster, at(1003)).granted, []);
         let assign = Command::Assign { vip: vip(), after: 1, to: 3 };
         assert_eq!(tenure.plan(&cluster, at(1003)), [assign]);
@@ -258,7 +258,7 @@ fn owner_that_gives_back_is_replaced_at_once() {
 #[test]
 fn named_successor_moves_nothing_before_the_old_grants_have_ended() {
     let cluster = cluster();
-    let mut tenure = tenure(Claim::Named);
+    let mut tenure = tenure(LeadershipOrigin::Named);
     tenure.move_to(vip(), "n3", &cluster, at(1001)).unwrap();
     let end = at(1000).plus(Timing::default().withheld());
     assert_eq!(tenure.wake(at(1121)), Some(end));
@@ -285,7 +285,7 @@ fn move_that_cannot_be_is_refused() {
         tenure.move_to(vip(), "n3", &cluster, at(1000)),
         Err(MoveError::Drained("n3".to_owned()))
     );
-    tenure.answer(&Ask { fit: false, ..ask(1) }, &cluster, at(1000));
+    tenure.answer(&GrantRequest { fit: false, ..ask(1) }, &cluster, at(1000));
     assert_eq!(
         tenure.move_to(vip(), "n1", &cluster, at(1000)),
         Err(MoveError::Unfit { host: "n1".to_owned(), vip: vip() })
@@ -303,7 +303,7 @@ fn move_that_cannot_be_is_refused() {
 fn only_host_keeps_its_vip_even_if_it_is_unfit() {
     let cluster = cluster();
     let mut tenure = tenure(ELECTED);
-    let unfit = |node| Ask { fit: false, ..ask(node) };
+    let unfit = |node| GrantRequest { fit: false, ..ask(node) };
     for node in [1, 2, 3] {
         tenure.answer(&unfit(node), &cluster, at(1000));
     }
@@ -314,9 +314,9 @@ fn only_host_keeps_its_vip_even_if_it_is_unfit() {
     assert_eq!(tenure.answer(&unfit(2), &cluster, at(1003)).release, [held()], "n3 can");
 }
 
-fn answer(remaining: u64) -> Answer {
+fn answer(remaining: u64) -> GrantResponse {
     let granted = vec![Granted { held: held(), remaining: remaining * MS }];
-    Answer { tenure: tenure_id(2), granted, release: Vec::new() }
+    GrantResponse { tenure: tenure_id(2), granted, release: Vec::new() }
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn what_is_given_back_is_never_extended_again() {
     let cluster = cluster();
     let lease = holder.answered(at(100), &answer(100), &cluster, at(101))[0];
     holder.written(lease);
-    let give_back = Answer { granted: Vec::new(), release: vec![held()], ..answer(0) };
+    let give_back = GrantResponse { granted: Vec::new(), release: vec![held()], ..answer(0) };
     let end = holder.answered(at(110), &give_back, &cluster, at(111));
     assert_eq!(end, [Lease { vip: vip(), since: Boot(0), until: Boot(0), epoch: 1 }]);
     assert_eq!(holder.ask(0).released, [], "the kernel does not know yet");
@@ -385,7 +385,11 @@ fn election_asks_first_and_steps_back_for_the_one_it_has_voted_for() {
     let mut election = Election::new(&Timing::default());
     let voters = voters(&[&[1, 2, 3]]);
     assert_eq!(election.canvass(1, at(200), 7, at(199)), None, "the vote is withheld");
-    assert_eq!(election.canvass(1, at(200), 30 * MS, at(200)), None, "the election timeout has not passed");
+    assert_eq!(
+        election.canvass(1, at(200), 30 * MS, at(200)),
+        None,
+        "the election timeout has not passed"
+    );
     assert_eq!(election.canvass(1, at(200), 0, at(229)), None);
     assert_eq!(election.canvass(1, at(200), 0, at(230)), Some(1));
     assert!(!election.willing(2, 9, &voters), "of another round");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{NodeId, TenureId};
+use crate::cluster::{LeaderTerm, NodeId};
 use crate::time::{Boot, Timing, lengthened};
 
 /// Error returned while a host may not vote.
@@ -18,7 +18,7 @@ pub struct Withheld {
 pub struct Voter {
     withheld: Duration,
     until: Boot,
-    deserted: Option<TenureId>,
+    deserted: Option<LeaderTerm>,
 }
 
 impl Voter {
@@ -31,7 +31,7 @@ impl Voter {
 
     /// Handles a heartbeat and returns whether to acknowledge it. `follows` is the elected leader in this host's
     /// persisted vote.
-    pub fn heartbeat(&mut self, from: TenureId, follows: Option<TenureId>, now: Boot) -> bool {
+    pub fn heartbeat(&mut self, from: LeaderTerm, follows: Option<LeaderTerm>, now: Boot) -> bool {
         if follows != Some(from) || self.deserted >= Some(from) {
             return false;
         }
@@ -47,8 +47,8 @@ impl Voter {
     /// The vote is withheld; retry later.
     pub fn may_vote(
         &self,
-        claim: Option<TenureId>,
-        follows: Option<TenureId>,
+        claim: Option<LeaderTerm>,
+        follows: Option<LeaderTerm>,
         now: Boot,
     ) -> Result<(), Withheld> {
         // Only the current leader's grants can still be valid, and it stopped issuing them before the transfer.
@@ -59,7 +59,7 @@ impl Voter {
 
     /// Makes this host (`own`) a candidate: it stops acknowledging its leader even before the vote is persisted.
     /// Returns false if it is the leader already, since it would stop acknowledging its own heartbeats.
-    pub fn stands(&mut self, own: NodeId, follows: Option<TenureId>) -> bool {
+    pub fn stands(&mut self, own: NodeId, follows: Option<LeaderTerm>) -> bool {
         if follows.is_some_and(|leader| leader.leader == own) {
             return false;
         }

@@ -17,29 +17,17 @@ use crate::transport::Lane;
 /// An admin command for the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Order {
+pub enum AdminCommand {
     /// Move a VIP to a host.
-    Move {
-        vip: IpAddr,
-        host: String,
-    },
+    Move { vip: IpAddr, host: String },
     /// Move all VIPs off a host, or allow it to hold VIPs again.
-    Drain {
-        host: String,
-        drained: bool,
-    },
+    Drain { host: String, drained: bool },
     /// Allow a host to join.
-    Admit {
-        host: String,
-    },
+    Admit { host: String },
     /// Remove a host and forbid it to rejoin.
-    Remove {
-        host: String,
-    },
+    Remove { host: String },
     /// Remove a host only if it is unresponsive. It may rejoin.
-    Retire {
-        host: String,
-    },
+    Retire { host: String },
     /// Replace the list of VIPs.
     Vips(BTreeMap<IpAddr, Vip>),
     /// Update a member's record.
@@ -53,7 +41,7 @@ pub enum Order {
 /// Failure of an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum OrderError {
+pub enum AdminError {
     #[error("no leader can be reached: {0}")]
     NoLeader(String),
     /// The leader rejected the command.
@@ -72,44 +60,52 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Runs a command on the leader, retrying until one is reachable.
-    pub(super) async fn order(&self, order: Order) -> Result<(), OrderError> {
+    pub(super) async fn order(&self, order: AdminCommand) -> Result<(), AdminError> {
         let deadline = Instant::now() + COMMAND_TIMEOUT;
         let mut why = "no leader is elected".to_owned();
         while Instant::now() < deadline {
             match self.store.follows() {
                 Some(leader) if leader.leader == self.store.node() => {
                     match self.execute(&order).await {
-                        Err(OrderError::NoLeader(reason)) => why = reason,
+                        Err(AdminError::NoLeader(reason)) => why = reason,
                         result => return result,
                     }
                 }
                 Some(leader) => match self.forward_to_leader(leader.leader, &order).await {
-                    Err(OrderError::NoLeader(reason)) => why = reason,
+                    Err(AdminError::NoLeader(reason)) => why = reason,
                     result => return result,
                 },
                 None => {}
             }
             sleep(self.settings.timing.heartbeat).await;
         }
-        Err(OrderError::NoLeader(why))
+        Err(AdminError::NoLeader(why))
     }
 
-    async fn forward_to_leader(&self, leader: NodeId, order: &Order) -> Result<(), OrderError> {
+    async fn forward_to_leader(
+        &self,
+        leader: NodeId,
+        order: &AdminCommand,
+    ) -> Result<(), AdminError> {
         let Some(client) = self.links.peer(leader) else {
-            return Err(OrderError::NoLeader("unknown leader address".to_owned()));
+            return Err(AdminError::NoLeader("unknown leader address".to_owned()));
         };
-        match self.links.call(&client, Lane::Bulk, &Request::Order(order.clone()), COMMAND_TIMEOUT).await {
+        match self
+            .links
+            .call(&client, Lane::Bulk, &Request::Order(order.clone()), COMMAND_TIMEOUT)
+            .await
+        {
             Ok(Response::Ordered(result)) => result,
-            Ok(_) => Err(OrderError::NoLeader("unexpected response".to_owned())),
+            Ok(_) => Err(AdminError::NoLeader("unexpected response".to_owned())),
             Err(error @ crate::transport::CallError::Unreachable { .. }) => {
-                Err(OrderError::NoLeader(error.to_string()))
+                Err(AdminError::NoLeader(error.to_string()))
             }
-            Err(error) => Err(OrderError::Unconfirmed(error.to_string())),
+            Err(error) => Err(AdminError::Unconfirmed(error.to_string())),
         }
     }
 
     /// Executes a command as the leader.
-    pub(super) async fn execute(&self, order: &Order) -> Result<(), OrderError> {
+    pub(super) async fn execute(&self, order: &AdminCommand) -> Result<(), AdminError> {
         let applied = self.applied.borrow().clone();
         let cluster = &applied.cluster;
         let named = |name: &String| {
@@ -117,35 +113,35 @@ impl Inner {
                 let names = cluster.hosts.values().map(|it| it.name.as_str());
                 let names: Vec<_> = names.collect::<BTreeSet<_>>().into_iter().collect();
                 let names = names.join(", ");
-                OrderError::Refused(format!("unknown host {name:?}; the members are {names}"))
+                AdminError::Refused(format!("unknown host {name:?}; the members are {names}"))
             })
         };
         match order {
-            Order::Move { vip, host } => self.move_to(*vip, host).await,
-            Order::Drain { host, drained } => {
+            AdminCommand::Move { vip, host } => self.move_to(*vip, host).await,
+            AdminCommand::Drain { host, drained } => {
                 let (node, _) = named(host)?;
                 self.write(Command::Drain { node, drained: *drained }).await
             }
-            Order::Admit { host } => {
+            AdminCommand::Admit { host } => {
                 self.write(Command::Admit { name: host.clone(), admitted: true }).await
             }
-            Order::Remove { host } => {
+            AdminCommand::Remove { host } => {
                 let (node, _) = named(host)?;
                 self.write(Command::Admit { name: host.clone(), admitted: false }).await?;
                 self.remove(node).await?;
                 self.write(Command::Forget { node }).await
             }
-            Order::Retire { host } => {
+            AdminCommand::Retire { host } => {
                 let (node, _) = named(host)?;
                 self.ensure_unresponsive(node, host).await?;
                 self.remove(node).await?;
                 self.write(Command::Forget { node }).await
             }
-            Order::Vips(vips) => self.write(Command::Vips(vips.clone())).await,
-            Order::Describe { node, host } => {
+            AdminCommand::Vips(vips) => self.write(Command::Vips(vips.clone())).await,
+            AdminCommand::Describe { node, host } => {
                 let known = cluster.hosts.get(node);
                 if known.is_none() && !self.voters().contains(*node) {
-                    return Err(OrderError::Refused("the host is not a cluster member".to_owned()));
+                    return Err(AdminError::Refused("the host is not a cluster member".to_owned()));
                 }
                 let drained = known.is_some_and(|known| known.drained);
                 let host = Host { drained, ..host.clone() };
@@ -155,7 +151,7 @@ impl Inner {
     }
 
     /// Moves a VIP, retrying while the target is unresponsive, since it may only be busy.
-    async fn move_to(&self, vip: IpAddr, host: &str) -> Result<(), OrderError> {
+    async fn move_to(&self, vip: IpAddr, host: &str) -> Result<(), AdminError> {
         let began = Instant::now();
         loop {
             let applied = self.applied.borrow().clone();
@@ -171,22 +167,24 @@ impl Inner {
                 }
                 moved => {
                     self.wake.notify_one();
-                    return moved.map_err(|error| OrderError::Refused(error.to_string()));
+                    return moved.map_err(|error| AdminError::Refused(error.to_string()));
                 }
             }
         }
     }
 
     /// Fails if the host still sends grant requests.
-    async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), OrderError> {
+    async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         // A host that has just stopped counts as alive until `dead_after` has passed.
         sleep(self.settings.timing.dead_after).await;
         let began = Instant::now();
         while began.elapsed() < UNRESPONSIVE_TIMEOUT {
             let asks = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
             if asks.ok_or_else(not_leading)? {
-                let why = format!("{name} is still active; remove it with `kube-vip peers remove {name}`");
-                return Err(OrderError::Refused(why));
+                let why = format!(
+                    "{name} is still active; remove it with `kube-vip peers remove {name}`"
+                );
+                return Err(AdminError::Refused(why));
             }
             sleep(self.settings.timing.heartbeat).await;
         }
@@ -194,17 +192,17 @@ impl Inner {
     }
 
     /// Appends a command to the Raft log and waits until it is applied.
-    pub(super) async fn write(&self, command: Command) -> Result<(), OrderError> {
+    pub(super) async fn write(&self, command: Command) -> Result<(), AdminError> {
         match self.raft.client_write(command).await {
             Ok(written) => {
-                written.data.map_err(|why: Refused| OrderError::Refused(why.to_string()))
+                written.data.map_err(|why: Refused| AdminError::Refused(why.to_string()))
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(not_leading()),
-            Err(error) => Err(OrderError::Unconfirmed(error.to_string())),
+            Err(error) => Err(AdminError::Unconfirmed(error.to_string())),
         }
     }
 }
 
-pub(super) fn not_leading() -> OrderError {
-    OrderError::NoLeader("this host is not the leader".to_owned())
+pub(super) fn not_leading() -> AdminError {
+    AdminError::NoLeader("this host is not the leader".to_owned())
 }

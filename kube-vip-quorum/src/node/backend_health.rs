@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::{Inner, Node};
-use crate::cluster::{Command, TenureId};
-use crate::grant::Tenure;
+use crate::cluster::{Command, LeaderTerm};
+use crate::grant::LeaderState;
 use crate::raft::Applied;
-use crate::readiness::{Hearing, Sight, Teller};
+use crate::readiness::{CheckResult, HealthAggregator, HealthReporter};
 use crate::time::Boot;
 
 /// Shared backend health is stale after this long, plus four leases, without a response from a leader that has a
@@ -20,7 +20,7 @@ const STALE_AFTER: Duration = Duration::from_secs(3);
 impl Node {
     /// Sets the local health check results, by check key, and reports changes to the leader at once. The aggregate is
     /// [`Cluster::unready`](crate::cluster::Cluster).
-    pub fn set_sights(&self, sights: &BTreeMap<String, Sight>) {
+    pub fn set_sights(&self, sights: &BTreeMap<String, CheckResult>) {
         if self.inner.reporter().see(sights) {
             self.inner.ask.notify_one();
         }
@@ -37,15 +37,15 @@ impl Node {
 }
 
 impl Inner {
-    pub(super) fn reporter(&self) -> MutexGuard<'_, Teller> {
+    pub(super) fn reporter(&self) -> MutexGuard<'_, HealthReporter> {
         self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The health aggregator for this leadership term; a new term resets it.
-    pub(super) fn aggregator(&self, tenure: TenureId) -> MutexGuard<'_, Hearing> {
+    pub(super) fn aggregator(&self, tenure: LeaderTerm) -> MutexGuard<'_, HealthAggregator> {
         let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
         if aggregator.tenure() != tenure {
-            *aggregator = Hearing::new(tenure);
+            *aggregator = HealthAggregator::new(tenure);
         }
         aggregator
     }
@@ -64,7 +64,12 @@ impl Inner {
 
     /// Proposes readiness changes based on the live hosts' reports. Requires a majority, or a partitioned leader
     /// would commit its own results when it reconnects.
-    pub(super) fn propose_readiness(self: &Arc<Self>, tenure: &Tenure, applied: &Applied, now: Boot) {
+    pub(super) fn propose_readiness(
+        self: &Arc<Self>,
+        tenure: &LeaderState,
+        applied: &Applied,
+        now: Boot,
+    ) {
         if tenure.grants_until(now).is_none() || !tenure.is_asked(now) {
             return;
         }

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
 use super::{Inner, random};
-use crate::cluster::{Command, Host, NodeId, TenureId};
-use crate::grant::{Claim, Lease, Tenure, Voters};
+use crate::cluster::{Command, Host, LeaderTerm, NodeId};
+use crate::grant::{LeaderState, LeadershipOrigin, Lease, Voters};
 use crate::raft::{Applied, elected};
 use crate::time::Boot;
 
@@ -23,7 +23,7 @@ struct LoopState {
     heartbeat: Boot,
     ask: Boot,
     beats: u32,
-    follows: Option<TenureId>,
+    follows: Option<LeaderTerm>,
     assigned: Vec<(IpAddr, u64)>,
     /// The previous leader, other than this host.
     predecessor: Option<NodeId>,
@@ -151,7 +151,7 @@ impl Inner {
         // Only the vote on disk counts, as for every other voter.
         let id = id.filter(|id| self.store.follows() == Some(*id));
         let mut lead = self.lead();
-        if lead.as_ref().map(Tenure::id) == id {
+        if lead.as_ref().map(LeaderState::id) == id {
             return false;
         }
         *lead = id.map(|id| {
@@ -159,12 +159,16 @@ impl Inner {
             let withheld = self.settings.timing.withheld();
             // After the withholding period, the previous leader's grants have expired even after a transfer.
             let claim = match named {
-                Some(named) if now < named.plus(withheld) => Claim::Named,
-                _ => Claim::Elected { after: predecessor },
+                Some(named) if now < named.plus(withheld) => LeadershipOrigin::Named,
+                _ => LeadershipOrigin::Elected { after: predecessor },
             };
             let voters = metrics.membership_config.membership().get_joint_config().clone();
-            tracing::info!(term = id.term, handover = claim == Claim::Named, "elected quorum leader");
-            Tenure::new(id, self.settings.timing, Voters::new(voters), claim, now)
+            tracing::info!(
+                term = id.term,
+                handover = claim == LeadershipOrigin::Named,
+                "elected quorum leader"
+            );
+            LeaderState::new(id, self.settings.timing, Voters::new(voters), claim, now)
         });
         lead.is_some()
     }
@@ -201,7 +205,7 @@ impl Inner {
         }
     }
 
-    fn acknowledged(&self, id: TenureId, node: NodeId, sent: Boot) {
+    fn acknowledged(&self, id: LeaderTerm, node: NodeId, sent: Boot) {
         if let Some(tenure) = self.lead().as_mut().filter(|tenure| tenure.id() == id) {
             tenure.ledger().acknowledged(node, sent);
         }
@@ -219,7 +223,7 @@ impl Inner {
     }
 
     /// Sends a grant request to the leader, which may be this host.
-    fn request_grants(self: &Arc<Self>, follows: Option<TenureId>) {
+    fn request_grants(self: &Arc<Self>, follows: Option<LeaderTerm>) {
         let Some(leader) = follows else { return };
         let inner = Arc::clone(self);
         self.spawn(async move {
@@ -363,7 +367,7 @@ impl Inner {
         }
     }
 
-    async fn propose(self: &Arc<Self>, id: TenureId, command: Command) {
+    async fn propose(self: &Arc<Self>, id: LeaderTerm, command: Command) {
         let written = self.raft.client_write(command.clone()).await;
         // An unconfirmed proposal may still be committed, so only a rejected one is retried in this term.
         if let Ok(written) = written

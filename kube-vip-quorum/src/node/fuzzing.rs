@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::admin::Order;
+use super::admin::AdminCommand;
 use super::wire::{RenewRequest, Request, Response};
-use crate::cluster::{Cluster, Command, NodeId, TenureId};
-use crate::grant::{Claim, Holder, Tenure, Voters};
-use crate::readiness::Hearing;
+use crate::cluster::{Cluster, Command, LeaderTerm, NodeId};
+use crate::grant::{Holder, LeaderState, LeadershipOrigin, Voters};
+use crate::readiness::HealthAggregator;
 use crate::time::{Boot, Timing};
 
 /// The leader and only voter.
@@ -18,12 +18,12 @@ const STEP: Duration = Duration::from_millis(20);
 
 /// Feeds one JSON request or response per line to a leader that applies its proposals immediately.
 pub fn question(bytes: &[u8]) {
-    let id = TenureId { term: 1, leader: LEADER };
+    let id = LeaderTerm { term: 1, leader: LEADER };
     let (timing, mut now) = (Timing::default(), Boot(0).plus(STEP));
     let voters = Voters::new([BTreeSet::from([LEADER])]);
-    let claim = Claim::Elected { after: None };
-    let mut tenure = Tenure::new(id, timing, voters, claim, now);
-    let (mut cluster, mut aggregator) = (Cluster::default(), Hearing::new(id));
+    let claim = LeadershipOrigin::Elected { after: None };
+    let mut tenure = LeaderState::new(id, timing, voters, claim, now);
+    let (mut cluster, mut aggregator) = (Cluster::default(), HealthAggregator::new(id));
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
         tenure.ledger().sending(now);
@@ -43,14 +43,19 @@ pub fn question(bytes: &[u8]) {
                 let own: BTreeSet<_> = cluster.of(ask.node).collect();
                 assert!(held.chain(answer.release).all(|it| own.contains(&(it.vip, it.epoch))));
                 let heard = aggregator.take(ask.node, &news);
-                assert_eq!(aggregator.take(ask.node, &news), heard, "duplicate reports are idempotent");
+                assert_eq!(
+                    aggregator.take(ask.node, &news),
+                    heard,
+                    "duplicate reports are idempotent"
+                );
                 None
             }
-            Request::Join { node, host } | Request::Order(Order::Describe { node, host }) => {
+            Request::Join { node, host }
+            | Request::Order(AdminCommand::Describe { node, host }) => {
                 Some(Command::Host { node, host })
             }
-            Request::Order(Order::Vips(vips)) => Some(Command::Vips(vips)),
-            Request::Order(Order::Move { vip, host }) => {
+            Request::Order(AdminCommand::Vips(vips)) => Some(Command::Vips(vips)),
+            Request::Order(AdminCommand::Move { vip, host }) => {
                 let _ = tenure.move_to(vip, &host, &cluster, now);
                 None
             }

@@ -7,10 +7,10 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{Inner, OrderError, random};
-use crate::cluster::{NodeId, TenureId};
+use super::{AdminError, Inner, random};
+use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::LogId;
-use crate::transport::{Answering, Handler, Hello, Keyring};
+use crate::transport::{Handler, Hello, Keyring, ResponseFuture};
 
 impl Handler for Inner {
     fn hello(&self) -> Hello {
@@ -24,7 +24,7 @@ impl Handler for Inner {
         configured.chain(agreed).any(|known| known.ip() == address)
     }
 
-    fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> Answering {
+    fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> ResponseFuture {
         Box::pin(async move {
             let request = match serde_json::from_slice(&request) {
                 Ok(request) => request,
@@ -38,7 +38,7 @@ impl Handler for Inner {
         })
     }
 
-    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> Answering {
+    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         let answer = self.deliver(&peer, body);
         Box::pin(async move {
             match answer {
@@ -83,7 +83,7 @@ impl Inner {
             // Reject commands from non-members, or a removed host could readmit itself.
             Request::Order(_) if !self.has_member(peer.node) => {
                 let name = &peer.name;
-                Response::Ordered(Err(OrderError::Refused(format!(
+                Response::Ordered(Err(AdminError::Refused(format!(
                     "{name} is not a cluster member; run the command on a member"
                 ))))
             }
@@ -99,7 +99,7 @@ impl Inner {
     }
 
     /// Acknowledges a leader's heartbeat, if this host follows it.
-    pub(super) async fn acknowledge(&self, tenure: TenureId) -> bool {
+    pub(super) async fn acknowledge(&self, tenure: LeaderTerm) -> bool {
         let mut voter = self.voter.lock().await;
         voter.heartbeat(tenure, self.store.follows(), self.clock.now())
     }
@@ -109,7 +109,7 @@ impl Inner {
     async fn vote(
         &self,
         request: VoteRequest<NodeId>,
-        claim: Option<TenureId>,
+        claim: Option<LeaderTerm>,
     ) -> Result<VoteResponse<NodeId>, openraft::error::RaftError<NodeId>> {
         let voter = self.voter.lock().await;
         let may = voter.may_vote(claim, self.store.follows(), self.clock.now());
@@ -138,7 +138,7 @@ impl Inner {
     }
 
     /// Starts an election, unless this host's vote is withheld.
-    pub(super) async fn campaign(&self, claim: Option<TenureId>) {
+    pub(super) async fn campaign(&self, claim: Option<LeaderTerm>) {
         let mut voter = self.voter.lock().await;
         let follows = self.store.follows();
         let now = self.clock.now();

@@ -18,7 +18,7 @@ use openraft::raft::{
 
 use super::Settings;
 use super::wire::{Request, Response};
-use crate::cluster::{NodeId, TenureId};
+use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::{Member, Types};
 use crate::store::Store;
 use crate::transport::{CallError, Client, Hello, Lane, Protection, VERSIONS};
@@ -37,7 +37,7 @@ pub(super) struct Links {
     lease: Duration,
     clients: Mutex<Clients>,
     /// The leader that transferred leadership to this host.
-    claim: Mutex<Option<TenureId>>,
+    claim: Mutex<Option<LeaderTerm>>,
     number: AtomicU64,
 }
 
@@ -104,7 +104,7 @@ impl Links {
         self.clients().retain(|node, _| is_kept(*node));
     }
 
-    pub(super) fn set_claim(&self, claim: Option<TenureId>) {
+    pub(super) fn set_claim(&self, claim: Option<LeaderTerm>) {
         *self.claim.lock().unwrap_or_else(PoisonError::into_inner) = claim;
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::admin::{Order, OrderError, not_leading};
+use super::admin::{AdminCommand, AdminError, not_leading};
 use super::wire::{JoinResponse, Request, Response};
 use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT};
 use crate::cluster::{Command, Host, NodeId};
@@ -45,7 +45,8 @@ pub(super) async fn run(inner: Arc<Inner>) {
         let now = inner.configured();
         if peers != now {
             peers = now;
-            let client = |peer: &Peer| (peer.name.clone(), inner.links.unidentified_client(&peer.addresses));
+            let client =
+                |peer: &Peer| (peer.name.clone(), inner.links.unidentified_client(&peer.addresses));
             configured = peers.iter().map(client).collect();
         }
         if inner.is_active_voter().await {
@@ -82,7 +83,11 @@ impl Inner {
     }
 
     /// Sends join requests to all peers. Bootstraps a cluster if that is allowed and no peer belongs to one.
-    async fn join_or_bootstrap(self: &Arc<Self>, configured: &[(String, Client)], started: Instant) {
+    async fn join_or_bootstrap(
+        self: &Arc<Self>,
+        configured: &[(String, Client)],
+        started: Instant,
+    ) {
         let request = Request::Join { node: self.store.node(), host: self.description() };
         let mut known = None;
         let mut reached = 0;
@@ -227,13 +232,13 @@ impl Inner {
     }
 
     /// Adds a host as a learner, then promotes it to voter, replacing any older member with the same name.
-    async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), OrderError> {
+    async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), AdminError> {
         // Only one membership change runs at a time; the host will retry.
         let Ok(_changing) = self.membership.try_lock() else { return Ok(()) };
         if self.voters().contains(node) {
             return Ok(());
         }
-        let unconfirmed = |error: String| OrderError::Unconfirmed(error);
+        let unconfirmed = |error: String| AdminError::Unconfirmed(error);
         let member = Member { name: host.name.clone(), addresses: host.addresses.clone() };
         self.links.note(node, &host.addresses);
         let name = host.name.clone();
@@ -266,17 +271,17 @@ impl Inner {
     }
 
     /// Changes the voters by joint consensus. Throughout the change, grants need a majority of both sets.
-    async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), OrderError> {
+    async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), AdminError> {
         let new = Voters::new([next.clone()]);
         let both = self.voters().and(&new);
         self.set_ledger(both)?;
         let changed =
             self.raft.change_membership(ChangeMembers::ReplaceAllVoters(next), false).await;
-        changed.map_err(|error| OrderError::Unconfirmed(error.to_string()))?;
+        changed.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
         self.set_ledger(new)
     }
 
-    fn set_ledger(&self, voters: Voters) -> Result<(), OrderError> {
+    fn set_ledger(&self, voters: Voters) -> Result<(), AdminError> {
         let mut lead = self.lead();
         let tenure = lead.as_mut().ok_or_else(not_leading)?;
         tenure.ledger().set_voters(voters);
@@ -284,19 +289,19 @@ impl Inner {
     }
 
     /// Removes a host, voter or not.
-    pub(super) async fn remove(&self, node: NodeId) -> Result<(), OrderError> {
+    pub(super) async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
         let _changing = self.membership.lock().await;
         let mut rest = self.voters().all();
         if rest.remove(&node) {
             if rest.is_empty() {
                 let why = "cannot remove the cluster's only voter".to_owned();
-                return Err(OrderError::Refused(why));
+                return Err(AdminError::Refused(why));
             }
             return self.change_voters(rest).await;
         }
         let removal = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
         let removed = self.raft.change_membership(removal, false).await;
-        removed.map(drop).map_err(|error| OrderError::Unconfirmed(error.to_string()))
+        removed.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
     }
 
     /// Periodically reconciles this host's member record and, on the leader, the VIP list and the voters.
@@ -304,7 +309,7 @@ impl Inner {
         self.shorten_lease();
         let applied = self.applied.borrow().clone();
         let node = self.store.node();
-        let tenure = self.lead().as_ref().map(crate::grant::Tenure::id);
+        let tenure = self.lead().as_ref().map(crate::grant::LeaderState::id);
         let leads = tenure.is_some() && applied.tenure == tenure;
         let own = self.description();
         match applied.cluster.hosts.get(&node) {
@@ -313,7 +318,7 @@ impl Inner {
             }
             Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
             // The record is outdated, or missing because this host lost leadership right after the bootstrap.
-            _ => drop(self.order(Order::Describe { node, host: own }).await),
+            _ => drop(self.order(AdminCommand::Describe { node, host: own }).await),
         }
         if !leads {
             return;

@@ -39,17 +39,19 @@ use tokio::task::JoinSet;
 
 use self::links::{Links, Network};
 use crate::cluster::{NodeId, Vip};
-use crate::grant::{Election, Holder, Lease, Tenure, Voter};
+use crate::grant::{Election, Holder, LeaderState, Lease, Voter};
 use crate::messaging::Receiver;
 use crate::raft::{Applied, Types};
-use crate::readiness::{Hearing, Teller};
+use crate::readiness::{HealthAggregator, HealthReporter};
 use crate::store::{Store, StoreError};
 use crate::time::{Boot, Clock};
 use crate::transport::{Limits, Server};
 
-pub use admin::{Order, OrderError};
-pub use settings::{Bootstrap, Lookout, Peer, Settings, SettingsError, Sighting, even_number};
-pub use state::{Role, Standing, Taking};
+pub use admin::{AdminCommand, AdminError};
+pub use settings::{
+    Bootstrap, BootstrapProbe, Peer, ProbeFuture, Settings, SettingsError, even_number,
+};
+pub use state::{MemberStatus, NodeStatus, Role};
 
 /// openraft's RPC timeout and leader lease. openraft rejects votes for this long after its last message; the grant
 /// protocol withholds them longer, counting from its own heartbeat.
@@ -76,10 +78,7 @@ pub enum StartError {
         "failed to listen for peers at {address}: {cause}; `localPeer` must name an address \
          of this host and a free port"
     )]
-    Listen {
-        address: SocketAddr,
-        cause: io::Error,
-    },
+    Listen { address: SocketAddr, cause: io::Error },
     #[error("failed to start Raft: {0}")]
     Raft(String),
 }
@@ -94,15 +93,15 @@ pub struct Node {
 
 /// Handle for submitting admin commands through a node. It stops working when the node stops.
 #[derive(Clone)]
-pub struct Orders(Arc<Inner>);
+pub struct AdminClient(Arc<Inner>);
 
-impl Orders {
+impl AdminClient {
     /// Runs a command on the leader.
     ///
     /// # Errors
     ///
     /// There is no leader, it refused, or it did not confirm.
-    pub async fn give(&self, order: Order) -> Result<(), OrderError> {
+    pub async fn give(&self, order: AdminCommand) -> Result<(), AdminError> {
         self.0.order(order).await
     }
 }
@@ -118,12 +117,12 @@ struct Inner {
     /// Locked while voting or campaigning, so that no heartbeat is acknowledged meanwhile.
     voter: tokio::sync::Mutex<Voter>,
     election: Mutex<Election>,
-    lead: Mutex<Option<Tenure>>,
+    lead: Mutex<Option<LeaderState>>,
     holder: Mutex<Holder>,
     vips: Mutex<BTreeMap<IpAddr, Vip>>,
     /// Local health check results, to be reported to the leader.
-    reporter: Mutex<Teller>,
-    aggregator: Mutex<Hearing>,
+    reporter: Mutex<HealthReporter>,
+    aggregator: Mutex<HealthAggregator>,
     /// When this host was last in sync with the leader; 0 if never.
     synced_at: Mutex<Boot>,
     /// Handler for application messages.
@@ -132,7 +131,7 @@ struct Inner {
     peers: Mutex<Vec<Peer>>,
     bootstrap: Mutex<Bootstrap>,
     applied: watch::Receiver<Applied>,
-    standing: watch::Sender<Standing>,
+    standing: watch::Sender<NodeStatus>,
     /// Serializes membership changes.
     membership: tokio::sync::Mutex<()>,
     /// When this host last campaigned because of a leadership transfer.
@@ -183,14 +182,14 @@ impl Node {
             lead: Mutex::default(),
             holder: Mutex::new(Holder::new(store.node())),
             vips: Mutex::new(settings.vips.clone()),
-            reporter: Mutex::new(Teller::new(random())),
+            reporter: Mutex::new(HealthReporter::new(random())),
             aggregator: Mutex::default(),
             synced_at: Mutex::default(),
             receiver: Mutex::default(),
             peers: Mutex::new(settings.peers.clone()),
             bootstrap: Mutex::new(settings.bootstrap),
             applied: store.machine().applied(),
-            standing: watch::Sender::new(Standing::default()),
+            standing: watch::Sender::new(NodeStatus::default()),
             membership: tokio::sync::Mutex::default(),
             named: Mutex::default(),
             wake: Notify::new(),
@@ -242,7 +241,7 @@ impl Node {
     }
 
     /// Watches this node's role, leases and membership.
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn standing(&self) -> watch::Receiver<NodeStatus> {
         self.inner.standing.subscribe()
     }
 
@@ -269,7 +268,7 @@ impl Node {
         self.inner.wake.notify_one();
     }
 
-    /// Updates the configured peers. Membership is changed separately, by [`Order::Admit`] and [`Order::Remove`].
+    /// Updates the configured peers. Membership is changed separately, by [`AdminCommand::Admit`] and [`AdminCommand::Remove`].
     pub fn set_peers(&self, peers: Vec<Peer>) {
         *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
     }
@@ -284,13 +283,13 @@ impl Node {
     /// # Errors
     ///
     /// There is no leader, it refused, or it did not confirm.
-    pub async fn order(&self, order: Order) -> Result<(), OrderError> {
+    pub async fn order(&self, order: AdminCommand) -> Result<(), AdminError> {
         self.inner.order(order).await
     }
 
     /// Returns a handle for admin commands that does not keep the node running.
-    pub fn orders(&self) -> Orders {
-        Orders(Arc::clone(&self.inner))
+    pub fn orders(&self) -> AdminClient {
+        AdminClient(Arc::clone(&self.inner))
     }
 
     /// Shuts down gracefully: hands over the VIPs within a few milliseconds, then the leadership within a few
@@ -369,7 +368,7 @@ impl Inner {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lead(&self) -> MutexGuard<'_, Option<Tenure>> {
+    fn lead(&self) -> MutexGuard<'_, Option<LeaderState>> {
         self.lead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -394,3 +393,18 @@ impl Inner {
 fn random() -> u64 {
     getrandom::u64().unwrap_or(0)
 }
+
+#[deprecated = "renamed to `MemberStatus`"]
+pub type Taking = MemberStatus;
+#[deprecated = "renamed to `NodeStatus`"]
+pub type Standing = NodeStatus;
+#[deprecated = "renamed to `BootstrapProbe`"]
+pub type Lookout = BootstrapProbe;
+#[deprecated = "renamed to `ProbeFuture`"]
+pub type Sighting = ProbeFuture;
+#[deprecated = "renamed to `AdminClient`"]
+pub type Orders = AdminClient;
+#[deprecated = "renamed to `AdminCommand`"]
+pub type Order = AdminCommand;
+#[deprecated = "renamed to `AdminError`"]
+pub type OrderError = AdminError;

@@ -1,4 +1,4 @@
-//! Application messaging ([`Post`]) between quorum members.
+//! Application messaging ([`Messenger`]) between quorum members.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use super::links::Links;
 use super::{Inner, Node};
 use crate::cluster::NodeId;
-use crate::messaging::{Directory, Post, Receiver};
+use crate::messaging::{Directory, Messenger, Receiver};
 use crate::raft::Applied;
-use crate::transport::{Answering, Client, Hello};
+use crate::transport::{Client, Hello, ResponseFuture};
 
 /// The other cluster members, as message recipients.
 struct Hosts {
@@ -33,8 +33,8 @@ impl Directory for Hosts {
 
 impl Node {
     /// Returns a handle for sending application messages to other members.
-    pub fn post(&self) -> Post {
-        Post::new(Hosts {
+    pub fn post(&self) -> Messenger {
+        Messenger::new(Hosts {
             links: Arc::clone(&self.inner.links),
             applied: self.applied(),
             node: self.inner.store.node(),
@@ -50,7 +50,7 @@ impl Node {
 
 impl Inner {
     /// Passes a message to the receiver if its sender is a cluster member.
-    pub(super) fn deliver(&self, peer: &Hello, body: Vec<u8>) -> Option<Answering> {
+    pub(super) fn deliver(&self, peer: &Hello, body: Vec<u8>) -> Option<ResponseFuture> {
         let applied = self.applied.borrow();
         let host = applied.cluster.hosts.get(&peer.node)?;
         let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner).clone()?;

@@ -41,7 +41,7 @@ pub struct Settings {
     /// How long to search for an existing cluster before bootstrapping.
     pub bootstrap_wait: Duration,
     /// Probe for existing VIP owners, run before bootstrapping.
-    pub lookout: Lookout,
+    pub lookout: BootstrapProbe,
 }
 
 /// When a host may bootstrap a new cluster.
@@ -58,13 +58,13 @@ pub enum Bootstrap {
 
 /// Detects an unreachable cluster by checking whether another host answers for a VIP.
 #[derive(Clone, Default)]
-pub struct Lookout(Option<Arc<dyn Fn() -> Sighting + Send + Sync>>);
+pub struct BootstrapProbe(Option<Arc<dyn Fn() -> ProbeFuture + Send + Sync>>);
 
 /// Resolves to a description of the VIP owner that a probe found, or `None`.
-pub type Sighting = Pin<Box<dyn Future<Output = Option<String>> + Send>>;
+pub type ProbeFuture = Pin<Box<dyn Future<Output = Option<String>> + Send>>;
 
-impl Lookout {
-    pub fn new(look: impl Fn() -> Sighting + Send + Sync + 'static) -> Self {
+impl BootstrapProbe {
+    pub fn new(look: impl Fn() -> ProbeFuture + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(look)))
     }
 
@@ -76,7 +76,7 @@ impl Lookout {
     }
 }
 
-impl fmt::Debug for Lookout {
+impl fmt::Debug for BootstrapProbe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("BootstrapProbe")
     }
@@ -146,7 +146,7 @@ mod tests {
             timing: Timing::default(),
             bootstrap: Bootstrap::Never,
             bootstrap_wait: Duration::ZERO,
-            lookout: Lookout::default(),
+            lookout: BootstrapProbe::default(),
         }
     }
 

@@ -22,7 +22,7 @@ pub enum Role {
 
 /// Status of a cluster member, as known locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taking {
+pub struct MemberStatus {
     pub name: String,
     pub addresses: Vec<SocketAddr>,
     pub role: Role,
@@ -35,7 +35,7 @@ pub struct Taking {
 
 /// Status of the local node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct NodeStatus {
     pub role: Role,
     pub cluster: Option<ClusterId>,
     /// The current leader's Raft term; 0 without a leader.
@@ -45,7 +45,7 @@ pub struct Standing {
     /// The VIPs that this host owns now, with their epochs.
     pub holding: BTreeMap<IpAddr, u64>,
     /// The cluster members, sorted by name.
-    pub hosts: Vec<Taking>,
+    pub hosts: Vec<MemberStatus>,
     /// The shared backend health is up to date. If not, this host uses its local results.
     pub agreeing: bool,
     /// The cluster's hash seed, if the hosts share a secret; see [`Keyring::seed`].
@@ -62,7 +62,7 @@ pub struct Standing {
     pub failed: bool,
 }
 
-impl Standing {
+impl NodeStatus {
     pub fn voters(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().filter(|host| host.role >= Role::Voter).map(|host| host.name.as_str())
     }
@@ -103,7 +103,7 @@ impl Inner {
             .cluster
             .hosts
             .iter()
-            .map(|(id, host)| Taking {
+            .map(|(id, host)| MemberStatus {
                 name: host.name.clone(),
                 addresses: host.addresses.clone(),
                 role: if *id == node { role } else { part(*id) },
@@ -133,7 +133,7 @@ impl Inner {
         // There is no mismatch before a leader has written its VIP list.
         let differing = differing.filter(|_| !agreed.is_empty());
         self.standing.send_if_modified(|standing| {
-            let next = Standing {
+            let next = NodeStatus {
                 role,
                 agreeing: !failed && self.is_synced(now),
                 seed: self.settings.protection.keyring().map(Keyring::seed),

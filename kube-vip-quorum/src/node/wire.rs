@@ -7,11 +7,11 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::admin::{Order, OrderError};
-use crate::cluster::{Host, NodeId, TenureId};
-use crate::grant::{Answer, Ask};
+use super::admin::{AdminCommand, AdminError};
+use crate::cluster::{Host, LeaderTerm, NodeId};
+use crate::grant::{GrantRequest, GrantResponse};
 use crate::raft::{LogId, Types};
-use crate::readiness::News;
+use crate::readiness::HealthReport;
 use crate::transport::ClusterId;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -19,22 +19,34 @@ use crate::transport::ClusterId;
 pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
     /// Raft vote request. `claim` is the leader that transferred leadership to the candidate.
-    Vote { request: VoteRequest<NodeId>, claim: Option<TenureId> },
+    Vote {
+        request: VoteRequest<NodeId>,
+        claim: Option<LeaderTerm>,
+    },
     Snapshot(InstallSnapshotRequest<Types>),
     /// Pre-vote request, with the candidate's last log ID.
-    Canvass { last: Option<LogId> },
+    Canvass {
+        last: Option<LogId>,
+    },
     /// Leader heartbeat of the grant protocol.
-    Heartbeat { tenure: TenureId },
+    Heartbeat {
+        tenure: LeaderTerm,
+    },
     /// Grant request with a backend health report.
     Ask(RenewRequest),
     /// Prompts the recipient to send a grant request now.
     Nudge,
     /// Transfers leadership to the recipient. The sender has stopped issuing grants.
-    Successor { tenure: TenureId },
+    Successor {
+        tenure: LeaderTerm,
+    },
     /// Request to join the cluster.
-    Join { node: NodeId, host: Host },
+    Join {
+        node: NodeId,
+        host: Host,
+    },
     /// Admin command for the leader.
-    Order(Order),
+    Order(AdminCommand),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,7 +61,7 @@ pub(super) enum Response {
     Acknowledged(bool),
     Answer(RenewResponse),
     Joined(JoinResponse),
-    Ordered(Result<(), OrderError>),
+    Ordered(Result<(), AdminError>),
     /// Empty response.
     Done,
 }
@@ -58,16 +70,16 @@ pub(super) enum Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RenewRequest {
     #[serde(flatten)]
-    pub(super) ask: Ask,
-    #[serde(default, skip_serializing_if = "News::is_empty")]
-    pub(super) news: News,
+    pub(super) ask: GrantRequest,
+    #[serde(default, skip_serializing_if = "HealthReport::is_empty")]
+    pub(super) news: HealthReport,
 }
 
 /// The leader's response to a grant request and its health report.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RenewResponse {
     #[serde(flatten)]
-    pub(super) answer: Answer,
+    pub(super) answer: GrantResponse,
     /// Acknowledged sequence number of the health report.
     #[serde(default)]
     pub(super) heard: u64,

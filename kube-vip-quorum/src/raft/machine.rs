@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{Entry, LogId, Member, Types};
-use crate::cluster::{Cluster, NodeId, Refused, TenureId};
+use crate::cluster::{Cluster, LeaderTerm, NodeId, Refused};
 use crate::store::Snapshots;
 
 /// Version of the snapshots that are written. One with a higher version is refused.
@@ -26,7 +26,7 @@ pub struct Applied {
     /// Index of the last entry.
     pub index: u64,
     /// Term and leader of the last entry.
-    pub tenure: Option<TenureId>,
+    pub tenure: Option<LeaderTerm>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -74,9 +74,10 @@ impl Machine {
         let applied = Applied {
             cluster: Arc::new(state.cluster.clone()),
             index: state.last.map_or(0, |last| last.index),
-            tenure: state
-                .last
-                .map(|last| TenureId { term: last.leader_id.term, leader: last.leader_id.node_id }),
+            tenure: state.last.map(|last| LeaderTerm {
+                term: last.leader_id.term,
+                leader: last.leader_id.node_id,
+            }),
         };
         // Send under the lock, so that updates stay in order.
         self.applied.send_replace(applied);

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Command, NodeId, Refused, TenureId};
+use crate::cluster::{Command, LeaderTerm, NodeId, Refused};
 
 pub use machine::{Applied, Machine};
 
@@ -35,7 +35,7 @@ pub type LogId = openraft::LogId<NodeId>;
 pub type Entry = openraft::Entry<Types>;
 
 /// The term and leader of a committed vote; `None` during an election.
-pub fn elected(vote: &Vote) -> Option<TenureId> {
+pub fn elected(vote: &Vote) -> Option<LeaderTerm> {
     let leader = vote.leader_id();
-    vote.is_committed().then_some(TenureId { term: leader.term, leader: leader.node_id })
+    vote.is_committed().then_some(LeaderTerm { term: leader.term, leader: leader.node_id })
 }

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::{Count, News, Sight, Verdicts};
-use crate::cluster::{NodeId, TenureId};
+use super::{CheckResult, Count, HealthReport, Verdicts};
+use crate::cluster::{LeaderTerm, NodeId};
 
 /// The health reports received in one leadership term. Until hosts have reported, the committed readiness stays in
 /// effect.
 #[derive(Clone, Debug, Default)]
-pub struct Hearing {
-    tenure: TenureId,
+pub struct HealthAggregator {
+    tenure: LeaderTerm,
     hosts: BTreeMap<NodeId, HostReports>,
     /// Live hosts and unready backends of the last evaluation that changed nothing. A new report clears this cache.
     evaluated: Option<(BTreeSet<NodeId>, BTreeSet<String>)>,
@@ -24,20 +24,20 @@ struct HostReports {
     /// All changes up to this sequence number have been received.
     number: u64,
     newest: u64,
-    sights: BTreeMap<String, Sight>,
+    sights: BTreeMap<String, CheckResult>,
 }
 
-impl Hearing {
-    pub fn new(tenure: TenureId) -> Self {
+impl HealthAggregator {
+    pub fn new(tenure: LeaderTerm) -> Self {
         Self { tenure, ..Self::default() }
     }
 
-    pub fn tenure(&self) -> TenureId {
+    pub fn tenure(&self) -> LeaderTerm {
         self.tenure
     }
 
     /// Merges a host's report and returns the sequence number to acknowledge.
-    pub fn take(&mut self, node: NodeId, news: &News) -> u64 {
+    pub fn take(&mut self, node: NodeId, news: &HealthReport) -> u64 {
         let heard = self.hosts.entry(node).or_default();
         if heard.life != news.life {
             *heard = HostReports { life: news.life, ..HostReports::default() };
@@ -69,7 +69,7 @@ impl Hearing {
     }
 
     /// Computes the changes to `unready` from the reports of the `alive` hosts. The caller must propose them, and
-    /// call [`Hearing::settled`] once the proposal is committed or has failed.
+    /// call [`HealthAggregator::settled`] once the proposal is committed or has failed.
     pub fn judge(&mut self, alive: BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
         if self.proposed
             || self.evaluated.as_ref().is_some_and(|(hosts, out)| *hosts == alive && out == unready)
@@ -82,7 +82,7 @@ impl Hearing {
             .partition(|heard| heard.is_some_and(|heard| heard.number == heard.newest));
         let told: Vec<_> = told.into_iter().flatten().collect();
         let seen_down = told.iter().flat_map(|heard| &heard.sights);
-        let seen_down = seen_down.filter(|(_, sight)| **sight == Sight::Down);
+        let seen_down = seen_down.filter(|(_, sight)| **sight == CheckResult::Down);
         // Only backends that are unready or reported down can change state.
         let doubtful: BTreeSet<_> = seen_down.map(|(backend, _)| backend).chain(unready).collect();
         let verdict = |backend: &String| {

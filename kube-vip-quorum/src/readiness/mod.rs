@@ -1,6 +1,6 @@
 //! Cluster-wide backend readiness by majority vote. No I/O.
 //!
-//! Each host runs health checks and reports the results ([`Teller`]). The leader aggregates them ([`Hearing`]) and
+//! Each host runs health checks and reports the results ([`HealthReporter`]). The leader aggregates them ([`HealthAggregator`]) and
 //! commits changes to the Raft log, from which all hosts build their tables. Grants do not depend on this.
 //!
 //! A backend is identified by its health check key, such as `tcp://10.1.0.1:80`, so identical checks on different
@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub use aggregator::Hearing;
-pub use reporter::Teller;
+pub use aggregator::HealthAggregator;
+pub use reporter::HealthReporter;
 
 /// Backend readiness by health check key.
 pub type Verdicts = BTreeMap<String, bool>;
@@ -24,7 +24,7 @@ pub type Verdicts = BTreeMap<String, bool>;
 /// A host's health check result. Of two results for one key, the greater applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Sight {
+pub enum CheckResult {
     Up,
     /// Too few checks have completed.
     Unsure,
@@ -33,7 +33,7 @@ pub enum Sight {
 
 /// A health report: the changes since the last one that the leader acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct News {
+pub struct HealthReport {
     /// Session ID, which changes on a restart or full resync. The leader then discards the host's earlier reports.
     pub life: u64,
     /// The last sequence number that the leader acknowledged.
@@ -43,10 +43,10 @@ pub struct News {
     /// The host's newest sequence number, which may be beyond this report.
     pub newest: u64,
     /// Backend key and result, by sequence number. `None` means that the check was removed.
-    pub changes: BTreeMap<u64, (String, Option<Sight>)>,
+    pub changes: BTreeMap<u64, (String, Option<CheckResult>)>,
 }
 
-impl News {
+impl HealthReport {
     /// Whether the host has never had a result to report.
     pub fn is_empty(&self) -> bool {
         self.newest == 0
@@ -76,11 +76,20 @@ impl Count {
         }
     }
 
-    fn add(&mut self, sight: Sight) {
+    fn add(&mut self, sight: CheckResult) {
         match sight {
-            Sight::Up => self.up += 1,
-            Sight::Unsure => self.unsure += 1,
-            Sight::Down => self.down += 1,
+            CheckResult::Up => self.up += 1,
+            CheckResult::Unsure => self.unsure += 1,
+            CheckResult::Down => self.down += 1,
         }
     }
 }
+
+#[deprecated = "renamed to `HealthReporter`"]
+pub type Teller = HealthReporter;
+#[deprecated = "renamed to `HealthAggregator`"]
+pub type Hearing = HealthAggregator;
+#[deprecated = "renamed to `HealthReport`"]
+pub type News = HealthReport;
+#[deprecated = "renamed to `CheckResult`"]
+pub type Sight = CheckResult;

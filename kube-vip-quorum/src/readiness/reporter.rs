@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{News, Sight};
-use crate::cluster::TenureId;
+use super::{CheckResult, HealthReport};
+use crate::cluster::LeaderTerm;
 
 /// Maximum changes per report, about 20 KiB.
 const MAX_CHANGES: usize = 256;
@@ -11,13 +11,13 @@ const MAX_CHANGES: usize = 256;
 /// Local health check results with sequence numbers. Each report holds the unacknowledged changes, so lost ones are
 /// resent and a new leader receives all.
 #[derive(Clone, Debug)]
-pub struct Teller {
+pub struct HealthReporter {
     newest: u64,
     /// The newest change of each backend; `None` if its check was removed.
-    seen: BTreeMap<String, (u64, Option<Sight>)>,
+    seen: BTreeMap<String, (u64, Option<CheckResult>)>,
     /// ID of the reporting session with `leader`.
     life: u64,
-    leader: TenureId,
+    leader: LeaderTerm,
     heard: u64,
 }
 
@@ -25,14 +25,14 @@ pub struct Teller {
 /// this host.
 const SESSION_ID_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-impl Teller {
+impl HealthReporter {
     /// `life` is a random session ID that distinguishes this process from earlier ones.
     pub fn new(life: u64) -> Self {
-        Self { newest: 0, seen: BTreeMap::new(), life, leader: TenureId::default(), heard: 0 }
+        Self { newest: 0, seen: BTreeMap::new(), life, leader: LeaderTerm::default(), heard: 0 }
     }
 
     /// Replaces the local results. Returns true if any changed.
-    pub fn see(&mut self, sights: &BTreeMap<String, Sight>) -> bool {
+    pub fn see(&mut self, sights: &BTreeMap<String, CheckResult>) -> bool {
         let before = self.newest;
         for (backend, (number, sight)) in &mut self.seen {
             if sight.is_some() && !sights.contains_key(backend) {
@@ -50,7 +50,7 @@ impl Teller {
     }
 
     /// Builds the next report for `leader`.
-    pub fn news(&mut self, leader: TenureId) -> News {
+    pub fn news(&mut self, leader: LeaderTerm) -> HealthReport {
         if leader != self.leader {
             self.begin(leader);
         }
@@ -65,11 +65,17 @@ impl Teller {
         let until = rest.map_or(self.newest, |next| next - 1);
         let first = changes.into_iter().take(MAX_CHANGES);
         let changes = first.map(|(number, (backend, sight))| (number, (backend.clone(), sight)));
-        News { life: self.life, after, until, newest: self.newest, changes: changes.collect() }
+        HealthReport {
+            life: self.life,
+            after,
+            until,
+            newest: self.newest,
+            changes: changes.collect(),
+        }
     }
 
     /// Handles the leader's acknowledgement of `news` up to sequence number `number`.
-    pub fn heard(&mut self, news: &News, number: u64) {
+    pub fn heard(&mut self, news: &HealthReport, number: u64) {
         if news.life != self.life {
             return;
         }
@@ -86,7 +92,7 @@ impl Teller {
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
-    fn begin(&mut self, leader: TenureId) {
+    fn begin(&mut self, leader: LeaderTerm) {
         self.life = self.life.wrapping_add(SESSION_ID_STEP);
         (self.leader, self.heard) = (leader, 0);
         self.seen.retain(|_, (_, sight)| sight.is_some());

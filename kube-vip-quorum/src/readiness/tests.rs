@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::{NodeId, TenureId};
+use crate::cluster::{LeaderTerm, NodeId};
 
-const LEADER: TenureId = TenureId { term: 1, leader: 1 };
+const LEADER: LeaderTerm = LeaderTerm { term: 1, leader: 1 };
 
 #[test]
 fn more_than_half_have_to_see_it_down() {
@@ -39,29 +39,29 @@ fn more_than_half_have_to_see_it_down() {
 
 #[test]
 fn no_number_is_too_high_to_be_heard_twice() {
-    let mut aggregator = Hearing::new(LEADER);
-    let news = News { until: u64::MAX, newest: u64::MAX, ..News::default() };
+    let mut aggregator = HealthAggregator::new(LEADER);
+    let news = HealthReport { until: u64::MAX, newest: u64::MAX, ..HealthReport::default() };
     assert_eq!([(); 2].map(|()| aggregator.take(1, &news)), [u64::MAX; 2]);
 }
 
-fn sights(all: &[(&str, Sight)]) -> BTreeMap<String, Sight> {
+fn sights(all: &[(&str, CheckResult)]) -> BTreeMap<String, CheckResult> {
     all.iter().map(|(backend, sight)| ((*backend).to_owned(), *sight)).collect()
 }
 
 /// Hosts numbered from 1, and their leader's committed state.
 struct Hosts {
-    reporters: BTreeMap<NodeId, Teller>,
-    aggregator: Hearing,
+    reporters: BTreeMap<NodeId, HealthReporter>,
+    aggregator: HealthAggregator,
     unready: BTreeSet<String>,
 }
 
 impl Hosts {
     fn new(count: u64) -> Self {
-        let reporters = (1..=count).map(|node| (node, Teller::new(node))).collect();
-        Self { reporters, aggregator: Hearing::new(LEADER), unready: BTreeSet::new() }
+        let reporters = (1..=count).map(|node| (node, HealthReporter::new(node))).collect();
+        Self { reporters, aggregator: HealthAggregator::new(LEADER), unready: BTreeSet::new() }
     }
 
-    fn see(&mut self, node: NodeId, all: &[(&str, Sight)]) {
+    fn see(&mut self, node: NodeId, all: &[(&str, CheckResult)]) {
         self.reporters.get_mut(&node).unwrap().see(&sights(all));
     }
 
@@ -89,17 +89,17 @@ impl Hosts {
 fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
     let mut hosts = Hosts::new(3);
     for node in 1..=3 {
-        hosts.see(node, &[("a", Sight::Up), ("b", Sight::Up)]);
+        hosts.see(node, &[("a", CheckResult::Up), ("b", CheckResult::Up)]);
     }
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new());
-    hosts.see(1, &[("a", Sight::Down), ("b", Sight::Up)]);
+    hosts.see(1, &[("a", CheckResult::Down), ("b", CheckResult::Up)]);
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new(), "one alone changes nothing");
-    hosts.see(2, &[("a", Sight::Down), ("b", Sight::Up)]);
+    hosts.see(2, &[("a", CheckResult::Down), ("b", CheckResult::Up)]);
     assert_eq!(hosts.round(&[1, 2, 3]), [("a".to_owned(), false)].into());
     assert_eq!(hosts.round(&[1, 2, 3]), Verdicts::new(), "once");
 
     // A new leader receives one host's report before the others.
-    hosts.aggregator = Hearing::new(TenureId { term: 2, leader: 3 });
+    hosts.aggregator = HealthAggregator::new(LeaderTerm { term: 2, leader: 3 });
     let news = hosts.reporters.get_mut(&3).unwrap().news(hosts.aggregator.tenure());
     hosts.aggregator.take(3, &news);
     assert_eq!(hosts.aggregator.judge([1, 2, 3].into(), &hosts.unready), Verdicts::new());
@@ -109,7 +109,7 @@ fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
     assert_eq!(hosts.round(&[1, 2]), [("a".to_owned(), false)].into());
     // The backend is removed from all configurations.
     for node in 1..=3 {
-        hosts.see(node, &[("b", Sight::Up)]);
+        hosts.see(node, &[("b", CheckResult::Up)]);
     }
     assert_eq!(hosts.round(&[1, 2, 3]), [("a".to_owned(), true)].into());
 }
@@ -118,13 +118,13 @@ fn a_backend_is_out_when_most_see_it_down_and_a_new_leader_does_not_forget() {
 fn a_host_that_starts_anew_is_unsure_and_is_heard() {
     let mut hosts = Hosts::new(2);
     for node in [1, 2] {
-        hosts.see(node, &[("a", Sight::Down)]);
+        hosts.see(node, &[("a", CheckResult::Down)]);
     }
     assert_eq!(hosts.round(&[1, 2]).len(), 1);
-    hosts.reporters.insert(2, Teller::new(77));
-    hosts.see(2, &[("a", Sight::Unsure)]);
+    hosts.reporters.insert(2, HealthReporter::new(77));
+    hosts.see(2, &[("a", CheckResult::Unsure)]);
     assert_eq!(hosts.round(&[1, 2]), Verdicts::new());
-    hosts.see(2, &[("a", Sight::Up)]);
+    hosts.see(2, &[("a", CheckResult::Up)]);
     assert_eq!(hosts.round(&[1, 2]), [("a".to_owned(), true)].into());
 }
 
@@ -132,11 +132,11 @@ fn a_host_that_starts_anew_is_unsure_and_is_heard() {
 fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
     let mut hosts = Hosts::new(1);
     let ask = |hosts: &mut Hosts| hosts.reporters.get_mut(&1).unwrap().news(LEADER);
-    hosts.see(1, &[("a", Sight::Down)]);
+    hosts.see(1, &[("a", CheckResult::Down)]);
     let before = ask(&mut hosts);
     assert_eq!(hosts.round(&[1]), [("a".to_owned(), false)].into());
-    hosts.reporters.insert(1, Teller::new(77));
-    hosts.see(1, &[("a", Sight::Down)]);
+    hosts.reporters.insert(1, HealthReporter::new(77));
+    hosts.see(1, &[("a", CheckResult::Down)]);
     let after = ask(&mut hosts);
     // The backend is removed, and the leader acknowledges that.
     hosts.see(1, &[]);
@@ -152,10 +152,10 @@ fn late_questions_of_before_and_after_a_restart_bring_nothing_back() {
 
 #[test]
 fn answers_that_overtake_each_other_have_nothing_told_again() {
-    let (mut reporter, mut aggregator) = (Teller::new(1), Hearing::new(LEADER));
-    reporter.see(&sights(&[("a", Sight::Up)]));
+    let (mut reporter, mut aggregator) = (HealthReporter::new(1), HealthAggregator::new(LEADER));
+    reporter.see(&sights(&[("a", CheckResult::Up)]));
     let first = reporter.news(LEADER);
-    reporter.see(&sights(&[("a", Sight::Down)]));
+    reporter.see(&sights(&[("a", CheckResult::Down)]));
     let second = reporter.news(LEADER);
     let answers = [&first, &second].map(|news| (news, aggregator.take(1, news)));
     for (news, number) in answers.into_iter().rev() {
@@ -170,7 +170,7 @@ fn ten_thousand_backends_are_told_in_small_messages() {
         (0..10_000).map(|n| format!("tcp://10.0.{}.{}:80", n / 256, n % 256)).collect();
     let all = |sight| names.iter().map(|name| (name.clone(), sight)).collect();
     let mut hosts = Hosts::new(1);
-    hosts.reporters.get_mut(&1).unwrap().see(&all(Sight::Down));
+    hosts.reporters.get_mut(&1).unwrap().see(&all(CheckResult::Down));
     let mut rounds = 0;
     let question = |hosts: &mut Hosts| {
         let news = hosts.reporters.get_mut(&1).unwrap().news(LEADER);
@@ -190,7 +190,7 @@ fn ten_thousand_backends_are_told_in_small_messages() {
 #[derive(Clone, Debug)]
 enum Step {
     /// The host's health check results change.
-    See(BTreeMap<String, Sight>),
+    See(BTreeMap<String, CheckResult>),
     /// The host sends a report, which stays in flight.
     Ask,
     /// A report arrives, possibly as a duplicate. The flag says whether the response is delivered.
@@ -201,7 +201,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let sight = prop::sample::select(vec![Sight::Up, Sight::Unsure, Sight::Down]);
+    let sight = prop::sample::select(vec![CheckResult::Up, CheckResult::Unsure, CheckResult::Down]);
     let sights = prop::collection::btree_map("[a-e]", sight, 0..5);
     prop_oneof![
         3 => sights.prop_map(Step::See),
@@ -217,8 +217,8 @@ proptest! {
     fn whatever_is_lost_or_overtaken_the_leader_comes_to_know_what_the_host_sees(
         steps in prop::collection::vec(step(), 0..60),
     ) {
-        let (mut reporter, mut aggregator) = (Teller::new(1), Hearing::new(LEADER));
-        let (mut sees, mut on_their_way, mut life) = (BTreeMap::new(), Vec::<News>::new(), 1);
+        let (mut reporter, mut aggregator) = (HealthReporter::new(1), HealthAggregator::new(LEADER));
+        let (mut sees, mut on_their_way, mut life) = (BTreeMap::new(), Vec::<HealthReport>::new(), 1);
         for step in steps {
             match step {
                 Step::See(now) => {
@@ -236,12 +236,12 @@ proptest! {
                 Step::Arrive(..) => {}
                 Step::Restart => {
                     life += 1;
-                    reporter = Teller::new(life);
+                    reporter = HealthReporter::new(life);
                     reporter.see(&sees);
                 }
                 Step::Elect => {
-                    let TenureId { term, leader } = aggregator.tenure();
-                    aggregator = Hearing::new(TenureId { term: term + 1, leader });
+                    let LeaderTerm { term, leader } = aggregator.tenure();
+                    aggregator = HealthAggregator::new(LeaderTerm { term: term + 1, leader });
                     // Reports in flight to the old leader are lost.
                     on_their_way.clear();
                 }
@@ -253,14 +253,14 @@ proptest! {
             reporter.heard(&news, aggregator.take(1, &news));
         }
         let mut again = aggregator.clone();
-        let down = sees.iter().filter(|(_, sight)| **sight == Sight::Down);
+        let down = sees.iter().filter(|(_, sight)| **sight == CheckResult::Down);
         let down: Verdicts = down.map(|(backend, _)| (backend.clone(), false)).collect();
         prop_assert_eq!(aggregator.judge([1].into(), &BTreeSet::new()), down);
         // Backends that are up or no longer checked become ready again.
         let all: BTreeSet<_> = ["a", "b", "c", "d", "e"].map(str::to_owned).into();
         let back = again.judge([1].into(), &all);
         for backend in &all {
-            let up = matches!(sees.get(backend), None | Some(Sight::Up));
+            let up = matches!(sees.get(backend), None | Some(CheckResult::Up));
             prop_assert_eq!(back.contains_key(backend), up, "{}", backend);
         }
     }

@@ -4,7 +4,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::record::{self, Damage};
+use super::record::{self, Corruption};
 
 /// An unusable state directory. This is fatal, because a host without its state could vote twice.
 #[derive(Debug, thiserror::Error)]
@@ -26,10 +26,7 @@ pub enum StoreError {
          to rejoin the cluster as a new member",
         path = .path.display()
     )]
-    Damaged {
-        path: PathBuf,
-        damage: Damage,
-    },
+    Damaged { path: PathBuf, damage: Corruption },
     #[error(
         "{path} is missing from an initialized state directory; this host's Raft state is \
          lost: move the directory away to rejoin the cluster as a new member",
@@ -41,21 +38,14 @@ pub enum StoreError {
          version, or move the directory away",
         path = .path.display()
     )]
-    Unreadable {
-        path: PathBuf,
-        why: String,
-    },
+    Unreadable { path: PathBuf, why: String },
     /// The directory was made for a host with another id.
     #[error(
         "{path} belongs to host {theirs:?}, but this host is {ours:?}; correct \
          `localPeer.id`, or move the directory away if it was copied",
         path = .path.display()
     )]
-    OtherHost {
-        path: PathBuf,
-        theirs: String,
-        ours: String,
-    },
+    OtherHost { path: PathBuf, theirs: String, ours: String },
 }
 
 fn advice(error: &io::Error) -> &'static str {
@@ -133,7 +123,9 @@ impl Files {
         // The file was replaced atomically, so a partial record means corruption.
         match records[..] {
             [record] if whole == bytes.len() => Ok(Some(record.to_vec())),
-            _ => Err(damaged(Damage { at: whole, what: "expected exactly one complete record" })),
+            _ => {
+                Err(damaged(Corruption { at: whole, what: "expected exactly one complete record" }))
+            }
         }
     }
 

@@ -24,12 +24,17 @@ type StorageError = openraft::StorageError<NodeId>;
 #[serde(rename_all = "camelCase")]
 enum Record {
     /// File header; always the first record.
-    Begin { format: u32, node: NodeId },
+    Begin {
+        format: u32,
+        node: NodeId,
+    },
     /// Replaces the persisted vote.
     Vote(Vote),
     Entry(Entry),
     /// Deletes the entries from this index on.
-    Truncate { since: u64 },
+    Truncate {
+        since: u64,
+    },
     /// Entries up to this one are in the snapshot.
     Purge(LogId),
 }
@@ -65,7 +70,9 @@ impl State {
                 return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
             }
             Record::Begin { node: theirs, .. } if theirs != node => {
-                return Err(format!("the log belongs to node {theirs:x}, but the identity file to node {node:x}"));
+                return Err(format!(
+                    "the log belongs to node {theirs:x}, but the identity file to node {node:x}"
+                ));
             }
             Record::Begin { .. } => {}
             _ => return Err("missing header record".to_owned()),

@@ -29,13 +29,13 @@ use serde::{Deserialize, Serialize};
 use self::files::Files;
 use self::log::State;
 use self::writer::Writer;
-use crate::cluster::{NodeId, TenureId};
+use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::{Machine, elected};
 use crate::transport::ClusterId;
 
 pub use self::files::StoreError;
 pub use self::log::LogStore;
-pub use self::record::Damage;
+pub use self::record::Corruption;
 
 const FORMAT: u32 = 1;
 const IDENTITY: &str = "identity";
@@ -144,7 +144,7 @@ impl Store {
     }
 
     /// The elected leader in the persisted vote, if any.
-    pub fn follows(&self) -> Option<TenureId> {
+    pub fn follows(&self) -> Option<LeaderTerm> {
         self.log.vote().and_then(|vote| elected(&vote))
     }
 
@@ -249,3 +249,6 @@ fn write_identity(files: &Files, identity: &Identity) -> Result<(), StoreError> 
     let bytes = serde_json::to_vec(identity).expect("the identity serializes to JSON");
     files.replace(IDENTITY, &record::encode(0, &bytes)).map(drop)
 }
+
+#[deprecated = "renamed to `Corruption`"]
+pub type Damage = Corruption;

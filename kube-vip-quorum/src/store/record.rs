@@ -14,7 +14,7 @@ pub(super) const MAX_PAYLOAD: usize = 16 << 20;
 /// Location and kind of corruption in a file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at byte {at}: {what}")]
-pub struct Damage {
+pub struct Corruption {
     /// Offset in the file.
     pub at: usize,
     pub what: &'static str,
@@ -33,13 +33,13 @@ pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
 
 /// Returns the payloads and the length of the file's valid prefix. A torn last record, truncated or zero-filled, is
 /// ignored. Payloads never end with a zero byte, so a complete record cannot look torn.
-pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Damage> {
+pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
     let mut payloads = Vec::new();
     let mut at = 0;
     while at < file.len() {
         let rest = &file[at..];
         let torn = rest.last() == Some(&0);
-        let damage = |what| Damage { at, what };
+        let damage = |what| Corruption { at, what };
         let Some((header, rest)) = rest.split_at_checked(HEADER) else { break };
         let word =
             |n: usize| u32::from_le_bytes(header[4 * n..4 * n + 4].try_into().unwrap_or_default());

@@ -88,7 +88,7 @@ async fn everything_survives_a_restart() {
     let store = directory.open().unwrap();
     assert_eq!((store.node(), store.cluster()), (node, Some(ClusterId(7))));
     assert_eq!(store.lease(), Duration::from_millis(180));
-    assert_eq!(store.follows(), Some(TenureId { term: 3, leader: 5 }));
+    assert_eq!(store.follows(), Some(LeaderTerm { term: 3, leader: 5 }));
     assert_eq!(indexes(&store).await, [4, 5, 6, 7, 8]);
     let state = store.log().get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(log_id(1, 5, 3)));
@@ -102,7 +102,7 @@ async fn leader_that_starts_anew_has_to_be_elected_again() {
     let store = directory.open().unwrap();
     let node = store.node();
     store.log().save_vote(&Vote::new_committed(3, node)).await.unwrap();
-    assert_eq!(store.follows(), Some(TenureId { term: 3, leader: node }));
+    assert_eq!(store.follows(), Some(LeaderTerm { term: 3, leader: node }));
     drop(store);
     let store = directory.open().unwrap();
     assert_eq!((store.log().vote(), store.follows()), (Some(Vote::new(3, node)), None));

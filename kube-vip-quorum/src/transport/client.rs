@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connection::{self, ConnectionError, Reader, Writer};
-use super::frame::{Kind, MAX_ASIDE, Message};
+use super::frame::{Kind, MAX_APP_MESSAGE, Message};
 use super::{HandshakeError, Hello, Protection};
 use crate::cluster::NodeId;
 
@@ -59,10 +59,7 @@ pub enum CallError {
     Timeout(Duration),
     /// The connection or handshake failed, or the peer has an unexpected node ID.
     #[error("{address}: {why}")]
-    Unreachable {
-        address: SocketAddr,
-        why: String,
-    },
+    Unreachable { address: SocketAddr, why: String },
     #[error("connection lost before a response arrived")]
     Broken,
     #[error("message too large: {0} bytes")]
@@ -133,7 +130,7 @@ impl Client {
         body: Vec<u8>,
         within: Duration,
     ) -> Result<Vec<u8>, CallError> {
-        if lane == Lane::Aside && body.len() > MAX_ASIDE {
+        if lane == Lane::Aside && body.len() > MAX_APP_MESSAGE {
             return Err(CallError::TooLong(body.len()));
         }
         let (answer, answered) = oneshot::channel();
@@ -201,13 +198,17 @@ impl Target {
                         return Ok((reader, writer));
                     }
                     told = true;
-                    error = unreachable(format!("{name} has a different node ID: its state directory was replaced"));
+                    error = unreachable(format!(
+                        "{name} has a different node ID: its state directory was replaced"
+                    ));
                 }
                 Ok(Err((tells, why))) if tells || !told => {
                     told |= tells;
                     error = unreachable(why);
                 }
-                Err(_) if !told => error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}")),
+                Err(_) if !told => {
+                    error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"))
+                }
                 Ok(Err(_)) | Err(_) => {}
             }
         }

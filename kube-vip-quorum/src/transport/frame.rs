@@ -10,7 +10,7 @@
 pub const MAX_MESSAGE: usize = 4 << 20;
 
 /// Size limit of an application message. It bounds the CPU time by which one can delay quorum traffic.
-pub const MAX_ASIDE: usize = 48 << 10;
+pub const MAX_APP_MESSAGE: usize = 48 << 10;
 
 /// Size limit of a chunk: the maximum length of a Noise message.
 pub(super) const MAX_CHUNK: usize = 65535;

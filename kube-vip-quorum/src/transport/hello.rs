@@ -69,42 +69,25 @@ pub enum HelloError {
         "{name} speaks version {theirs} of the protocol, but this host speaks {ours}; run \
          compatible kube-vip releases on both"
     )]
-    Versions {
-        name: String,
-        theirs: Versions,
-        ours: Versions,
-    },
+    Versions { name: String, theirs: Versions, ours: Versions },
     #[error(
         "{name} belongs to cluster {theirs}, this host to {ours}; empty the state directory \
          of the host that should join the other cluster"
     )]
-    Cluster {
-        name: String,
-        theirs: ClusterId,
-        ours: ClusterId,
-    },
+    Cluster { name: String, theirs: ClusterId, ours: ClusterId },
     /// The lease durations differ, so a voter could vote before a grant has expired.
     #[error(
         "{name} has a lease of {theirs:?}, but this host has {ours:?}; set the same `lease` \
          on all hosts"
     )]
-    Lease {
-        name: String,
-        theirs: Duration,
-        ours: Duration,
-    },
+    Lease { name: String, theirs: Duration, ours: Duration },
     #[error("duplicate host id {name}; give each host its own id")]
-    Name {
-        name: String,
-    },
+    Name { name: String },
     #[error(
         "{name} has the same node ID {node:x} as this host, so a state directory was copied; \
          empty it on one of the two hosts"
     )]
-    Node {
-        name: String,
-        node: NodeId,
-    },
+    Node { name: String, node: NodeId },
     #[error("invalid handshake message from peer: {0}")]
     Unreadable(String),
 }

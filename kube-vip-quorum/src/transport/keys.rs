@@ -29,11 +29,11 @@ pub struct PublicKeyError(String);
 #[derive(Clone)]
 pub struct Keys {
     own: Arc<Keypair>,
-    listed: Arc<Mutex<Listed>>,
+    listed: Arc<Mutex<TrustedKeys>>,
 }
 
 /// Names and public keys of trusted peers, by node ID.
-pub type Listed = BTreeMap<NodeId, (String, PublicKey)>;
+pub type TrustedKeys = BTreeMap<NodeId, (String, PublicKey)>;
 
 impl PublicKey {
     /// Derives a node ID from this key and a host name, so that a host that publishes another's key gets a different
@@ -97,7 +97,7 @@ impl Keys {
     }
 
     /// Replaces the trusted peers.
-    pub fn list(&self, hosts: Listed) {
+    pub fn list(&self, hosts: TrustedKeys) {
         *self.listed() = hosts;
     }
 
@@ -116,7 +116,7 @@ impl Keys {
         &self.own.private
     }
 
-    fn listed(&self) -> MutexGuard<'_, Listed> {
+    fn listed(&self) -> MutexGuard<'_, TrustedKeys> {
         self.listed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -20,13 +20,13 @@ mod session;
 mod tests;
 
 pub use client::{CallError, Client, Lane};
-pub use frame::{FrameError, MAX_ASIDE, MAX_MESSAGE};
+pub use frame::{FrameError, MAX_APP_MESSAGE, MAX_MESSAGE};
 pub use handshake_limit::Limits;
 pub use hello::{ClusterId, Hello, HelloError, VERSIONS, Versions};
 pub use keyring::{Keyring, Secrets};
-pub use keys::{Keys, Listed, PublicKey, PublicKeyError};
+pub use keys::{Keys, PublicKey, PublicKeyError, TrustedKeys};
 pub use secret::{Secret, SecretError};
-pub use server::{Answering, Handler, Server};
+pub use server::{Handler, ResponseFuture, Server};
 pub use session::HandshakeError;
 
 /// Authentication and encryption of peer traffic.
@@ -60,3 +60,10 @@ impl Protection {
         credential.map(|(keyring, secret)| keyring.credential(secret)).unwrap_or_default()
     }
 }
+
+#[deprecated = "renamed to `ResponseFuture`"]
+pub type Answering = ResponseFuture;
+#[deprecated = "renamed to `MAX_APP_MESSAGE`"]
+pub const MAX_ASIDE: usize = MAX_APP_MESSAGE;
+#[deprecated = "renamed to `TrustedKeys`"]
+pub type Listed = TrustedKeys;

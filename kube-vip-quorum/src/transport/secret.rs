@@ -32,9 +32,7 @@ pub enum SecretError {
          base64, or 64 hexadecimal digits); use the output of `kube-vip secret`, not a \
          password"
     )]
-    Length {
-        characters: usize,
-    },
+    Length { characters: usize },
     #[error("secret: all of its bytes are the same; generate one with `kube-vip secret`")]
     Trivial,
     #[error("secret: more than two given; list the new secret, followed by the one it replaces")]

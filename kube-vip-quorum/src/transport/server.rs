@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::connection::{self, ConnectionError, Reader, Writer};
-use super::frame::{Kind, MAX_ASIDE, Message};
+use super::frame::{Kind, MAX_APP_MESSAGE, Message};
 use super::handshake_limit::{HandshakeLimiter, Permit};
 use super::{Hello, Limits, Protection};
 
@@ -30,14 +30,14 @@ pub trait Handler: Send + Sync + 'static {
     fn knows(&self, address: IpAddr) -> bool;
 
     /// Handles a quorum request. `None` sends no response, so the peer times out.
-    fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> Answering;
+    fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> ResponseFuture;
 
     /// Handles an application message, like [`handle`](Self::handle).
-    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> Answering;
+    fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture;
 }
 
 /// A future that resolves to a response body, or `None` for no response.
-pub type Answering = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send>>;
 
 /// Listener for peer connections. Dropping it closes them all.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ async fn serve(
             let message = reader.next().await?;
             let is_aside = match message.kind {
                 Kind::Request => false,
-                Kind::Aside if message.body.len() <= MAX_ASIDE => true,
+                Kind::Aside if message.body.len() <= MAX_APP_MESSAGE => true,
                 Kind::Aside | Kind::Answer => continue,
             };
             while running.try_join_next().is_some() {}

@@ -14,8 +14,10 @@ const PROLOGUE: &[u8] = b"kube-vip quorum";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
     /// The peer has a different secret, or does not speak this protocol.
-    #[error("authentication failed: the peer does not know the secret (`secret` must be the same on \
-     all hosts)")]
+    #[error(
+        "authentication failed: the peer does not know the secret (`secret` must be the same on \
+     all hosts)"
+    )]
     Secret,
     /// One of the two hosts does not trust the other's key.
     #[error("authentication failed: unknown or outdated public key")]
@@ -32,7 +34,10 @@ pub enum HandshakeError {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Side {
     /// The connecting side. `node` is the expected peer, and `turn` the index of the secret to try.
-    Initiator { node: Option<NodeId>, turn: usize },
+    Initiator {
+        node: Option<NodeId>,
+        turn: usize,
+    },
     Responder,
 }
 

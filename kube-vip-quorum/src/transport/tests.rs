@@ -30,7 +30,7 @@ impl Handler for Reverse {
         address == HOME
     }
 
-    fn handle(self: Arc<Self>, _: Arc<Hello>, mut request: Vec<u8>) -> Answering {
+    fn handle(self: Arc<Self>, _: Arc<Hello>, mut request: Vec<u8>) -> ResponseFuture {
         Box::pin(async move {
             self.handled.fetch_add(1, Ordering::Relaxed);
             request.reverse();
@@ -39,7 +39,7 @@ impl Handler for Reverse {
     }
 
     /// Responds after a delay, with a prefix that marks application messages.
-    fn aside(self: Arc<Self>, _: Arc<Hello>, body: Vec<u8>) -> Answering {
+    fn aside(self: Arc<Self>, _: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         Box::pin(async move {
             sleep(Duration::from_millis(200)).await;
             Some([b"aside: ", &body[..]].concat())
@@ -102,7 +102,7 @@ async fn what_is_somebody_elses_goes_aside_and_holds_nothing_up() {
     let protection = secret();
     let (server, handler) = server(&protection, Limits::default(), hello(1)).await;
     let client = Arc::new(client(server.address(), &protection, hello(2)));
-    let long = vec![7; MAX_ASIDE];
+    let long = vec![7; MAX_APP_MESSAGE];
     let aside = {
         let (client, long) = (Arc::clone(&client), long.clone());
         tokio::spawn(async move { client.call(Lane::Aside, long, TEST_TIMEOUT).await })
@@ -114,9 +114,9 @@ async fn what_is_somebody_elses_goes_aside_and_holds_nothing_up() {
     let answer = aside.await.unwrap().unwrap();
     assert_eq!(answer, [b"aside: ", &long[..]].concat());
     assert_eq!(handler.handled.load(Ordering::Relaxed), 20, "it is no request");
-    let longer = vec![7; MAX_ASIDE + 1];
+    let longer = vec![7; MAX_APP_MESSAGE + 1];
     let refused = client.call(Lane::Aside, longer, TEST_TIMEOUT).await;
-    assert_eq!(refused, Err(CallError::TooLong(MAX_ASIDE + 1)));
+    assert_eq!(refused, Err(CallError::TooLong(MAX_APP_MESSAGE + 1)));
 }
 
 #[tokio::test]
@@ -158,7 +158,8 @@ async fn hosts_that_do_not_go_together_both_say_so() {
     let (server, handler) =
         server(&protection, Limits::default(), Hello { versions: later, ..hello(1) }).await;
     let client = client(server.address(), &protection, hello(2));
-    let error = client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
+    let error =
+        client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
     assert!(error.contains("n1 speaks version 8 to 9"), "{error}");
     assert_eq!((server.refused(), handler.handled.load(Ordering::Relaxed)), (1, 0));
 }
@@ -169,7 +170,8 @@ async fn other_host_than_the_one_that_was_meant_is_not_spoken_to() {
     let (server, handler) = server(&protection, Limits::default(), hello(1)).await;
     let own = || hello(2);
     let client = Client::new(&[server.address()], Some(7), &protection, own);
-    let error = client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
+    let error =
+        client.call(Lane::Bulk, b"abc".to_vec(), TEST_TIMEOUT).await.unwrap_err().to_string();
     assert!(error.contains("n1 has a different node ID"), "{error}");
     assert_eq!(handler.handled.load(Ordering::Relaxed), 0);
 }
@@ -243,7 +245,8 @@ async fn replayed_handshake_that_says_nothing_more_ends_in_time() {
             replay.write_all(&[&recorded[..first], more].concat()).await.unwrap();
             let began = Instant::now();
             let mut answer = Vec::new();
-            let _ = timeout(TEST_TIMEOUT, replay.read_to_end(&mut answer)).await.expect("it is ended");
+            let _ =
+                timeout(TEST_TIMEOUT, replay.read_to_end(&mut answer)).await.expect("it is ended");
             assert!(began.elapsed() >= limits.handshake / 2, "{:?}", began.elapsed());
             assert_eq!(server.refused(), refused + 1);
         }
@@ -409,7 +412,10 @@ async fn peer_that_falls_silent_is_given_up() {
         held
     });
     let client = client(address, &Protection::Insecure, hello(2));
-    assert_eq!(client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await, Err(CallError::Broken));
+    assert_eq!(
+        client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await,
+        Err(CallError::Broken)
+    );
     let second = client.call(Lane::Urgent(0), b"a".to_vec(), TEST_TIMEOUT).await;
     assert_eq!(second, Err(CallError::Broken));
     timeout(TEST_TIMEOUT, mute).await.expect("a second connection was made").unwrap();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kube_vip_quorum::node::Order;
+use kube_vip_quorum::node::AdminCommand;
 use tokio::time::{Instant, sleep};
 
 use crate::hosts::{Hosts, vip};
@@ -67,7 +67,8 @@ async fn one_owner_under_random_faults_and_one_again_after_them() {
                 hosts.start(&name).await;
             }
             _ => {
-                let order = Order::Move { vip: vip(1 + (pause.as_millis() % 2) as u8), host: name };
+                let order =
+                    AdminCommand::Move { vip: vip(1 + (pause.as_millis() % 2) as u8), host: name };
                 let moving = hosts.node("n1").order(order);
                 let _ = tokio::time::timeout(Duration::from_millis(300), moving).await;
             }

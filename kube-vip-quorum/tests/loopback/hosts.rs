@@ -13,7 +13,7 @@ use std::time::Duration;
 use kube_vip_quorum::cluster::Vip;
 use kube_vip_quorum::grant::Lease;
 use kube_vip_quorum::node::{
-    Bootstrap, Fence, Lookout, Node, Peer, Role, Settings, Standing, StartError,
+    Bootstrap, BootstrapProbe, Fence, Node, NodeStatus, Peer, Role, Settings, StartError,
 };
 use kube_vip_quorum::time::{Boot, Clock, SystemClock, Timing};
 use kube_vip_quorum::transport::{Keyring, Protection, Secret};
@@ -113,7 +113,7 @@ impl Hosts {
                 timing: Timing::default(),
                 bootstrap: if at == 0 { Bootstrap::Told } else { Bootstrap::Never },
                 bootstrap_wait: Duration::from_millis(300),
-                lookout: Lookout::default(),
+                lookout: BootstrapProbe::default(),
                 name: name.clone(),
             };
             (name, settings)
@@ -182,7 +182,7 @@ impl Hosts {
         fs::remove_dir_all(&self.settings[name].directory).unwrap();
     }
 
-    pub(crate) fn standing(&self, name: &str) -> Standing {
+    pub(crate) fn standing(&self, name: &str) -> NodeStatus {
         self.nodes[name].standing().borrow().clone()
     }
 

@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use hosts::{Hosts, TEST_TIMEOUT, vip};
 use kube_vip_quorum::messaging::Receiver;
-use kube_vip_quorum::node::{self, Bootstrap, Lookout, Order, OrderError, Role, StartError};
-use kube_vip_quorum::readiness::Sight;
+use kube_vip_quorum::node::{
+    self, AdminCommand, AdminError, Bootstrap, BootstrapProbe, Role, StartError,
+};
+use kube_vip_quorum::readiness::CheckResult;
 use kube_vip_quorum::time::{Clock, SystemClock};
-use kube_vip_quorum::transport::{Answering, CallError, Protection, Secret, Secrets};
+use kube_vip_quorum::transport::{CallError, Protection, ResponseFuture, Secret, Secrets};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Number of failovers per test, from `KUBE_VIP_LOOPBACK_ROUNDS`.
@@ -52,7 +54,7 @@ async fn hosts_find_each_other_and_share_the_vips() {
 struct Parrot(&'static str);
 
 impl Receiver for Parrot {
-    fn receive(&self, from: &str, body: Vec<u8>) -> Answering {
+    fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture {
         let answer = format!("{} hears {from}: {}", self.0, String::from_utf8_lossy(&body));
         Box::pin(async move { Some(answer.into_bytes()) })
     }
@@ -88,7 +90,7 @@ async fn lost_leader_and_owner_is_replaced_when_its_grant_has_ended() {
     let mut outages = Vec::new();
     for _ in 0..rounds() {
         let leader = hosts.leader().unwrap();
-        let order = Order::Move { vip: vip(1), host: leader.clone() };
+        let order = AdminCommand::Move { vip: vip(1), host: leader.clone() };
         hosts.node(&leader).order(order).await.unwrap();
         hosts.until("moved", |it| it.kernels.owner(vip(1)).as_ref() == Some(&leader)).await;
         sleep(Duration::from_millis(300)).await;
@@ -121,7 +123,7 @@ async fn planned_stop_hands_over_at_once() {
     let mut gaps = Vec::new();
     for _ in 0..rounds() {
         let leader = hosts.leader().unwrap();
-        let order = Order::Move { vip: vip(1), host: leader.clone() };
+        let order = AdminCommand::Move { vip: vip(1), host: leader.clone() };
         hosts.node(&leader).order(order).await.unwrap();
         hosts.until("moved", |it| it.kernels.owner(vip(1)).as_ref() == Some(&leader)).await;
         let node = hosts.take(&leader);
@@ -163,22 +165,22 @@ async fn orders_are_carried_out_wherever_they_are_given() {
     hosts.settled(3).await;
     for name in hosts.running() {
         for to in ["n1", "n2", "n3"] {
-            let order = Order::Move { vip: vip(2), host: to.to_owned() };
+            let order = AdminCommand::Move { vip: vip(2), host: to.to_owned() };
             hosts.node(&name).order(order).await.unwrap();
             hosts.until("moved", |it| it.kernels.owner(vip(2)).as_deref() == Some(to)).await;
         }
     }
-    let drain = |drained| Order::Drain { host: "n3".to_owned(), drained };
+    let drain = |drained| AdminCommand::Drain { host: "n3".to_owned(), drained };
     hosts.node("n1").order(drain(true)).await.unwrap();
     hosts.until("drained", |it| it.kernels.owner(vip(2)).is_some_and(|it| it != "n3")).await;
-    let order = Order::Move { vip: vip(2), host: "n3".to_owned() };
+    let order = AdminCommand::Move { vip: vip(2), host: "n3".to_owned() };
     let refused = hosts.node("n2").order(order).await.unwrap_err();
     assert!(refused.to_string().contains("\"n3\" cannot hold a VIP now"), "{refused}");
-    let order = Order::Drain { host: "n9".to_owned(), drained: true };
+    let order = AdminCommand::Drain { host: "n9".to_owned(), drained: true };
     let refused = hosts.node("n2").order(order).await.unwrap_err();
     assert_eq!(
         refused,
-        OrderError::Refused("unknown host \"n9\"; the members are n1, n2, n3".to_owned())
+        AdminError::Refused("unknown host \"n9\"; the members are n1, n2, n3".to_owned())
     );
 }
 
@@ -194,7 +196,7 @@ async fn voter_that_the_list_of_hosts_lacks_is_in_it_again() {
     // loses leadership immediately.
     let (id, applied) = (hosts.node(&lost).id(), hosts.node(&leader).applied());
     let host = applied.borrow().cluster.hosts[&id].clone();
-    let order = Order::Describe { node: hosts.node(&other).id(), host };
+    let order = AdminCommand::Describe { node: hosts.node(&other).id(), host };
     hosts.node(&leader).order(order).await.unwrap();
     hosts
         .until("three hosts in the list", |it| {
@@ -222,14 +224,14 @@ async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_le
     };
     for name in ["n1", "n2", "n3"] {
         hosts.until("agreeing", |it| it.standing(name).agreeing).await;
-        see(&hosts, name, Sight::Up);
+        see(&hosts, name, CheckResult::Up);
     }
-    see(&hosts, "n1", Sight::Down);
+    see(&hosts, "n1", CheckResult::Down);
     sleep(Duration::from_millis(500)).await;
     assert_eq!(is_out(&hosts), [false].into(), "one host alone changes nothing");
-    see(&hosts, "n2", Sight::Down);
+    see(&hosts, "n2", CheckResult::Down);
     hosts.until("left out", |it| is_out(it) == [true].into()).await;
-    see(&hosts, "n3", Sight::Down);
+    see(&hosts, "n3", CheckResult::Down);
 
     let leader = hosts.leader().unwrap();
     hosts.kill(&leader).await;
@@ -239,14 +241,14 @@ async fn backend_is_left_out_by_all_hosts_when_most_see_it_down_and_under_any_le
         sleep(Duration::from_millis(1)).await;
     }
     for name in hosts.running() {
-        see(&hosts, &name, Sight::Up);
+        see(&hosts, &name, CheckResult::Up);
     }
     hosts.until("taken in again", |it| is_out(it) == [false].into()).await;
 
     // Without a majority, the last host cannot change the shared readiness.
     let rest = hosts.running();
     hosts.kill(&rest[0]).await;
-    see(&hosts, &rest[1], Sight::Down);
+    see(&hosts, &rest[1], CheckResult::Down);
     hosts.until("on its own", |it| !it.standing(&rest[1]).agreeing).await;
     assert_eq!(is_out(&hosts), [false].into());
 }
@@ -344,7 +346,8 @@ async fn minority_owns_nothing() {
         sleep(Duration::from_millis(5)).await;
         assert_eq!(hosts.kernels.owner(vip(1)), None);
     }
-    let error = hosts.node(&leader).order(Order::Drain { host: "n1".to_owned(), drained: true });
+    let error =
+        hosts.node(&leader).order(AdminCommand::Drain { host: "n1".to_owned(), drained: true });
     let error = timeout(Duration::from_secs(2), error).await;
     assert!(!matches!(error, Ok(Ok(()))), "nothing is agreed without a majority");
 }
@@ -356,7 +359,7 @@ async fn removed_host_stays_outside_until_it_is_let_in() {
     hosts.settled(3).await;
     let leader = hosts.leader().unwrap();
     let removed = hosts.running().into_iter().find(|name| *name != leader).unwrap();
-    hosts.node(&leader).order(Order::Remove { host: removed.clone() }).await.unwrap();
+    hosts.node(&leader).order(AdminCommand::Remove { host: removed.clone() }).await.unwrap();
     hosts.until("two voters", |it| it.standing(&leader).voters().count() == 2).await;
     hosts
         .until("owned by one that stayed", |it| {
@@ -369,11 +372,11 @@ async fn removed_host_stays_outside_until_it_is_let_in() {
         })
         .await;
     // The removed host still has the secret and knows the leader, but must not readmit itself.
-    let itself = Order::Admit { host: removed.clone() };
+    let itself = AdminCommand::Admit { host: removed.clone() };
     let error = hosts.node(&removed).order(itself).await.unwrap_err().to_string();
     assert!(error.contains("not a cluster member") || error.contains("no leader"), "{error}");
     assert_eq!(hosts.standing(&leader).voters().count(), 2);
-    hosts.node(&leader).order(Order::Admit { host: removed.clone() }).await.unwrap();
+    hosts.node(&leader).order(AdminCommand::Admit { host: removed.clone() }).await.unwrap();
     hosts.settled(3).await;
 }
 
@@ -471,7 +474,7 @@ async fn host_that_is_heard_is_not_retired_and_a_silent_one_may_come_back() {
     hosts.settled(3).await;
     let leader = hosts.leader().unwrap();
     let other = hosts.running().into_iter().find(|name| *name != leader).unwrap();
-    let retire = Order::Retire { host: other.clone() };
+    let retire = AdminCommand::Retire { host: other.clone() };
     let refused = hosts.node(&leader).order(retire.clone()).await.unwrap_err();
     assert!(refused.to_string().contains("is still active"), "{refused}");
     hosts.kill(&other).await;
@@ -487,7 +490,7 @@ async fn host_begins_no_cluster_while_somebody_else_owns_a_vip() {
     let mut hosts = Hosts::new(2, 1);
     let owned = Arc::new(AtomicBool::new(true));
     let asked = Arc::clone(&owned);
-    hosts.settings("n1").lookout = Lookout::new(move || {
+    hosts.settings("n1").lookout = BootstrapProbe::new(move || {
         let sight = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
         Box::pin(async move { sight })
     });
@@ -534,7 +537,7 @@ async fn cluster_of_one_gives_way_to_one_that_owns_and_to_no_other() {
     let [first, second] = ["n1", "n2"].map(|name| hosts.standing(name).cluster);
     assert_ne!(first, second);
     // n1 must not merge until it detects a VIP owner, since the other cluster may be stale.
-    hosts.settings("n1").lookout = Lookout::new(move || {
+    hosts.settings("n1").lookout = BootstrapProbe::new(move || {
         let sight = asked.load(Ordering::Relaxed).then(|| "02:.. answers".to_owned());
         Box::pin(async move { sight })
     });

@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_quorum::cluster::{Cluster, Command, NodeId, TenureId};
-use kube_vip_quorum::grant::{Answer, Ask, Claim, Election, Holder, Lease, Tenure, Voter, Voters};
+use kube_vip_quorum::cluster::{Cluster, Command, LeaderTerm, NodeId};
+use kube_vip_quorum::grant::{
+    Election, GrantRequest, GrantResponse, Holder, LeaderState, LeadershipOrigin, Lease, Voter,
+    Voters,
+};
 use kube_vip_quorum::time::{Boot, Timing};
 
 use crate::raft::{Disk, Entry, Last, Payload, Raft};
@@ -19,16 +22,16 @@ pub(crate) const BROADCAST: NodeId = 0;
 pub(crate) enum Message {
     Canvass { round: u64, last: Last },
     Canvassed { round: u64, yes: bool },
-    Vote { vote: TenureId, last: Last, claim: Option<TenureId> },
-    Voted { vote: TenureId, granted: bool, theirs: TenureId },
-    Append { tenure: TenureId, prev: Last, entries: Vec<Entry>, commit: usize },
-    Appended { tenure: TenureId, theirs: TenureId, matched: Option<usize>, hint: usize },
-    Heartbeat { tenure: TenureId, sent: Boot },
-    Acknowledged { tenure: TenureId, sent: Boot },
-    Ask { number: u64, ask: Ask },
-    Answered { number: u64, answer: Answer },
+    Vote { vote: LeaderTerm, last: Last, claim: Option<LeaderTerm> },
+    Voted { vote: LeaderTerm, granted: bool, theirs: LeaderTerm },
+    Append { tenure: LeaderTerm, prev: Last, entries: Vec<Entry>, commit: usize },
+    Appended { tenure: LeaderTerm, theirs: LeaderTerm, matched: Option<usize>, hint: usize },
+    Heartbeat { tenure: LeaderTerm, sent: Boot },
+    Acknowledged { tenure: LeaderTerm, sent: Boot },
+    Ask { number: u64, ask: GrantRequest },
+    Answered { number: u64, answer: GrantResponse },
     Nudge,
-    Successor { tenure: TenureId },
+    Successor { tenure: LeaderTerm },
     Join { name: String },
 }
 
@@ -61,10 +64,10 @@ pub(crate) struct Process {
     timing: Timing,
     mutation: Option<Mutation>,
     voter: Voter,
-    tenure: Option<Tenure>,
+    tenure: Option<LeaderState>,
     /// An entry of the current leadership term has been applied.
     ready: bool,
-    claim: Option<TenureId>,
+    claim: Option<LeaderTerm>,
     predecessor: Option<NodeId>,
     election: Election,
     next_heartbeat: Boot,
@@ -182,11 +185,11 @@ impl Process {
         self.mutation == Some(Mutation::VotersDoNotWithhold)
     }
 
-    fn may_vote(&self, claim: Option<TenureId>, now: Boot) -> bool {
+    fn may_vote(&self, claim: Option<LeaderTerm>, now: Boot) -> bool {
         self.careless() || self.voter.may_vote(claim, self.raft.follows(), now).is_ok()
     }
 
-    fn stand(&mut self, claim: Option<TenureId>, now: Boot, effects: &mut Effects) {
+    fn stand(&mut self, claim: Option<LeaderTerm>, now: Boot, effects: &mut Effects) {
         if self.raft.leads() || !self.may_vote(claim, now) {
             return;
         }
@@ -203,17 +206,19 @@ impl Process {
     /// Creates or drops the leader state to match the Raft role.
     fn elected(&mut self, now: Boot) {
         let own = self.raft.leads().then_some(self.raft.disk.vote);
-        if self.tenure.as_ref().map(Tenure::id) == own {
+        if self.tenure.as_ref().map(LeaderState::id) == own {
             return;
         }
         self.ready = false;
         self.tenure = own.map(|id| {
             let claim = match self.claim {
-                Some(_) if self.mutation != Some(Mutation::SuccessorMovesAtOnce) => Claim::Named,
-                _ => Claim::Elected { after: self.predecessor },
+                Some(_) if self.mutation != Some(Mutation::SuccessorMovesAtOnce) => {
+                    LeadershipOrigin::Named
+                }
+                _ => LeadershipOrigin::Elected { after: self.predecessor },
             };
             self.next_heartbeat = now;
-            Tenure::new(id, self.timing, self.raft.voters().0, claim, now)
+            LeaderState::new(id, self.timing, self.raft.voters().0, claim, now)
         });
     }
 

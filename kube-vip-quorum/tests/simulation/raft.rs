@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube_vip_quorum::cluster::{Command, NodeId, TenureId};
+use kube_vip_quorum::cluster::{Command, LeaderTerm, NodeId};
 use kube_vip_quorum::grant::Voters;
 
 use crate::host::Message;
@@ -17,21 +17,21 @@ pub(crate) enum Payload {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
-    pub(crate) tenure: TenureId,
+    pub(crate) tenure: LeaderTerm,
     pub(crate) payload: Payload,
 }
 
 /// Persistent Raft state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
-    pub(crate) vote: TenureId,
+    pub(crate) vote: LeaderTerm,
     pub(crate) elected: bool,
     /// Log index 1 is stored at position 0.
     pub(crate) log: Vec<Entry>,
 }
 
 /// Term and index of a log's last entry. The greater value is the more up-to-date log.
-pub(crate) type Last = (TenureId, usize);
+pub(crate) type Last = (LeaderTerm, usize);
 
 #[derive(Debug)]
 enum Role {
@@ -66,7 +66,7 @@ impl Raft {
     }
 
     pub(crate) fn last(&self) -> Last {
-        (self.disk.log.last().map_or(TenureId::default(), |it| it.tenure), self.disk.log.len())
+        (self.disk.log.last().map_or(LeaderTerm::default(), |it| it.tenure), self.disk.log.len())
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -74,7 +74,7 @@ impl Raft {
     }
 
     /// The elected leader in the persisted vote, if any.
-    pub(crate) fn follows(&self) -> Option<TenureId> {
+    pub(crate) fn follows(&self) -> Option<LeaderTerm> {
         self.disk.elected.then_some(self.disk.vote)
     }
 
@@ -87,8 +87,8 @@ impl Raft {
         found.unwrap_or_default()
     }
 
-    pub(crate) fn stand(&mut self, claim: Option<TenureId>) -> Out {
-        self.disk.vote = TenureId { term: self.disk.vote.term + 1, leader: self.id };
+    pub(crate) fn stand(&mut self, claim: Option<LeaderTerm>) -> Out {
+        self.disk.vote = LeaderTerm { term: self.disk.vote.term + 1, leader: self.id };
         self.disk.elected = false;
         self.role = Role::Candidate(BTreeSet::from([self.id]));
         let (vote, last) = (self.disk.vote, self.last());
@@ -103,7 +103,7 @@ impl Raft {
     }
 
     /// Whether the candidate gets this vote.
-    pub(crate) fn vote(&mut self, vote: TenureId, last: Last) -> bool {
+    pub(crate) fn vote(&mut self, vote: LeaderTerm, last: Last) -> bool {
         if last < self.last()
             || vote < self.disk.vote
             || (vote == self.disk.vote && self.disk.elected)
@@ -117,9 +117,9 @@ impl Raft {
     pub(crate) fn voted(
         &mut self,
         from: NodeId,
-        vote: TenureId,
+        vote: LeaderTerm,
         granted: bool,
-        theirs: TenureId,
+        theirs: LeaderTerm,
     ) -> Out {
         if theirs > self.disk.vote {
             self.yield_to(theirs);
@@ -143,7 +143,7 @@ impl Raft {
         self.propose(Payload::Blank)
     }
 
-    fn yield_to(&mut self, vote: TenureId) {
+    fn yield_to(&mut self, vote: LeaderTerm) {
         if vote > self.disk.vote {
             self.disk.vote = vote;
             self.disk.elected = false;
@@ -185,7 +185,8 @@ impl Raft {
 
     fn append(&self, next: usize) -> Message {
         let prev = next - 1;
-        let tenure = prev.checked_sub(1).map_or(TenureId::default(), |at| self.disk.log[at].tenure);
+        let tenure =
+            prev.checked_sub(1).map_or(LeaderTerm::default(), |at| self.disk.log[at].tenure);
         Message::Append {
             tenure: self.disk.vote,
             prev: (tenure, prev),
@@ -197,7 +198,7 @@ impl Raft {
     /// Handles an append request and returns the response.
     pub(crate) fn appended(
         &mut self,
-        tenure: TenureId,
+        tenure: LeaderTerm,
         prev: Last,
         entries: &[Entry],
         commit: usize,
@@ -239,8 +240,8 @@ impl Raft {
     pub(crate) fn replicated(
         &mut self,
         from: NodeId,
-        tenure: TenureId,
-        theirs: TenureId,
+        tenure: LeaderTerm,
+        theirs: LeaderTerm,
         matched: Option<usize>,
         hint: usize,
     ) -> Out {

@@ -7,7 +7,7 @@ use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
-use super::{BATCH_SIZE, Addresses, Report, entry};
+use super::{Addresses, BATCH_SIZE, Report, entry};
 use crate::host::netlink::Requests;
 use crate::plan::HeldAddress;
 

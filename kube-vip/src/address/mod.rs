@@ -36,24 +36,13 @@ pub enum AddressError {
     List(#[from] NetlinkError),
     /// The interface does not exist.
     #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
-    Interface {
-        wanted: HeldAddress,
-        cause: io::Error,
-    },
+    Interface { wanted: HeldAddress, cause: io::Error },
     #[error("failed to configure {} on {}: {cause}", wanted.address, wanted.interface)]
-    Add {
-        wanted: HeldAddress,
-        cause: NetlinkError,
-    },
+    Add { wanted: HeldAddress, cause: NetlinkError },
     #[error("{} on {} disappeared right after it was added", wanted.address, wanted.interface)]
-    Lost {
-        wanted: HeldAddress,
-    },
+    Lost { wanted: HeldAddress },
     #[error("failed to remove {} from {}: {cause}", held.address, held.interface)]
-    Remove {
-        held: HeldAddress,
-        cause: NetlinkError,
-    },
+    Remove { held: HeldAddress, cause: NetlinkError },
 }
 
 /// The address changes and errors of one call. A failed address does not stop the others.
@@ -95,11 +84,11 @@ pub struct Addresses {
     /// The shutdown signal, once received.
     shutdown: watch::Receiver<Option<SignalKind>>,
     /// Identifies floating VIPs.
-    moving: Moving,
+    moving: FloatingVipFilter,
 }
 
 /// Returns whether an address on an interface is a VIP that moves between hosts.
-pub type Moving = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
+pub type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
 
 impl Addresses {
     /// `instance` distinguishes agents on one host, and must stay the same across restarts.
@@ -127,7 +116,7 @@ impl Addresses {
     }
 
     /// Sets the predicate for floating VIPs. One that another program left on this host is adopted.
-    pub fn take_over(&mut self, moving: Moving) {
+    pub fn take_over(&mut self, moving: FloatingVipFilter) {
         self.moving = moving;
     }
 
@@ -401,3 +390,6 @@ fn is_gone(error: &NetlinkError) -> bool {
 
 #[cfg(test)]
 mod tests;
+
+#[deprecated = "renamed to `FloatingVipFilter`"]
+pub type Moving = FloatingVipFilter;

@@ -49,7 +49,11 @@ impl Agent {
         state.view.ports.extend(changed);
         let awaits_ipv6 = self.awaits_ipv6(state);
         let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
-        result.inspect_err(|error| warn!("failed to update backends; falling back to a full resync: {error:#}")).is_ok()
+        result
+            .inspect_err(|error| {
+                warn!("failed to update backends; falling back to a full resync: {error:#}")
+            })
+            .is_ok()
     }
 
     /// Sets the Service ports for the next plan.

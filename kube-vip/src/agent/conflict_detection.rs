@@ -9,13 +9,13 @@ use tracing::{error, info};
 
 use super::sources::update;
 use crate::config::Config;
-use crate::source::duplicates::{self, Answer, Answers, Questions, Segment};
+use crate::source::duplicates::{self, ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::source::links::Links;
-use crate::view::{Mac, Standing, Standings};
+use crate::view::{Mac, VipRole, VipRoles};
 
 pub(super) struct ConflictDetector {
-    questions: watch::Sender<Questions>,
-    answers: watch::Receiver<Answers>,
+    questions: watch::Sender<ProbeTargets>,
+    answers: watch::Receiver<ProbeResults>,
     /// VIPs that need no more probes: found unused, or already owned by a peer.
     settled: BTreeSet<IpAddr>,
     /// Conflicting VIPs and the MAC address that answers for each.
@@ -25,13 +25,14 @@ pub(super) struct ConflictDetector {
 impl ConflictDetector {
     /// Starts probing the configured VIPs.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
-        let (questions, asked) = watch::channel(Questions::default());
+        let (questions, asked) = watch::channel(ProbeTargets::default());
         // Skip VIPs left on the interface by a previous agent: they would be removed while being probed.
         let addresses = links.get(&config.interface).into_iter().flat_map(|link| &link.addresses);
         let settled =
             addresses.map(ipnet::IpNet::addr).filter(|it| config.vips.contains(it)).collect();
         let taken = BTreeMap::new();
-        let conflict_detector = Self { questions, answers: duplicates::follow(asked), settled, taken };
+        let conflict_detector =
+            Self { questions, answers: duplicates::follow(asked), settled, taken };
         conflict_detector.ask(config, links);
         conflict_detector
     }
@@ -52,7 +53,7 @@ impl ConflictDetector {
             .collect();
         let further = config.link_addresses.values().flatten();
         let nodes = config.remote_peers.iter().flat_map(|peer| &peer.addresses).chain(further);
-        let questions = Questions { addresses, nodes: nodes.copied().collect() };
+        let questions = ProbeTargets { addresses, nodes: nodes.copied().collect() };
         update(&self.questions, questions);
     }
 
@@ -67,31 +68,31 @@ impl ConflictDetector {
     /// counts as new when its epoch is `first_epoch`.
     pub(super) fn withhold_conflicts(
         &mut self,
-        standings: &mut Standings,
+        standings: &mut VipRoles,
         first_epoch: u64,
         is_verified: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
             let is_new = match standings.get(&vip) {
-                Some(Standing::Owner { epoch }) => *epoch == first_epoch,
-                Some(Standing::Follower { owner: Some(_) }) => false,
-                Some(Standing::Follower { owner: None }) | None => continue,
+                Some(VipRole::Owner { epoch }) => *epoch == first_epoch,
+                Some(VipRole::Follower { owner: Some(_) }) => false,
+                Some(VipRole::Follower { owner: None }) | None => continue,
             };
             let is_new = is_verified(&vip).map_or(is_new, |is_verified| !is_verified);
-            let owns = matches!(standings.get(&vip), Some(Standing::Owner { .. }));
+            let owns = matches!(standings.get(&vip), Some(VipRole::Owner { .. }));
             let answer = self.answers.borrow().get(&vip).cloned();
             match answer {
                 _ if !is_new => self.settle(&vip),
-                Some(Answer::Nobody) => self.settle(&vip),
+                Some(ProbeResult::Nobody) => self.settle(&vip),
                 _ if !owns => {}
-                Some(Answer::Somebody(mac)) => {
-                    standings.insert(vip, Standing::Follower { owner: None });
+                Some(ProbeResult::Somebody(mac)) => {
+                    standings.insert(vip, VipRole::Follower { owner: None });
                     if self.taken.insert(vip, mac) != Some(mac) {
                         error!("{}", taken(vip, mac));
                     }
                 }
                 None => {
-                    standings.insert(vip, Standing::Follower { owner: None });
+                    standings.insert(vip, VipRole::Follower { owner: None });
                 }
             }
         }
@@ -133,21 +134,21 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 100));
 
     /// Returns whether this host owns the VIP and whether probing continues.
-    fn evaluate(answer: Option<Answer>, standing: Standing, epoch: u64) -> (bool, bool) {
+    fn evaluate(answer: Option<ProbeResult>, standing: VipRole, epoch: u64) -> (bool, bool) {
         let text = "localPeer: {id: a, address: 10.0.0.1}\ninterface: eth0\nvip: 10.0.0.100\n";
         let config = Config::parse(text, "test", "a").unwrap();
         let links = Links::from([("eth0".to_owned(), link(2, &["10.0.0.1/24"]))]);
         let answers = answer.map(|answer| (VIP, answer)).into_iter().collect();
         let mut conflict_detector = ConflictDetector {
-            questions: watch::channel(Questions::default()).0,
+            questions: watch::channel(ProbeTargets::default()).0,
             answers: watch::channel(answers).1,
             settled: BTreeSet::new(),
             taken: BTreeMap::new(),
         };
         conflict_detector.ask(&config, &links);
-        let mut standings: Standings = [(VIP, standing)].into();
+        let mut standings: VipRoles = [(VIP, standing)].into();
         conflict_detector.withhold_conflicts(&mut standings, epoch, |_| None);
-        let owns = matches!(standings.get(&VIP), Some(Standing::Owner { .. }));
+        let owns = matches!(standings.get(&VIP), Some(VipRole::Owner { .. }));
         let asks = !conflict_detector.questions.borrow().addresses.is_empty();
         assert_eq!(conflict_detector.notice().is_some(), !conflict_detector.taken.is_empty());
         (owns, asks)
@@ -155,13 +156,13 @@ mod tests {
 
     #[test]
     fn only_a_first_owner_minds_who_answers() {
-        let owner = Standing::Owner { epoch: 1 };
-        let somebody = || Some(Answer::Somebody(Mac([2, 0, 0, 0, 0, 9])));
+        let owner = VipRole::Owner { epoch: 1 };
+        let somebody = || Some(ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 9])));
         assert_eq!(evaluate(None, owner, 1), (false, true), "not known yet");
-        assert_eq!(evaluate(Some(Answer::Nobody), owner, 1), (true, false));
+        assert_eq!(evaluate(Some(ProbeResult::Nobody), owner, 1), (true, false));
         assert_eq!(evaluate(somebody(), owner, 1), (false, true));
         assert_eq!(evaluate(somebody(), owner, 0), (true, false), "it was another host's");
-        let follower = |owner: Option<&str>| Standing::Follower { owner: owner.map(Into::into) };
+        let follower = |owner: Option<&str>| VipRole::Follower { owner: owner.map(Into::into) };
         assert_eq!(evaluate(somebody(), follower(Some("b")), 1), (false, false));
         assert_eq!(evaluate(somebody(), follower(None), 1), (false, true));
     }

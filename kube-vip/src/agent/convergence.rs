@@ -82,7 +82,11 @@ mod tests {
             (76, false, true, true),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(convergence.evaluate(is_complete, had_routes, now), expected, "at {second} s");
+            assert_eq!(
+                convergence.evaluate(is_complete, had_routes, now),
+                expected,
+                "at {second} s"
+            );
             assert_eq!(convergence.changes_in(true).is_none(), expected);
         }
     }

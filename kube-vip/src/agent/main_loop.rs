@@ -17,7 +17,7 @@ use super::signals::Signals;
 use super::state::Agent;
 use crate::config::ConfigError;
 use crate::dataplane::Driver;
-use crate::election::Turn;
+use crate::election::LoopIteration;
 use crate::host::memory;
 use crate::observe::conflicts::Claim;
 use crate::observe::events;
@@ -127,7 +127,7 @@ impl Agent {
             }
             let began = Instant::now();
             let succeeded = self.reconcile().await;
-            self.last_turn = Turn::since(began);
+            self.last_turn = LoopIteration::since(began);
             if !succeeded {
                 resync.reset_after(RETRY);
             }

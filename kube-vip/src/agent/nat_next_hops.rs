@@ -55,7 +55,9 @@ pub(super) async fn follow(
                 match spawn_blocking(move || records.lead_back(&paths)).await {
                     Ok(Ok(0)) | Err(_) => {}
                     Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
-                    Ok(Err(error)) => debug!(%error, "failed to update the next hop of NAT replies"),
+                    Ok(Err(error)) => {
+                        debug!(%error, "failed to update the next hop of NAT replies")
+                    }
                 }
                 written = now;
             }

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::config::{Limits, XdpMode};
-use crate::dataplane::{Begun, First, Hook};
+use crate::dataplane::{Hook, PreloadTask, PreloadedPrograms};
 use crate::host::run_dir;
 use crate::plan::choose_hooks;
 use crate::publish::{InstanceLock, LockError};
@@ -19,7 +19,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct Preload {
     lock: Option<InstanceLock>,
-    programs: Option<First>,
+    programs: Option<PreloadTask>,
 }
 
 impl Preload {
@@ -31,7 +31,7 @@ impl Preload {
         let links = links::snapshot().await.unwrap_or_default();
         let mut hooks = links.keys().map(|name| likely_hook(XdpMode::Auto, [name], &links));
         let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
-        let programs = lock.as_ref().and_then(|_| First::begin_for(hook, instance, limits));
+        let programs = lock.as_ref().and_then(|_| PreloadTask::begin_for(hook, instance, limits));
         Self { lock, programs }
     }
 
@@ -46,7 +46,7 @@ impl Preload {
     }
 
     /// Waits for the verifier and returns the loaded programs.
-    pub(super) async fn programs(&mut self) -> Option<Begun> {
+    pub(super) async fn programs(&mut self) -> Option<PreloadedPrograms> {
         self.programs.take()?.finish().await
     }
 

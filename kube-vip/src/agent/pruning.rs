@@ -7,7 +7,7 @@ use kube_vip_base::{Change, CowSet};
 
 use crate::config::{Config, ServicesByName};
 use crate::plan::HeldAddress;
-use crate::preflight::{find_vip_interfaces, unfit_vip, use_first_names};
+use crate::preflight::{find_vip_interfaces, unfit_vip, use_primary_names};
 use crate::publish::VipLocks;
 use crate::source::links::Links;
 
@@ -29,7 +29,7 @@ pub(super) fn without(mut links: Links, held: &CowSet<HeldAddress>) -> Links {
 /// Assigns Service addresses to interfaces and removes those that this host cannot serve. Returns whether a later
 /// attempt could give a different result.
 pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) -> bool {
-    use_first_names(config, links);
+    use_primary_names(config, links);
     let has_interfaces = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
     let whole = config.leave_out(|config, vip| {
@@ -47,7 +47,8 @@ pub(super) fn revise(
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
-    let changed: Vec<IpAddr> = read.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
+    let changed: Vec<IpAddr> =
+        read.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
     if changed.len() > MAX_INCREMENTAL_CHANGES || !read.has_same_rest(new) {
         return None;
     }
@@ -73,7 +74,7 @@ pub(super) fn revise(
 
     let vips = changed.iter().filter_map(|vip| Some((*vip, new.vips.get(vip)?.clone()))).collect();
     let mut part = Config { vips, services: ServicesByName::new(), ..written.clone() };
-    use_first_names(&mut part, links);
+    use_primary_names(&mut part, links);
     find_vip_interfaces(&mut part, links);
     changed.iter().for_each(|vip| config.vips.set(*vip, part.vips.get(vip)));
     let mut fits = |vip: &IpAddr| {

@@ -14,12 +14,12 @@ use super::drivers::{Outcome, Transition};
 use super::state::{Agent, Phase, State};
 use crate::election::{Eligibility, Placement, Priority};
 use crate::peers::Peers;
-use crate::plan::{self, Desired, HeldAddress, Last};
-use crate::view::{Forwards, Probe, Standing, Standings, View};
+use crate::plan::{self, Desired, HeldAddress, PreviousPlan};
+use crate::view::{IpForwarding, Probe, View, VipRole, VipRoles};
 
 /// A snapshot of the election results.
 struct Elected {
-    standings: Standings,
+    standings: VipRoles,
     /// Backends that the quorum has excluded as unhealthy.
     unready: Option<BTreeSet<String>>,
 }
@@ -43,7 +43,7 @@ impl Agent {
         view.converged = self.converge(state, &view, is_partial);
         view.cut_off = self.convergence.is_cut_off(plan::has_lost_all_peers(&view), Instant::now());
         self.share_health(state, &view);
-        let last = Last { view: &state.view, desired: &state.desired };
+        let last = PreviousPlan { view: &state.view, desired: &state.desired };
         let desired = plan::replan(&view, self.has_planned.then_some(last));
         (self.has_planned, self.next_ports) = (true, None);
         // Without Services an audit is cheap, so always run it.
@@ -99,22 +99,20 @@ impl Agent {
     }
 
     /// Sets sysctls. Runs before planning, which needs to know whether the kernel forwards.
-    fn set_parameters(&mut self, state: &State, outcome: &mut Outcome) -> Option<Forwards> {
+    fn set_parameters(&mut self, state: &State, outcome: &mut Outcome) -> Option<IpForwarding> {
         let uplinks: Vec<_> = state.config.interfaces().collect();
         let on_macvlans = state.config.vips.records().filter(|vip| vip.macvlan.is_some());
         let parents: BTreeSet<_> =
             on_macvlans.filter_map(|vip| state.config.interface_for(vip)).collect();
-        outcome
-            .failures
-            .extend(self.parameters.ask_by_the_links_address(&uplinks, !parents.is_empty()));
+        outcome.failures.extend(self.parameters.set_arp_announce(&uplinks, !parents.is_empty()));
         if state.config.vips.records().any(|vip| !vip.is_routed()) {
             self.sources.look_for_arp_flux(&uplinks);
         }
         let answering = self.sources.arp_flux.borrow_and_update().clone();
-        outcome.failures.extend(self.parameters.answer_only_for_their_own(&answering));
+        outcome.failures.extend(self.parameters.set_arp_ignore(&answering));
         let has_rules = state.drivers.dataplane.has_rules();
         if has_rules {
-            outcome.failures.extend(self.parameters.answer_only_for_their_own(parents));
+            outcome.failures.extend(self.parameters.set_arp_ignore(parents));
         }
         has_rules.then(|| self.parameters.forward(plan::forwarded(&state.config), &uplinks))
     }
@@ -124,20 +122,22 @@ impl Agent {
         state.quorum = self.election.member().map(|member| member.standing());
         self.election.settle(&self.written);
         let mut standings = match self.phase {
-            Phase::Preparing => Standings::default(),
+            Phase::Preparing => VipRoles::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(&self.written),
         };
         if let Some(conflict_detector) = &mut self.conflict_detector {
-            conflict_detector.withhold_conflicts(&mut standings, self.election.summary().first_epoch, |vip| {
-                self.election.is_verified(vip)
-            });
+            conflict_detector.withhold_conflicts(
+                &mut standings,
+                self.election.summary().first_epoch,
+                |vip| self.election.is_verified(vip),
+            );
             self.election.set_unverified(&conflict_detector.unverified());
         }
         Elected { standings, unready: self.election.member().and_then(|member| member.unready()) }
     }
 
     /// Collects the current observations for the planner.
-    fn view(&self, state: &State, elected: Elected, forwards: Option<Forwards>) -> View {
+    fn view(&self, state: &State, elected: Elected, forwards: Option<IpForwarding>) -> View {
         let (Elected { standings, unready }, summary) = (elected, self.election.summary());
         let config = match lacks_ipv6(state) {
             true => Arc::new(state.config.of_ipv4()),
@@ -202,7 +202,7 @@ impl Agent {
         if let Some(member) = self.election.member() {
             member.tell(&plan::sights(&self.written, &view.health));
         } else if let Some(peers) = &state.drivers.peers {
-            let owns = view.standings.values().any(|it| matches!(it, Standing::Owner { .. }));
+            let owns = view.standings.values().any(|it| matches!(it, VipRole::Owner { .. }));
             peers.leave_out(owns.then(|| plan::unready(&view.config, &view.health)));
         }
     }
@@ -212,8 +212,8 @@ impl Agent {
         let catching_up = |peers: &Peers| {
             let standings = self.election.standings(&self.written);
             peers.awaits(standings.values().filter_map(|standing| match standing {
-                Standing::Follower { owner } => owner.as_deref(),
-                Standing::Owner { .. } => None,
+                VipRole::Follower { owner } => owner.as_deref(),
+                VipRole::Owner { .. } => None,
             }))
         };
         let balances = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
@@ -257,7 +257,9 @@ impl Agent {
         }
         log_all_down(&state.desired, &desired);
         let foreign = |HeldAddress { address, interface }: &HeldAddress| {
-            format!("{address} was on {interface} before kube-vip started and will not be removed on exit")
+            format!(
+                "{address} was on {interface} before kube-vip started and will not be removed on exit"
+            )
         };
         state.foreign = outcome.foreign.iter().map(foreign).collect();
         state.unserved = self.http.apply(&state.config);

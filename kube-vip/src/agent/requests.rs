@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube_vip_quorum::node::{Order, Orders};
+use kube_vip_quorum::node::{AdminClient, AdminCommand};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
@@ -12,13 +12,13 @@ use tracing::{debug, info};
 
 use super::status;
 use crate::agent::state::State;
-use crate::publish::{self, Answer, Question, Reply, Request};
+use crate::publish::{self, Answer, HttpQuery, Reply, Request};
 
 /// Handles a control socket request. `beat` is the time of the main loop's last iteration.
 pub(super) async fn reply(
     state: &Arc<Mutex<State>>,
     beat: &watch::Receiver<Instant>,
-    orders: Option<&watch::Receiver<Option<Orders>>>,
+    orders: Option<&watch::Receiver<Option<AdminClient>>>,
     request: Request,
 ) -> Reply {
     let order = match request {
@@ -37,13 +37,13 @@ pub(super) async fn reply(
         Request::Order(order) => order,
     };
     let Some(orders) = orders else {
-        if let Order::Drain { host, drained } = &order
+        if let AdminCommand::Drain { host, drained } = &order
             && let Some(answer) = drain(&mut *state.lock().await, host, *drained)
         {
             return Reply::Now(answer);
         }
-        let why = "this command requires a quorum: with `election: file`, the configuration files set \
-         VIP owners and members";
+        let why =
+            "this command requires a quorum; this agent uses `election: file`, a Lease or etcd";
         return Reply::Now(Answer::Refused(why.to_owned()));
     };
     let Some(orders) = orders.borrow().clone() else {
@@ -88,17 +88,17 @@ pub(super) async fn reply_early(request: Request) -> Reply {
 }
 
 /// Handles queries from the HTTP endpoints in order, skipping those that have timed out.
-pub(super) async fn serve_queries(state: &Mutex<State>, mut questions: mpsc::Receiver<Question>) {
+pub(super) async fn serve_queries(state: &Mutex<State>, mut questions: mpsc::Receiver<HttpQuery>) {
     while let Some(question) = questions.recv().await {
         let state = state.lock().await;
         match question {
-            Question::Status(answer) if !answer.is_closed() => {
+            HttpQuery::Status(answer) if !answer.is_closed() => {
                 drop(answer.send(status::of(&state)));
             }
-            Question::Verdict(answer) if !answer.is_closed() => {
+            HttpQuery::Verdict(answer) if !answer.is_closed() => {
                 drop(answer.send(status::verdict(&state)));
             }
-            Question::Status(_) | Question::Verdict(_) => {}
+            HttpQuery::Status(_) | HttpQuery::Verdict(_) => {}
         }
     }
 }

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::config::{Config, Egress, Peer, ServicePorts};
-use crate::peers::Said;
+use crate::peers::OwnerReadiness;
 use crate::plan;
-use crate::source::arp_flux::{self, Question};
+use crate::source::arp_flux::{self, FluxProbe};
 use crate::source::firewall::{self, Balanced, Warnings};
 use crate::source::health::{self, Healths};
 use crate::source::links::{self, Links};
@@ -37,10 +37,10 @@ pub(super) struct Sources {
     pub(super) health: watch::Receiver<Healths>,
     checks: watch::Sender<BTreeSet<Check>>,
     /// Backends that the owner has excluded, with Lease election.
-    pub(super) said: watch::Receiver<Said>,
+    pub(super) said: watch::Receiver<OwnerReadiness>,
     /// The other interfaces that answer ARP on an uplink's segment.
     pub(super) arp_flux: watch::Receiver<BTreeSet<String>>,
-    arp_question: watch::Sender<Question>,
+    arp_question: watch::Sender<FluxProbe>,
     /// Host filter rules that name a balanced VIP.
     firewall: watch::Receiver<Warnings>,
     balanced: watch::Sender<Balanced>,
@@ -103,7 +103,7 @@ impl Sources {
 
     /// Probes the uplinks' segments for other interfaces of this host that answer ARP.
     pub(super) fn look_for_arp_flux(&self, uplinks: &[&String]) {
-        update(&self.arp_question, Question::of(uplinks, &self.links.borrow()));
+        update(&self.arp_question, FluxProbe::of(uplinks, &self.links.borrow()));
     }
 
     /// Sets the peers to probe.

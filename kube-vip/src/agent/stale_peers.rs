@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use kube_vip_base::Change;
-use kube_vip_common::clock::SILENCE;
+use kube_vip_common::clock::AGENT_TIMEOUT_SECONDS;
 
 use crate::config::ServicePorts;
 use crate::view::{Probe, Probes, View};
@@ -53,7 +53,7 @@ impl StalePeers {
                 let Some(Probe::Answered(answer)) = probes.get(address) else { return false };
                 let unattended = Duration::from_secs(answer.age.into()) + MARGIN;
                 // Ages are whole seconds, so the comparison alone could flap.
-                answer.age >= SILENCE
+                answer.age >= AGENT_TIMEOUT_SECONDS
                     && (self.stale.contains(address) || now - *removal <= unattended)
             }));
         }

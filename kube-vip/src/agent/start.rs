@@ -27,20 +27,20 @@ use super::{affinity, clock, nat_next_hops, requests};
 use crate::address::Addresses;
 use crate::config::{self, Config};
 use crate::dataplane::ebpf::hidden_pins;
-use crate::dataplane::{Driver, Ipv6Upgrade, Parameters};
+use crate::dataplane::{Driver, Ipv6Upgrade, Sysctls};
 use crate::egress::Egress;
 use crate::election::fixed::Fixed;
-use crate::election::kubernetes::{By, Candidacy, Candidates};
+use crate::election::kubernetes::{Candidacy, Candidates, ElectionStore};
 use crate::election::quorum::{self, Member};
-use crate::election::{Election, PATIENCE, Turn};
+use crate::election::{Election, LoopIteration, STALL_TIMEOUT};
 use crate::host::{capabilities, descriptors, memory, run_dir};
 use crate::mirror::MirrorFilters;
 use crate::observe::conflicts::Claim;
 use crate::peers::{Discovery, Peers};
 use crate::preflight::{check_host, check_host_ports, mirror_error};
 use crate::proxy::Proxies;
-use crate::publish::{AgentSocket, Pages, Question, VipLocks};
-use crate::settings::Unlinked;
+use crate::publish::{AgentSocket, HttpQuery, HttpServer, VipLocks};
+use crate::settings::LinkDownPolicy;
 use crate::source::Source;
 use crate::source::links::{self, Links};
 use crate::sublinks::Sublinks;
@@ -78,7 +78,7 @@ pub(super) async fn run(
     let Source { name, mut config, ports, changes } = source;
     capabilities::check()?;
     preload.resize(&config.limits);
-    descriptors::allow_all();
+    descriptors::raise_limit();
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let dir = RunDir::of(run_dir());
     let mut locks = VipLocks::acquire(&dir, &config.instance, [])?;
@@ -110,8 +110,9 @@ pub(super) async fn run(
     clock_writer.set()?;
     // A previous agent has already run conflict detection for inherited VIPs. A Lease records which ones.
     let is_inherited = dataplane.unavailable.is_none() && !dataplane.begins_anew();
-    let has_lease = matches!(candidacy, Some(Candidacy { by: By::Lease { .. }, .. }));
-    let conflict_detector = (has_lease || !is_inherited).then(|| ConflictDetector::start(&config, &links));
+    let has_lease = matches!(candidacy, Some(Candidacy { by: ElectionStore::Lease { .. }, .. }));
+    let conflict_detector =
+        (has_lease || !is_inherited).then(|| ConflictDetector::start(&config, &links));
     if config.election.fails_over() {
         dataplane.expire_rules();
     }
@@ -175,11 +176,11 @@ pub(super) async fn run(
         stale_peers: StalePeers::default(),
         parameters,
         locks,
-        http: Pages::new(ask, heartbeat.subscribe(), PATIENCE),
+        http: HttpServer::new(ask, heartbeat.subscribe(), STALL_TIMEOUT),
         sessions,
         ipv6_upgrade: Ipv6Upgrade::default(),
         heartbeat,
-        last_turn: Turn::since(Instant::now()),
+        last_turn: LoopIteration::since(Instant::now()),
         written: config,
         read,
         is_pruned,
@@ -219,8 +220,8 @@ fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Parameters {
-    let mut parameters = Parameters::new(dir, &config.instance);
+fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
+    let mut parameters = Sysctls::new(dir, &config.instance);
     if !dataplane.has_rules() {
         // An earlier agent without programs may have switched forwarding on.
         parameters.close();
@@ -231,7 +232,7 @@ fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Parameters {
 async fn election(
     config: &Config,
     candidacy: Option<Candidacy>,
-    unlinked: Unlinked,
+    unlinked: LinkDownPolicy,
     dataplane: &Driver,
     sources: &Sources,
     heartbeat: watch::Receiver<Instant>,
@@ -243,14 +244,16 @@ async fn election(
             Box::new(Member::start(config, quorum, fence, unlinked, heartbeat).await?)
         }
         (config::Election::Lease { .. }, Some(mut candidacy)) => {
-            if let By::Lease { settings, .. } = &mut candidacy.by {
+            if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
                 settings.fenced = dataplane.unavailable.is_none()
                     || dataplane.strength(&config.interface).keeps_deadlines();
             }
             let links = sources.links.clone();
             Box::new(Candidates::new(config, candidacy, fence, unlinked, links, heartbeat)?)
         }
-        (config::Election::Lease { .. }, None) => bail!("no Lease is configured for leader election"),
+        (config::Election::Lease { .. }, None) => {
+            bail!("no Lease is configured for leader election")
+        }
     })
 }
 
@@ -280,10 +283,11 @@ impl Agent {
     async fn spawn_tasks(
         &mut self,
         socket: AgentSocket,
-        questions: mpsc::Receiver<Question>,
+        questions: mpsc::Receiver<HttpQuery>,
         dump: Signal,
     ) -> (Tasks, mpsc::Receiver<Claim>) {
-        let ((claims, heard), (moved, to_verify)) = (mpsc::channel(EVENT_QUEUE_LEN), mpsc::channel(EVENT_QUEUE_LEN));
+        let ((claims, heard), (moved, to_verify)) =
+            (mpsc::channel(EVENT_QUEUE_LEN), mpsc::channel(EVENT_QUEUE_LEN));
         let mut tasks = Tasks { set: JoinSet::new(), claims, moved };
         let Drivers { dataplane, peers, .. } = &mut self.state.lock().await.drivers;
         tasks.listen_to(dataplane);
@@ -293,7 +297,7 @@ impl Agent {
         tasks
             .set
             .spawn(affinity::follow(self.sessions.clone(), peers.as_ref().map(Arc::downgrade)));
-        tasks.set.spawn(memory::let_go_of_start());
+        tasks.set.spawn(memory::release_startup_pages());
         let (state, heartbeat) = (Arc::clone(&self.state), self.heartbeat.subscribe());
         let orders = self.election.member().map(|member| member.orders());
         tasks.set.spawn(async move {

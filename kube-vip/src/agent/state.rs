@@ -14,12 +14,12 @@ use super::kubernetes::Cluster;
 use super::sources::Sources;
 use super::stale_peers::StalePeers;
 use crate::config::{Config, ServicePorts};
-use crate::dataplane::{Ipv6Upgrade, Parameters, Sessions};
-use crate::election::{Election, Turn};
+use crate::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
+use crate::election::{Election, LoopIteration};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
 use crate::plan::{self, Desired, Routing};
-use crate::publish::{Pages, VipLocks};
+use crate::publish::{HttpServer, VipLocks};
 use crate::report::PathEvents;
 use crate::view::{Probes, View};
 
@@ -31,16 +31,16 @@ pub(super) struct Agent {
     pub(super) conflict_detector: Option<ConflictDetector>,
     pub(super) convergence: Convergence,
     pub(super) stale_peers: StalePeers,
-    pub(super) parameters: Parameters,
+    pub(super) parameters: Sysctls,
     pub(super) locks: VipLocks,
-    pub(super) http: Pages,
+    pub(super) http: HttpServer,
     /// Clients with session affinity.
     pub(super) sessions: Sessions,
     /// Replaces IPv4-only eBPF programs with dual-stack ones.
     pub(super) ipv6_upgrade: Ipv6Upgrade,
     /// Time of the main loop's last iteration.
     pub(super) heartbeat: watch::Sender<Instant>,
-    pub(super) last_turn: Turn,
+    pub(super) last_turn: LoopIteration,
     /// The pruned configuration, without the peers that only the quorum knows.
     pub(super) written: Arc<Config>,
     /// The configuration before pruning, including Service addresses that this host cannot serve.
@@ -85,7 +85,7 @@ pub(super) struct State {
     /// Notices about VIPs that were on this host before the agent started.
     pub(super) foreign: Vec<String>,
     /// Raft state, with quorum election.
-    pub(super) quorum: Option<node::Standing>,
+    pub(super) quorum: Option<node::NodeStatus>,
     /// Foreign claims to VIPs.
     pub(super) conflicts: Conflicts,
     /// How often VIPs have changed hands.

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_common::clock::SILENCE;
+use kube_vip_common::clock::AGENT_TIMEOUT_SECONDS;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::state::{Agent, State};
 use crate::host::{PacketSocket, frames};
-use crate::view::{Mac, Probe, Standing};
+use crate::view::{Mac, Probe, VipRole};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,7 +32,7 @@ impl Takeover {
             return None;
         }
         let is_owned =
-            |vip: &IpAddr| matches!(state.view.standings.get(vip), Some(Standing::Owner { .. }));
+            |vip: &IpAddr| matches!(state.view.standings.get(vip), Some(VipRole::Owner { .. }));
         let balanced = state.desired.dataplane.frontends.keys().map(|port| port.0);
         // Frames for a virtual MAC are ignored once its macvlan is gone, so they reset nothing.
         let has_hosts_mac = |vip: &IpAddr| state.config.vips.macvlan(vip).is_none();
@@ -65,7 +65,8 @@ impl Agent {
     /// Keeps forwarding until every VIP has moved, no peer is left to take one, or [`TIMEOUT`] has passed.
     pub(super) async fn await_takeover(&mut self, mut takeover: Takeover) {
         let deadline = Instant::now() + TIMEOUT;
-        let is_alive = |probe: &Probe| matches!(probe, Probe::Answered(it) if it.age < SILENCE);
+        let is_alive =
+            |probe: &Probe| matches!(probe, Probe::Answered(it) if it.age < AGENT_TIMEOUT_SECONDS);
         while self.sources.probes.borrow().values().any(is_alive) {
             self.beat();
             takeover.read_announcements();
@@ -74,7 +75,7 @@ impl Agent {
                 let standings = self.election.standings(&self.written);
                 let local = self.written.local_peer.id.as_str();
                 takeover.pending.retain(|vip| {
-                    !matches!(standings.get(vip), Some(Standing::Follower { owner: Some(it) }) if it.as_str() != local)
+                    !matches!(standings.get(vip), Some(VipRole::Follower { owner: Some(it) }) if it.as_str() != local)
                 });
             }
             let Some(vip) = takeover.pending.first() else { return };

@@ -104,8 +104,9 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
         Ok(true) => cleaned.removed.push("nftables rules".to_owned()),
         Err(error) => cleaned.failed.push(format!("nftables rules: {error}")),
     }
-    cleaned.removed.extend(dataplane::Parameters::new(run_dir, instance).close());
-    let left = publish::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
+    cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
+    let left =
+        publish::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
     for (path, result) in left {
         match result {
             Ok(()) => cleaned.removed.push(path.display().to_string()),

@@ -86,7 +86,10 @@ mod tests {
     fn whoever_starts_it_again_has_to_be_told() {
         let docker = |id: &str| Supervisor::Container("docker", id.to_owned());
         for (groups, expected) in [
-            ("0::/kubepods.slice/kubepods-pod1.slice/cri-containerd-77.scope\n", Supervisor::Kubelet),
+            (
+                "0::/kubepods.slice/kubepods-pod1.slice/cri-containerd-77.scope\n",
+                Supervisor::Kubelet,
+            ),
             ("9:memory:/kubepods/besteffort/pod1/77\n0::/\n", Supervisor::Kubelet),
             ("0::/system.slice/kube-vip.service\n", Supervisor::Unit("kube-vip".to_owned())),
             ("0::/system.slice/docker-0123456789abcdef.scope\n", docker("0123456789ab")),
@@ -100,7 +103,8 @@ mod tests {
 
     #[test]
     fn the_way_out_is_a_command() {
-        let by_hand = Running { instance: "a".into(), pid: Some(17), supervisor: Supervisor::Unknown };
+        let by_hand =
+            Running { instance: "a".into(), pid: Some(17), supervisor: Supervisor::Unknown };
         assert!(by_hand.to_string().contains("`kill -INT 17`"), "{by_hand}");
         let unit = Supervisor::Unit("kube-vip".into());
         let unit = Running { supervisor: unit, ..by_hand };

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::ensure;
-use kube_vip_quorum::node::Order;
+use kube_vip_quorum::node::AdminCommand;
 use serde::Serialize;
 
 use super::instance::Instance;
@@ -58,7 +58,11 @@ impl Drain {
             None => publish::fetch(&dir, &instance)?.host,
         };
         let began = Instant::now();
-        publish::order(&dir, &instance, Order::Drain { host: host.clone(), drained: !undo })?;
+        publish::order(
+            &dir,
+            &instance,
+            AdminCommand::Drain { host: host.clone(), drained: !undo },
+        )?;
         if !undo {
             wait_until_drained(&dir, &instance, &host)?;
         }

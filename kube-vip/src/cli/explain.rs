@@ -90,7 +90,9 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
             let example = SocketAddr::new(address, 40000);
             bail!("missing port in {text}: expected IP:PORT, e.g. {example}")
         }
-        _ => bail!("invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000"),
+        _ => bail!(
+            "invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000"
+        ),
     }
 }
 

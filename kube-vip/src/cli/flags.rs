@@ -2,7 +2,7 @@
 //!
 //! Booleans use Go's syntax: `--arp` or `--arp=true`, never with a space.
 
-use kube_vip_config::file::{Given, Key};
+use kube_vip_config::file::{Key, Overrides};
 
 use crate::settings;
 use crate::text::words;
@@ -136,7 +136,7 @@ impl Flags {
     }
 
     /// Adds the flags to `given`. With a file they are ignored, as in Go kube-vip.
-    pub(super) fn add_to(&self, given: &mut Given, file: bool) {
+    pub(super) fn add_to(&self, given: &mut Overrides, file: bool) {
         for (name, key, text) in self.set() {
             let key = if file { Key::Nothing("has no effect with --config") } else { key };
             given.add(name, key, &text);
@@ -185,7 +185,7 @@ impl MonitoringFlags {
         flags.into_iter().filter_map(word).collect()
     }
 
-    pub(super) fn add_to(&self, given: &mut Given) {
+    pub(super) fn add_to(&self, given: &mut Overrides) {
         for (name, key, text) in [
             ("--prometheusHTTPServer", "prometheusServer", &self.prometheus_server),
             ("--healthCheckPort", "healthCheckPort", &self.health_check_port),
@@ -207,7 +207,7 @@ impl ClusterFlags {
         self.leader_election.as_deref().and_then(words::boolean).unwrap_or(false)
     }
 
-    pub(super) fn add_to(&self, given: &mut Given) {
+    pub(super) fn add_to(&self, given: &mut Overrides) {
         let ignored = Key::Nothing("needs `kube-vip manager`; plain hosts use a quorum");
         for (name, text) in [
             ("--kubeConfig", &self.kube_config),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use kube_vip_quorum::node::Order;
+use kube_vip_quorum::node::AdminCommand;
 use serde::Serialize;
 
 use super::instance::Instance;
@@ -55,12 +55,11 @@ impl Move {
         let instance = instance.name(&dir);
         let before = publish::fetch(&dir, &instance)?;
         let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();
-        let found = of(&before, vip).with_context(|| {
-            format!("unknown VIP {vip}: expected one of {}", vips.join(", "))
-        })?;
+        let found = of(&before, vip)
+            .with_context(|| format!("unknown VIP {vip}: expected one of {}", vips.join(", ")))?;
         let from = found.owner.clone();
         let began = Instant::now();
-        publish::order(&dir, &instance, Order::Move { vip, host: host.clone() })?;
+        publish::order(&dir, &instance, AdminCommand::Move { vip, host: host.clone() })?;
         let arrived =
             |status: &Status| of(status, vip).is_some_and(|it| it.owner.as_ref() == Some(&host));
         ensure!(

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::Context as _;
-use kube_vip_quorum::node::Order;
+use kube_vip_quorum::node::AdminCommand;
 
 use super::instance::Instance;
 use super::output::{self, Format};
@@ -58,7 +58,7 @@ impl Peers {
             Action::List { output } => {
                 let status = publish::fetch(&dir, instance)?;
                 let quorum = status.quorum.context(
-                    "this command requires a quorum; with `election: file`, `kube-vip status` \
+                    "this command requires a quorum; with `election: file` or a Lease, `kube-vip status` \
                      shows the configured peers",
                 )?;
                 output::print(match output {
@@ -67,7 +67,7 @@ impl Peers {
                 })
             }
             Action::Add { host } => {
-                publish::order(&dir, instance, Order::Admit { host: host.clone() })?;
+                publish::order(&dir, instance, AdminCommand::Admit { host: host.clone() })?;
                 output::print(format!(
                     "{host} may join: start its agent with these hosts under remotePeers\n"
                 ))
@@ -78,11 +78,11 @@ impl Peers {
                 let itself =
                     status.quorum.is_some_and(|it| it.hosts.iter().any(|it| it.id == host));
                 if itself {
-                    let drain = Order::Drain { host: host.clone(), drained: true };
+                    let drain = AdminCommand::Drain { host: host.clone(), drained: true };
                     publish::order(&dir, instance, drain)?;
                     super::drain::wait_until_drained(&dir, instance, &host)?;
                 }
-                publish::order(&dir, instance, Order::Remove { host: host.clone() })?;
+                publish::order(&dir, instance, AdminCommand::Remove { host: host.clone() })?;
                 output::print(format!("removed {host} from the quorum\n"))
             }
         }
@@ -115,7 +115,8 @@ fn text(quorum: &QuorumStatus) -> String {
         text.push('\n');
     }
     for stranger in &quorum.strangers {
-        let _ = writeln!(text, "{stranger:width$}  membership differs from this host's configuration");
+        let _ =
+            writeln!(text, "{stranger:width$}  membership differs from this host's configuration");
     }
     if let Some(trouble) = &quorum.trouble {
         let _ = writeln!(text, "{trouble}");

@@ -1,6 +1,6 @@
 //! `kube-vip sample`: prints sample files.
 
-use kube_vip_config::file::{Given, MANIFEST, SAMPLE};
+use kube_vip_config::file::{MANIFEST, Overrides, SAMPLE};
 
 use super::flags::Flags;
 use super::output;
@@ -30,7 +30,7 @@ impl Sample {
         match &self.action {
             Action::Config(flags) if flags.is_empty() => output::print(SAMPLE),
             Action::Config(flags) => {
-                let mut given = Given::default();
+                let mut given = Overrides::default();
                 flags.clone().or_sample().add_to(&mut given, false);
                 output::print(given.render()?)
             }

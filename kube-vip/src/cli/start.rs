@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kube_vip_config::file::{Given, Key};
+use kube_vip_config::file::{Key, Overrides};
 
 use super::flags::{ClusterFlags, Flags, MonitoringFlags};
 use super::runtime;
@@ -106,7 +106,7 @@ impl Start {
 
     /// Collects the configuration sources. `variable` reads an environment variable.
     fn origin(&self, variable: impl Fn(&str) -> Option<String>) -> Origin {
-        let mut given = Given::default();
+        let mut given = Overrides::default();
         self.flags.add_to(&mut given, self.config.is_some());
         self.watch.add_to(&mut given);
         self.cluster.add_to(&mut given);

@@ -7,8 +7,8 @@ use anyhow::ensure;
 
 use super::instance::Instance;
 use super::output;
-use crate::election::PATIENCE;
-use crate::publish::{self, AskError, Status, Style};
+use crate::election::STALL_TIMEOUT;
+use crate::publish::{self, RequestError, Status, Style};
 
 /// Show the status of the agent on this host
 ///
@@ -77,11 +77,11 @@ impl StatusCommand {
     }
 
     /// Fetches each instance's status, skipping those without the requested Service if another has it.
-    fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, AskError> {
+    fn fetch_all(&self, dir: &Path) -> Result<Vec<Status>, RequestError> {
         let fetch = |name: String| publish::fetch_service(dir, &name, self.service.as_deref());
         let mut all: Vec<_> = self.instance.names(dir).into_iter().map(fetch).collect();
         if self.service.is_some() && all.iter().any(Result::is_ok) {
-            all.retain(|it| !matches!(it, Err(AskError::Refused(_))));
+            all.retain(|it| !matches!(it, Err(RequestError::Refused(_))));
         }
         all.into_iter().collect()
     }
@@ -90,7 +90,7 @@ impl StatusCommand {
         let silence =
             publish::silence(&crate::host::run_dir(), self.instance.named())?.unwrap_or_default();
         let seconds = silence.as_secs();
-        ensure!(silence < PATIENCE, "the agent's main loop has stalled for {seconds} s");
+        ensure!(silence < STALL_TIMEOUT, "the agent's main loop has stalled for {seconds} s");
         Ok(())
     }
 }

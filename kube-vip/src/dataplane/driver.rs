@@ -15,19 +15,19 @@ use super::ebpf::attach::{Attachment, Egress, Ingress, Target, chain};
 use super::ebpf::cgroup::Sockets;
 use super::ebpf::clock::ClockWriter;
 use super::ebpf::closed_port::ClosedPort;
-use super::ebpf::interfaces::{Interfaces, AttachContext};
+use super::ebpf::interfaces::{AttachContext, Interfaces};
 use super::ebpf::ipv6::{Loaded, Loading};
 use super::ebpf::kernel::{Kernel, clear, publish_xdp_program};
 use super::ebpf::object::Hook;
 use super::ebpf::pins::Pins;
-use super::ebpf::preload::Begun;
-use super::ebpf::records::{Records, Travels};
-use super::ebpf::snapshot::World;
-use super::ebpf::sync::{Changes, COMPACTION_THRESHOLD, SyncError};
+use super::ebpf::preload::PreloadedPrograms;
+use super::ebpf::records::{Records, ReplicationMaps};
+use super::ebpf::snapshot::MapSnapshot;
+use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, SyncError};
 use super::ebpf::vacated::is_vacated;
 use super::ebpf::{counters, hidden_pins, remedy};
 use super::fence::{Fence, FenceError};
-use super::fence_kind::Strength;
+use super::fence_kind::FenceMechanism;
 use super::nftables::driver::NftDataPlane;
 use super::nftables::{self, FenceHook, LocalClientRules};
 use crate::config::{Config, Limits, LocalClients, TransportAddr};
@@ -94,12 +94,17 @@ impl Driver {
 
     /// Loads the eBPF programs, or takes over those of a previous agent of this instance. On failure, logs the reason
     /// and falls back to nftables.
-    pub fn open(instance: &str, limits: &Limits, preloaded: Option<Begun>) -> Self {
+    pub fn open(instance: &str, limits: &Limits, preloaded: Option<PreloadedPrograms>) -> Self {
         Self::open_for(Hook::Tc, instance, limits, preloaded)
     }
 
     /// As [`open`](Self::open), for the hook that the uplinks are expected to use.
-    pub fn open_for(hook: Hook, instance: &str, limits: &Limits, preloaded: Option<Begun>) -> Self {
+    pub fn open_for(
+        hook: Hook,
+        instance: &str,
+        limits: &Limits,
+        preloaded: Option<PreloadedPrograms>,
+    ) -> Self {
         let opened = Kernel::open(instance, limits, hook, preloaded).and_then(|kernel| {
             let fence = kernel.object.maps.fence()?;
             Ok((kernel, fence))
@@ -109,7 +114,8 @@ impl Driver {
                 if kernel.pins.is_some() {
                     hidden_pins::note(instance);
                 }
-                let (leftover, own_clients) = (Some(instance.to_owned()), LocalClientRules::of(instance));
+                let (leftover, own_clients) =
+                    (Some(instance.to_owned()), LocalClientRules::of(instance));
                 Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() }
             }
             Err(error) => {
@@ -272,14 +278,14 @@ impl Driver {
     }
 
     /// Takes the handles for flow replication; `None` if they were already taken.
-    pub fn travels(&mut self) -> Option<Travels> {
+    pub fn travels(&mut self) -> Option<ReplicationMaps> {
         let kernel = self.kernel.as_mut()?;
         let travels = kernel.object.maps.travels.take()?;
-        Some(Travels { sessions: kernel.map_sync.sessions(), ..travels })
+        Some(ReplicationMaps { sessions: kernel.map_sync.sessions(), ..travels })
     }
 
     /// A snapshot of the maps. `desired` must have been applied.
-    pub fn world(&self, desired: &DataPlane, config: &Config) -> Option<World> {
+    pub fn world(&self, desired: &DataPlane, config: &Config) -> Option<MapSnapshot> {
         Some(self.kernel.as_ref()?.map_sync.world(desired, config))
     }
 
@@ -323,8 +329,11 @@ impl Driver {
         }
         let closed = kernel.closed.as_ref().map_or(0, ClosedPort::number);
         let changes = kernel.map_sync.apply(&mut kernel.object.maps, desired, closed)?;
-        let context =
-            AttachContext { object: &mut kernel.object, pins: kernel.pins.as_ref(), tag: kernel.tag };
+        let context = AttachContext {
+            object: &mut kernel.object,
+            pins: kernel.pins.as_ref(),
+            tag: kernel.tag,
+        };
         self.interfaces.apply(context, desired)?;
         if let Some(instance) = self.leftover.take()
             && let Err(error) = nftables::remove_left(&instance)
@@ -340,7 +349,8 @@ impl Driver {
             self.fence.pack();
         }
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
-        let needs_nat = self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
+        let needs_nat =
+            self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
         self.own_clients.apply(desired, needs_nat);
         Ok(changes)
     }
@@ -364,13 +374,13 @@ impl Driver {
     }
 
     /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
-    pub fn strength(&self, interface: &str) -> Strength {
+    pub fn strength(&self, interface: &str) -> FenceMechanism {
         let mut attached = self.attachments().filter(|(name, _)| *name == interface);
         match &self.nft {
-            Some(nft) if nft.fence_hook().is_some() => Strength::Rules,
-            Some(_) => Strength::Lifetime,
-            None if attached.any(|(_, at)| at.egress != Egress::None) => Strength::Programs,
-            None => Strength::None,
+            Some(nft) if nft.fence_hook().is_some() => FenceMechanism::Rules,
+            Some(_) => FenceMechanism::Lifetime,
+            None if attached.any(|(_, at)| at.egress != Egress::None) => FenceMechanism::Programs,
+            None => FenceMechanism::None,
         }
     }
 
@@ -397,7 +407,9 @@ impl Driver {
         let nft = self.nft.as_ref()?;
         match nft.fence_hook() {
             Some(FenceHook::Egress) => None,
-            Some(FenceHook::Output) => Some("this kernel has no nftables egress hook, so packet sockets are not fenced"),
+            Some(FenceHook::Output) => {
+                Some("this kernel has no nftables egress hook, so packet sockets are not fenced")
+            }
             None => nft.last_error(),
         }
     }

@@ -324,7 +324,9 @@ impl Leases {
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
             Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
-            Self::Rules(nft_fence) => nft_fence.set(index, lease).map_err(|error| failed(index, error)),
+            Self::Rules(nft_fence) => {
+                nft_fence.set(index, lease).map_err(|error| failed(index, error))
+            }
             Self::None => Ok(()),
         }
     }

@@ -2,7 +2,7 @@
 
 /// A fencing mechanism, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Strength {
+pub enum FenceMechanism {
     /// No fencing.
     None,
     /// The address expires after several seconds.
@@ -13,7 +13,7 @@ pub enum Strength {
     Programs,
 }
 
-impl Strength {
+impl FenceMechanism {
     /// Whether the deadline is enforced. Elections need this, because the next owner starts as soon as it passes.
     pub fn keeps_deadlines(self) -> bool {
         self >= Self::Rules

@@ -10,27 +10,52 @@ mod fence_kind;
 
 pub(crate) use ebpf::pins::can_pin;
 pub(crate) use nftables::{remove_left as remove_rules, remove_tunnel_fence};
-pub(crate) use sysctl::parameters::Parameters;
+pub(crate) use sysctl::parameters::Sysctls;
 
 pub use driver::{Balancer, Driver, DriverError};
 pub use ebpf::affinity::{Session, Sessions};
 pub use ebpf::attach::{Attachment, Egress, Ingress};
 pub use ebpf::cgroup::Sockets;
-pub use ebpf::cleanup::{Left, left_instances, remove_left};
+pub use ebpf::cleanup::{CleanupReport, left_instances, remove_left};
 pub use ebpf::clock::ClockWriter;
-pub use ebpf::dry_run::{Action, Chosen, DryRun, DryRunError, FlowRecord, Live, NextHop, Outcome};
-pub use ebpf::ids::Full;
+pub use ebpf::dry_run::{
+    Action, DryRun, DryRunError, FlowRecord, Live, NextHop, Outcome, TableLookup,
+};
+pub use ebpf::ids::CapacityError;
 #[expect(deprecated, reason = "a released name")]
 pub use ebpf::ipv6::Whole;
 pub use ebpf::ipv6::{Ipv6Upgrade, Loaded, Loading};
-pub use ebpf::liveness::{Living, living};
+pub use ebpf::liveness::{RunningAgent, living};
 pub use ebpf::maps::Maps;
 pub use ebpf::object::{Hook, LoadError, Object, event};
-pub use ebpf::preload::{Begun, First};
-pub use ebpf::records::{Flow, Key, Link, Put, Recorded, Records, Translation, Travels};
+pub use ebpf::preload::{PreloadTask, PreloadedPrograms};
+pub use ebpf::records::{Flow, Key, Link, Put, Recorded, Records, ReplicationMaps, Translation};
 pub(crate) use ebpf::remedy::find as remedy;
-pub use ebpf::snapshot::{Balanced, Uplink, World};
-pub use ebpf::sync::{Changes, Mirror, SyncError, server};
+pub use ebpf::snapshot::{FrontendSnapshot, MapSnapshot, Uplink};
+pub use ebpf::sync::{Changes, MapSync, SyncError, server};
 pub use ebpf::sys::{SysError, poll};
 pub use fence::{Fence, FenceError, LeaseError, Term};
-pub use fence_kind::Strength;
+pub use fence_kind::FenceMechanism;
+
+#[deprecated = "renamed to `MapSync`"]
+pub type Mirror = MapSync;
+#[deprecated = "renamed to `MapSnapshot`"]
+pub type World = MapSnapshot;
+#[deprecated = "renamed to `ReplicationMaps`"]
+pub type Travels = ReplicationMaps;
+#[deprecated = "renamed to `FrontendSnapshot`"]
+pub type Balanced = FrontendSnapshot;
+#[deprecated = "renamed to `PreloadTask`"]
+pub type First = PreloadTask;
+#[deprecated = "renamed to `PreloadedPrograms`"]
+pub type Begun = PreloadedPrograms;
+#[deprecated = "renamed to `CleanupReport`"]
+pub type Left = CleanupReport;
+#[deprecated = "renamed to `RunningAgent`"]
+pub type Living = RunningAgent;
+#[deprecated = "renamed to `TableLookup`"]
+pub type Chosen = TableLookup;
+#[deprecated = "renamed to `CapacityError`"]
+pub type Full = CapacityError;
+#[deprecated = "renamed to `FenceMechanism`"]
+pub type Strength = FenceMechanism;

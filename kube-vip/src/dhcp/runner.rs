@@ -216,8 +216,7 @@ impl Runner {
     }
 
     fn send(&mut self, interface: u32, frame: &[u8]) {
-        let log =
-            |error: &std::io::Error| warn!(%error, "failed to open a packet socket for DHCP");
+        let log = |error: &std::io::Error| warn!(%error, "failed to open a packet socket for DHCP");
         self.listener = self.listener.take().or_else(|| Listener::open().inspect_err(log).ok());
         self.sender = self.sender.take().or_else(|| PacketSocket::open().inspect_err(log).ok());
         if let Some(Err(error)) = self.sender.as_mut().map(|it| it.send(interface, frame)) {

@@ -7,7 +7,7 @@ use kube_vip_common::egress::block;
 use tracing::{debug, warn};
 
 use crate::config::Protocol;
-use crate::netfilter::{Connection, Filter, FilterError};
+use crate::netfilter::{Connection, Filter, NetfilterError};
 use crate::plan::egress::{Nat, PodNat};
 use crate::view::Blocks;
 
@@ -58,7 +58,7 @@ fn is_early(connection: &Connection, nat: &Nat) -> bool {
 /// Those of the blocks that no connection uses.
 pub(super) fn idle(
     mut blocks: BTreeMap<IpAddr, Blocks>,
-) -> Result<BTreeMap<IpAddr, Blocks>, FilterError> {
+) -> Result<BTreeMap<IpAddr, Blocks>, NetfilterError> {
     Filter::open()?.connections(
         |Connection { addresses: [.., translated], source_port, .. }| {
             if let Some(blocks) = blocks.get_mut(&translated) {

@@ -1,12 +1,12 @@
 //! `egress_clean`: removes the egress rules of Go kube-vip from nftables and iptables-nft.
 
-use crate::netfilter::{Batch, Family, Filter, FilterError, Table};
+use crate::netfilter::{Batch, Family, Filter, NetfilterError, Table};
 
 /// The start of the comment on its iptables rules.
 const COMMENT: &[u8] = b"a3ViZS12aXAK=kube-vip";
 
 /// Returns the number of rules removed.
-pub(super) fn remove(instance: &str) -> Result<usize, FilterError> {
+pub(super) fn remove(instance: &str) -> Result<usize, NetfilterError> {
     let (filter, mut batch, mut count) = (Filter::open()?, Batch::new(), 0);
     for listed in filter.tables()? {
         let (family, suffix) = match listed.family {

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use self::claims::Request;
 use self::table::Tables;
-use crate::netfilter::{Filter, FilterError, Hook};
+use crate::netfilter::{Filter, Hook, NetfilterError};
 use crate::plan::egress::{EgressPlan, Nat, Relay};
 use crate::view::EgressPorts;
 
@@ -81,7 +81,7 @@ impl Egress {
         }
     }
 
-    fn write(&mut self, plan: &EgressPlan) -> Result<(), FilterError> {
+    fn write(&mut self, plan: &EgressPlan) -> Result<(), NetfilterError> {
         let filter = &Filter::open()?;
         if plan.is_partial && self.relays.is_none() && self.relay_tables.exist(filter) {
             return Ok(());

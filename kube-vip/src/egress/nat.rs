@@ -15,7 +15,7 @@ use crate::netfilter::Expression::{
     Compare, Count, Do, Hash, Load, Mask, Put, Segment, SourceMac, SourceNat, Track,
 };
 use crate::netfilter::Register::{One, Word};
-use crate::netfilter::{Comparison, Meta, Tracked, Verdict};
+use crate::netfilter::{Comparison, ConntrackKey, Meta, Verdict};
 use crate::plan::egress::{Nat, Rule};
 use crate::view::Blocks;
 
@@ -61,7 +61,7 @@ fn select(out: &mut Writer<'_>, chain: &str, Rule { name, service, vip, internal
         out.add(chain, &[Do(Verdict::Jump(CLUSTER))]);
     }
     if let Some(server) = service.api_server.filter(|it| it.is_ipv4() == out.v4) {
-        let original = if out.v4 { Tracked::Target4 } else { Tracked::Target6 };
+        let original = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         out.add(chain, &[Track(original, One), is(&octets(server)), Do(Verdict::Return)]);
     }
     match_networks(out, chain, &service.denied, Verdict::Return);

@@ -15,7 +15,7 @@ use crate::netfilter::Comparison::{AtLeast, AtMost, Different};
 use crate::netfilter::Expression::{Compare, Count, Do, Duplicate, Load, Mask, Put, Track};
 use crate::netfilter::Register::One;
 use crate::netfilter::Verdict::{self, Accept, Drop, Goto};
-use crate::netfilter::{Meta, Tracked};
+use crate::netfilter::{ConntrackKey, Meta};
 use crate::plan::egress::Relay;
 
 /// `NF_CT_STATE_BIT` of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
@@ -44,7 +44,7 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>) {
             out.add(
                 ENTRY,
                 &[
-                    Track(Tracked::State, One),
+                    Track(ConntrackKey::State, One),
                     Mask(One, &KNOWN),
                     Compare(One, Different, &[0; 4]),
                     Do(Accept),

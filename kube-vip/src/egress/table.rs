@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::netfilter::{
-    Batch, Comparison, Expression, Family, Filter, FilterError, Hook, Register, Table, Verdict,
+    Batch, Comparison, Expression, Family, Filter, Hook, NetfilterError, Register, Table, Verdict,
 };
 use crate::view::Blocks;
 
@@ -49,7 +49,7 @@ impl Tables {
         &mut self,
         filter: &Filter,
         rules: impl Fn(&mut Writer<'_>),
-    ) -> Result<(), FilterError> {
+    ) -> Result<(), NetfilterError> {
         for (table, known) in both(&self.name).into_iter().zip(&mut self.chains) {
             let (exists, mut batch) = (filter.has(table)?, Batch::new());
             let old = known.take().filter(|_| exists).unwrap_or_default();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use kube_vip_quorum::node::Lookout;
+use kube_vip_quorum::node::BootstrapProbe;
 
 use crate::config::Config;
 use crate::host::{PacketSocket, Wire as _, frames};
@@ -42,11 +42,12 @@ impl LastClaim {
 }
 
 /// Creates a probe for VIP owners on the primary interface.
-pub(super) fn on(config: &Config, last_claim: &LastClaim) -> Lookout {
+pub(super) fn on(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {
     let (interface, last_claim) = (config.interface.clone(), last_claim.clone());
     let vips: Arc<[IpAddr]> = config.vips.addresses().take(MAX_PROBED_VIPS).copied().collect();
-    Lookout::new(move || {
-        let (interface, vips, last_claim) = (interface.clone(), Arc::clone(&vips), last_claim.clone());
+    BootstrapProbe::new(move || {
+        let (interface, vips, last_claim) =
+            (interface.clone(), Arc::clone(&vips), last_claim.clone());
         Box::pin(async move {
             match find_owner(&interface, vips, &last_claim).await {
                 Ok(found) => found.map(|(vip, mac)| format!("{mac} answers for {vip}")),

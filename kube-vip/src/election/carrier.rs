@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::settings::Unlinked;
+use crate::settings::LinkDownPolicy;
 
 /// A host that may own VIPs without a carrier first gives other hosts this long to take them.
 const NO_CARRIER_DELAY: Duration = Duration::from_secs(3);
@@ -12,7 +12,7 @@ const NO_CARRIER_DELAY: Duration = Duration::from_secs(3);
 /// Carrier history of the uplink.
 #[derive(Debug)]
 pub(super) struct Carrier {
-    unlinked: Unlinked,
+    unlinked: LinkDownPolicy,
     /// The uplink had a carrier at the last check.
     was_up: bool,
     down: Option<Down>,
@@ -25,7 +25,7 @@ struct Down {
 }
 
 impl Carrier {
-    pub(super) fn new(unlinked: Unlinked) -> Self {
+    pub(super) fn new(unlinked: LinkDownPolicy) -> Self {
         Self { unlinked, was_up: false, down: None }
     }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     /// Returns the eligibility after each `(second, has carrier, another host owns)` step.
-    fn story(unlinked: Unlinked, told: &[(u64, bool, bool)]) -> Vec<bool> {
+    fn story(unlinked: LinkDownPolicy, told: &[(u64, bool, bool)]) -> Vec<bool> {
         let (mut carrier, start) = (Carrier::new(unlinked), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         told.iter()
@@ -70,12 +70,12 @@ mod tests {
     #[test]
     fn without_link_a_host_owns_nothing_unless_it_is_told_to() {
         let told = [(0, true, false), (1, false, false), (60, false, false), (61, true, false)];
-        assert_eq!(story(Unlinked::default(), &told), [true, false, false, true]);
+        assert_eq!(story(LinkDownPolicy::default(), &told), [true, false, false, true]);
     }
 
     #[test]
     fn a_short_loss_is_borne_and_each_one_counts_anew() {
-        let unlinked = Unlinked { patience: Duration::from_secs(30), alone: false };
+        let unlinked = LinkDownPolicy { patience: Duration::from_secs(30), alone: false };
         let told = [
             (0, true, false),
             (1, false, false),
@@ -93,14 +93,14 @@ mod tests {
 
     #[test]
     fn a_host_on_its_own_owns_without_link_and_others_come_first() {
-        let unlinked = Unlinked { patience: Duration::ZERO, alone: true };
+        let unlinked = LinkDownPolicy { patience: Duration::ZERO, alone: true };
         let told = [(0, false, false), (2, false, false), (3, false, false), (9, false, true)];
         assert_eq!(story(unlinked, &told), [false, false, true, false]);
     }
 
     #[test]
     fn the_next_change_is_known() {
-        let unlinked = Unlinked { patience: Duration::from_secs(30), alone: true };
+        let unlinked = LinkDownPolicy { patience: Duration::from_secs(30), alone: true };
         let (mut carrier, now) = (Carrier::new(unlinked), Instant::now());
         carrier.lets_own(true, false, now);
         assert_eq!(carrier.changes_in(now), None);

@@ -11,17 +11,17 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::error;
 
-use super::{Election, PATIENCE, Summary};
+use super::{Election, STALL_TIMEOUT, Summary};
 use crate::config::Config;
 use crate::dataplane::{Fence, Term};
 use crate::host::boot_time;
-use crate::view::{Standing, Standings};
+use crate::view::{VipRole, VipRoles};
 
 /// How long ownership lasts after a renewal. The kernel then stops answering for the VIP.
 pub const TERM: Duration = Duration::from_secs(3);
 
 /// Interval between renewals; two may be late or lost.
-pub const EXTENSION: Duration = Duration::from_secs(1);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Static ownership never changes hands, so its epoch is constant.
 const EPOCH: u64 = 1;
@@ -50,10 +50,10 @@ impl Election for Fixed {
         self.owned.borrow().offer(&self.fence);
     }
 
-    fn standings(&self, config: &Config) -> Standings {
+    fn standings(&self, config: &Config) -> VipRoles {
         let standing = match is_owner(config) {
-            true => Standing::Owner { epoch: EPOCH },
-            false => Standing::Follower { owner: None },
+            true => VipRole::Owner { epoch: EPOCH },
+            false => VipRole::Follower { owner: None },
         };
         config.vips.addresses().map(|vip| (*vip, standing)).collect()
     }
@@ -100,16 +100,19 @@ fn is_owner(config: &Config) -> bool {
 }
 
 async fn extend(fence: Fence, owned: watch::Receiver<Owned>, heartbeat: watch::Receiver<Instant>) {
-    let mut ticks = interval(EXTENSION);
+    let mut ticks = interval(RENEW_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if owned.has_changed().is_err() {
             return;
         }
-        if heartbeat.borrow().elapsed() <= PATIENCE {
+        if heartbeat.borrow().elapsed() <= STALL_TIMEOUT {
             let owned = owned.borrow().clone();
             owned.offer(&fence);
         }
     }
 }
+
+#[deprecated = "renamed to `RENEW_INTERVAL`"]
+pub const EXTENSION: Duration = RENEW_INTERVAL;

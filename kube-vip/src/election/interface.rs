@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::quorum::Member;
 use crate::config::{Config, ServicePorts};
-use crate::view::{Check, Health, Link, Standings};
+use crate::view::{Check, Health, Link, VipRoles};
 
 /// An election backend. `config` is always the active configuration. The default methods suit an election without
 /// failover.
@@ -22,7 +22,7 @@ pub trait Election: Send + Sync {
     fn settle(&mut self, _config: &Config) {}
 
     /// This host's election state for each VIP.
-    fn standings(&self, config: &Config) -> Standings;
+    fn standings(&self, config: &Config) -> VipRoles;
 
     /// The election state that is common to all VIPs.
     fn summary(&self) -> Summary;
@@ -55,7 +55,7 @@ pub trait Election: Send + Sync {
     }
 
     /// Waits until the election state may have changed since the last main loop iteration. Cancel safe.
-    fn changed(&mut self, _last: Turn) -> BoxFuture<'_, ()> {
+    fn changed(&mut self, _last: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
@@ -128,12 +128,12 @@ pub struct Placement {
 
 /// Start and end time of one iteration of the agent's main loop.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct LoopIteration {
     pub began: Instant,
     pub ended: Instant,
 }
 
-impl Turn {
+impl LoopIteration {
     /// An iteration that ends now.
     pub fn since(began: Instant) -> Self {
         Self { began, ended: Instant::now() }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kube_vip_kubernetes::Part;
+use kube_vip_kubernetes::Participation;
 use tokio::time::Instant;
 
 use crate::view::Health;
@@ -22,19 +22,24 @@ pub(super) struct LocalServer {
 
 impl LocalServer {
     /// Decides this host's election action from the server's health.
-    pub(super) fn part(&mut self, health: Option<&Health>, owns: bool, now: Instant) -> Part {
+    pub(super) fn part(
+        &mut self,
+        health: Option<&Health>,
+        owns: bool,
+        now: Instant,
+    ) -> Participation {
         let known = health.filter(|health| health.sure);
         if known.is_none_or(|health| health.up) {
             self.was_up |= known.is_some();
             self.left = None;
-            return Part::Takes;
+            return Participation::Takes;
         }
         if self.was_up && owns && self.left.is_none() {
             self.left = Some(now);
         }
         match self.left {
-            Some(left) if now < left + HANDOVER_TIMEOUT => Part::Leaves,
-            _ => Part::Waits,
+            Some(left) if now < left + HANDOVER_TIMEOUT => Participation::Leaves,
+            _ => Participation::Waits,
         }
     }
 }
@@ -50,16 +55,28 @@ mod tests {
         let health = |sure, up| Health { up, sure, since: start, error: None };
         let (up, down) = (health(true, true), health(true, false));
         let mut server = LocalServer::default();
-        assert_eq!(server.part(None, true, at(0)), Part::Takes);
-        assert_eq!(server.part(Some(&down), true, at(0)), Part::Waits, "it was never there");
-        assert_eq!(server.part(Some(&up), true, at(1)), Part::Takes);
-        assert_eq!(server.part(Some(&health(false, false)), true, at(2)), Part::Takes, "perhaps");
-        assert_eq!(server.part(Some(&down), true, at(3)), Part::Leaves);
-        assert_eq!(server.part(Some(&down), false, at(5)), Part::Leaves);
-        assert_eq!(server.part(Some(&down), false, at(6)), Part::Waits);
-        assert_eq!(server.part(Some(&down), true, at(60)), Part::Waits, "nobody has taken it");
-        assert_eq!(server.part(Some(&up), true, at(61)), Part::Takes);
-        assert_eq!(server.part(Some(&down), true, at(62)), Part::Leaves);
+        assert_eq!(server.part(None, true, at(0)), Participation::Takes);
+        assert_eq!(
+            server.part(Some(&down), true, at(0)),
+            Participation::Waits,
+            "it was never there"
+        );
+        assert_eq!(server.part(Some(&up), true, at(1)), Participation::Takes);
+        assert_eq!(
+            server.part(Some(&health(false, false)), true, at(2)),
+            Participation::Takes,
+            "perhaps"
+        );
+        assert_eq!(server.part(Some(&down), true, at(3)), Participation::Leaves);
+        assert_eq!(server.part(Some(&down), false, at(5)), Participation::Leaves);
+        assert_eq!(server.part(Some(&down), false, at(6)), Participation::Waits);
+        assert_eq!(
+            server.part(Some(&down), true, at(60)),
+            Participation::Waits,
+            "nobody has taken it"
+        );
+        assert_eq!(server.part(Some(&up), true, at(61)), Participation::Takes);
+        assert_eq!(server.part(Some(&down), true, at(62)), Participation::Leaves);
     }
 
     #[test]
@@ -67,7 +84,7 @@ mod tests {
         let now = Instant::now();
         let health = |up| Health { up, sure: true, since: now, error: None };
         let mut server = LocalServer::default();
-        assert_eq!(server.part(Some(&health(true)), false, now), Part::Takes);
-        assert_eq!(server.part(Some(&health(false)), false, now), Part::Waits);
+        assert_eq!(server.part(Some(&health(true)), false, now), Participation::Takes);
+        assert_eq!(server.part(Some(&health(false)), false, now), Participation::Waits);
     }
 }

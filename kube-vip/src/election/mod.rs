@@ -1,6 +1,6 @@
 //! Election of VIP owners: static, by Raft quorum, or through Kubernetes Leases or etcd.
 //!
-//! An [`Election`] reports this host's state per VIP ([`Standing`](crate::view::Standing)) for planning, and renews
+//! An [`Election`] reports this host's state per VIP ([`VipRole`](crate::view::VipRole)) for planning, and renews
 //! the ownership deadlines in the [`Fence`](crate::dataplane::Fence).
 
 mod absent_members;
@@ -15,5 +15,8 @@ mod secret;
 mod shard_assignment;
 mod watchdog;
 
-pub use interface::{Election, Eligibility, Placement, Priority, Summary, Turn};
-pub(crate) use watchdog::PATIENCE;
+pub use interface::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
+pub(crate) use watchdog::STALL_TIMEOUT;
+
+#[deprecated = "renamed to `LoopIteration`"]
+pub type Turn = LoopIteration;

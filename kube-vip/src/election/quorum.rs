@@ -10,10 +10,12 @@ use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use kube_vip_quorum::cluster::Vip;
 use kube_vip_quorum::grant::Lease;
-use kube_vip_quorum::messaging::{Post, Receiver};
-use kube_vip_quorum::node::{self, Bootstrap, Node, Order, OrderError, Orders, Settings};
+use kube_vip_quorum::messaging::{Messenger, Receiver};
+use kube_vip_quorum::node::{
+    self, AdminClient, AdminCommand, AdminError, Bootstrap, Node, Settings,
+};
 use kube_vip_quorum::raft::Applied;
-use kube_vip_quorum::readiness::Sight;
+use kube_vip_quorum::readiness::CheckResult;
 use kube_vip_quorum::time::{Boot, Clock};
 use kube_vip_quorum::transport::Keyring;
 use tokio::sync::watch;
@@ -25,13 +27,13 @@ use super::bootstrap_probe::{self, LastClaim};
 use super::carrier::Carrier;
 use super::secret::{self, SecretWatcher};
 use super::watchdog::watch_over;
-use super::{Election, Eligibility, Priority, Summary, Turn};
+use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::{self, Config, Owner, Peer, Quorum, ServicePorts};
 use crate::dataplane::{Fence, Term};
 use crate::host::boot_time;
 use crate::observe::conflicts::Claim;
-use crate::settings::Unlinked;
-use crate::view::{Standing, Standings};
+use crate::settings::LinkDownPolicy;
+use crate::view::{VipRole, VipRoles};
 
 /// How long to search for an existing cluster before bootstrapping one.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
@@ -49,10 +51,10 @@ pub struct Member {
     fence: Fence,
     node: Option<Arc<Node>>,
     /// The node's status. While `node` is `None`, this is its last status.
-    standing: watch::Receiver<node::Standing>,
+    standing: watch::Receiver<node::NodeStatus>,
     applied: watch::Receiver<Applied>,
-    orders: watch::Sender<Option<Orders>>,
-    post: watch::Sender<Option<Post>>,
+    orders: watch::Sender<Option<AdminClient>>,
+    post: watch::Sender<Option<Messenger>>,
     receiver: Option<Arc<dyn Receiver>>,
     reserve: bool,
     /// Carrier state of the primary interface.
@@ -81,7 +83,7 @@ impl Member {
         config: &Config,
         quorum: &Quorum,
         fence: Fence,
-        unlinked: Unlinked,
+        unlinked: LinkDownPolicy,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         let protection = secret::protection(&quorum.secret)?;
@@ -119,7 +121,11 @@ impl Member {
         let orders = watch::Sender::new(Some(node.orders()));
         let post = watch::Sender::new(Some(node.post()));
         let eligible = watch::Sender::new(false);
-        let watch = tokio::spawn(watch_over(eligibility_setter(&node), eligible.subscribe(), heartbeat.clone()));
+        let watch = tokio::spawn(watch_over(
+            eligibility_setter(&node),
+            eligible.subscribe(),
+            heartbeat.clone(),
+        ));
         Ok(Self {
             secret: SecretWatcher::new(&quorum.secret, &settings.protection),
             settings,
@@ -143,7 +149,7 @@ impl Member {
     }
 
     /// The quorum node's status.
-    pub fn standing(&self) -> node::Standing {
+    pub fn standing(&self) -> node::NodeStatus {
         self.standing.borrow().clone()
     }
 
@@ -154,8 +160,8 @@ impl Member {
     }
 
     /// Reports the local health check results to the leader.
-    pub fn tell(&mut self, sights: &BTreeMap<String, Sight>) {
-        self.unsure = sights.values().any(|sight| *sight == Sight::Unsure);
+    pub fn tell(&mut self, sights: &BTreeMap<String, CheckResult>) {
+        self.unsure = sights.values().any(|sight| *sight == CheckResult::Unsure);
         if let Some(node) = &self.node {
             node.set_sights(sights);
         }
@@ -167,7 +173,7 @@ impl Member {
     }
 
     /// Watches the handle for sending application messages to peers.
-    pub fn post(&self) -> watch::Receiver<Option<Post>> {
+    pub fn post(&self) -> watch::Receiver<Option<Messenger>> {
         self.post.subscribe()
     }
 
@@ -197,7 +203,7 @@ impl Member {
     }
 
     /// Watches the handle for admin commands.
-    pub fn orders(&self) -> watch::Receiver<Option<Orders>> {
+    pub fn orders(&self) -> watch::Receiver<Option<AdminClient>> {
         self.orders.subscribe()
     }
 
@@ -228,7 +234,8 @@ impl Member {
         };
         let Some(absences) = &mut self.absences else { return };
         let lasting = absences.note(&missing, Instant::now());
-        let orders: Vec<_> = lasting.into_iter().map(|host| Order::Retire { host }).collect();
+        let orders: Vec<_> =
+            lasting.into_iter().map(|host| AdminCommand::Retire { host }).collect();
         if let (Some(way), false) = (self.orders.borrow().clone(), orders.is_empty()) {
             tokio::spawn(change_hosts(way, orders));
         }
@@ -269,7 +276,8 @@ impl Member {
                 }
                 self.post.send_replace(Some(node.post()));
                 let (eligible, heartbeat) = (self.eligible.subscribe(), self.heartbeat.clone());
-                self.watch = tokio::spawn(watch_over(eligibility_setter(&node), eligible, heartbeat));
+                self.watch =
+                    tokio::spawn(watch_over(eligibility_setter(&node), eligible, heartbeat));
                 self.node = Some(node);
             }
             Err(error) => tracing::error!("failed to restart the quorum node, retrying: {error:#}"),
@@ -296,8 +304,8 @@ impl Election for Member {
             self.update_bootstrap(before, config);
             return;
         }
-        let added = missing(config, before).map(|host| Order::Admit { host });
-        let removed = missing(before, config).map(|host| Order::Remove { host });
+        let added = missing(config, before).map(|host| AdminCommand::Admit { host });
+        let removed = missing(before, config).map(|host| AdminCommand::Remove { host });
         let changes: Vec<_> = added.chain(removed).collect();
         if changes.is_empty() {
             return;
@@ -312,17 +320,17 @@ impl Election for Member {
         }
     }
 
-    fn standings(&self, config: &Config) -> Standings {
+    fn standings(&self, config: &Config) -> VipRoles {
         let (standing, applied) = (self.standing.borrow(), self.applied.borrow());
         let cluster = &applied.cluster;
         let of = |vip| {
             if let Some(epoch) = standing.holding.get(vip) {
-                return Standing::Owner { epoch: *epoch };
+                return VipRole::Owner { epoch: *epoch };
             }
             // A VIP assigned to this host has no owner until it is granted.
             let host = cluster.assignments.get(vip).and_then(|it| cluster.hosts.get(&it.node));
             let host = host.filter(|host| host.name != self.settings.name);
-            Standing::Follower { owner: host.map(|host| (&host.name).into()) }
+            VipRole::Follower { owner: host.map(|host| (&host.name).into()) }
         };
         config.vips.addresses().map(|vip| (*vip, of(vip))).collect()
     }
@@ -343,7 +351,7 @@ impl Election for Member {
     }
 
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        let is_anothers = |it: &Standing| matches!(it, Standing::Follower { owner: Some(_) });
+        let is_anothers = |it: &VipRole| matches!(it, VipRole::Follower { owner: Some(_) });
         let others = self.standings(config).values().any(is_anothers);
         let linked = eligibility.has_carrier(&config.interface);
         let eligible = self.carrier.lets_own(linked, others, Instant::now())
@@ -366,7 +374,7 @@ impl Election for Member {
         })
     }
 
-    fn changed(&mut self, _last: Turn) -> BoxFuture<'_, ()> {
+    fn changed(&mut self, _last: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let changed = tokio::select! {
                 changed = self.standing.changed() => changed,
@@ -385,7 +393,9 @@ impl Election for Member {
             let _ = watch.await;
             match node.map(Arc::try_unwrap) {
                 Some(Ok(node)) => node.stop().await,
-                Some(Err(_)) => tracing::warn!("failed to hand over the VIPs; ownership expires at its deadline"),
+                Some(Err(_)) => tracing::warn!(
+                    "failed to hand over the VIPs; ownership expires at its deadline"
+                ),
                 None => {}
             }
         })
@@ -411,21 +421,21 @@ fn missing<'a>(named: &'a Config, other: &'a Config) -> impl Iterator<Item = Str
 }
 
 /// Describes a membership change for the log.
-fn describe(order: &Order) -> String {
+fn describe(order: &AdminCommand) -> String {
     match order {
-        Order::Admit { host } => format!("add {host}"),
-        Order::Remove { host } | Order::Retire { host } => format!("remove {host}"),
+        AdminCommand::Admit { host } => format!("add {host}"),
+        AdminCommand::Remove { host } | AdminCommand::Retire { host } => format!("remove {host}"),
         _ => "update".to_owned(),
     }
 }
 
 /// Applies membership changes. Every agent submits them for its own configuration, so most find them already done.
-async fn change_hosts(orders: Orders, changes: Vec<Order>) {
+async fn change_hosts(orders: AdminClient, changes: Vec<AdminCommand>) {
     for order in changes {
         let change = describe(&order);
         match orders.give(order).await {
             Ok(()) => tracing::info!(change, "changed quorum membership"),
-            Err(OrderError::Refused(reason)) => {
+            Err(AdminError::Refused(reason)) => {
                 tracing::info!(change, %reason, "skipped a quorum membership change");
             }
             Err(error) => {

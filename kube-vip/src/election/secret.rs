@@ -79,7 +79,9 @@ impl SecretWatcher {
         if let Some(keyring) = &self.keyring {
             match read(source) {
                 Ok(secrets) => exchange(keyring, secrets),
-                Err(error) => warn!("failed to reload the secret; keeping the current one: {error:#}"),
+                Err(error) => {
+                    warn!("failed to reload the secret; keeping the current one: {error:#}")
+                }
             }
         }
         self.start_watching(source);
@@ -187,7 +189,9 @@ mod tests {
             fs::write(&path, text).unwrap();
             let counts: Secrets = counts.parse().unwrap();
             let deadline = tokio::time::Instant::now() + 10 * POLL_INTERVAL;
-            while keyring.secrets() != counts || tokio::time::Instant::now() + 5 * POLL_INTERVAL < deadline {
+            while keyring.secrets() != counts
+                || tokio::time::Instant::now() + 5 * POLL_INTERVAL < deadline
+            {
                 assert!(tokio::time::Instant::now() < deadline, "{text}");
                 sleep(POLL_INTERVAL / 4).await;
             }

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube_vip_kubernetes::Part;
+use kube_vip_kubernetes::Participation;
 
 use crate::plan;
 
@@ -19,7 +19,7 @@ pub(super) fn of_shared<'a>(
     host: &str,
     able: &BTreeSet<&'a str>,
     leases: &[Held<'a>],
-) -> Vec<Part> {
+) -> Vec<Participation> {
     let even = place(able, leases);
     // For each holder, the placement that would apply if it failed.
     let mut heirs: BTreeMap<&str, Vec<Option<&str>>> = BTreeMap::new();
@@ -44,7 +44,7 @@ pub(super) fn of_own<'a>(
     able: &BTreeSet<&'a str>,
     (lease, holder): Held<'a>,
     near: Option<&BTreeSet<String>>,
-) -> Part {
+) -> Participation {
     let is_near = |host: &&str| near.is_some_and(|near| near.contains(*host));
     if holder == Some(host) {
         let stays = is_near(&host) || !able.iter().any(is_near);
@@ -55,11 +55,11 @@ pub(super) fn of_own<'a>(
     part(host, holder, heir.is_none_or(|heir| heir == host))
 }
 
-fn part(host: &str, holder: Option<&str>, takes: bool) -> Part {
+fn part(host: &str, holder: Option<&str>, takes: bool) -> Participation {
     match takes {
-        true => Part::Takes,
-        false if holder == Some(host) => Part::Leaves,
-        false => Part::Waits,
+        true => Participation::Takes,
+        false if holder == Some(host) => Participation::Leaves,
+        false => Participation::Waits,
     }
 }
 
@@ -121,7 +121,8 @@ mod tests {
     /// The non-holder that would acquire a Lease. Asserts that there is at most one.
     fn taker(able: &BTreeSet<&'static str>, holders: &Holders, at: usize) -> Option<&'static str> {
         let takes = |host: &&&str| {
-            holders[at] != Some(**host) && of_shared(host, able, &held(holders))[at] == Part::Takes
+            holders[at] != Some(**host)
+                && of_shared(host, able, &held(holders))[at] == Participation::Takes
         };
         let takers: Vec<_> = able.iter().filter(takes).collect();
         assert!(takers.len() <= 1, "{takers:?} race for {}", LEASES[at]);
@@ -132,8 +133,9 @@ mod tests {
     fn turn(able: &BTreeSet<&'static str>, holders: &mut Holders) -> usize {
         let before = holders.clone();
         for (at, holder) in before.iter().enumerate() {
-            let stays = holder
-                .is_some_and(|host| of_shared(host, able, &held(&before))[at] != Part::Leaves);
+            let stays = holder.is_some_and(|host| {
+                of_shared(host, able, &held(&before))[at] != Participation::Leaves
+            });
             if !stays {
                 holders[at] = taker(able, &before, at);
             }
@@ -195,21 +197,30 @@ mod tests {
     fn a_host_that_is_spared_gives_up_what_others_can_take() {
         let leases = [("a", Some("n1")), ("b", None)];
         let others = BTreeSet::from(["n2"]);
-        assert_eq!(of_shared("n1", &others, &leases), [Part::Leaves, Part::Waits]);
-        assert_eq!(of_shared("n2", &others, &leases), [Part::Takes, Part::Takes]);
-        assert_eq!(of_shared("n1", &BTreeSet::new(), &leases), [Part::Takes, Part::Takes]);
-        assert_eq!(of_own("n1", &others, ("a", Some("n1")), None), Part::Leaves);
-        assert_eq!(of_own("n1", &BTreeSet::new(), ("a", Some("n1")), None), Part::Takes);
+        assert_eq!(
+            of_shared("n1", &others, &leases),
+            [Participation::Leaves, Participation::Waits]
+        );
+        assert_eq!(of_shared("n2", &others, &leases), [Participation::Takes, Participation::Takes]);
+        assert_eq!(
+            of_shared("n1", &BTreeSet::new(), &leases),
+            [Participation::Takes, Participation::Takes]
+        );
+        assert_eq!(of_own("n1", &others, ("a", Some("n1")), None), Participation::Leaves);
+        assert_eq!(of_own("n1", &BTreeSet::new(), ("a", Some("n1")), None), Participation::Takes);
     }
 
     #[test]
     fn the_lease_of_a_service_goes_to_a_host_near_it() {
         let (able, near) = (BTreeSet::from(["n1", "n2"]), BTreeSet::from(["n2".to_owned()]));
         let of = |host, near| of_own(host, &able, ("a", Some("n1")), near);
-        assert_eq!([of("n1", Some(&near)), of("n2", Some(&near))], [Part::Leaves, Part::Takes]);
+        assert_eq!(
+            [of("n1", Some(&near)), of("n2", Some(&near))],
+            [Participation::Leaves, Participation::Takes]
+        );
         let away = BTreeSet::from(["n9".to_owned()]);
-        assert_eq!([of("n1", Some(&away)), of("n2", Some(&away))], [Part::Takes; 2]);
-        assert_eq!([of("n1", None), of("n2", None)], [Part::Takes; 2]);
+        assert_eq!([of("n1", Some(&away)), of("n2", Some(&away))], [Participation::Takes; 2]);
+        assert_eq!([of("n1", None), of("n2", None)], [Participation::Takes; 2]);
     }
 
     #[test]
@@ -220,7 +231,7 @@ mod tests {
             for number in 0..300 {
                 let name = format!("kubevip-s{number}");
                 let takes = |host: &&&str| {
-                    of_own(host, &able, (name.as_str(), holder), None) == Part::Takes
+                    of_own(host, &able, (name.as_str(), holder), None) == Participation::Takes
                 };
                 let all: Vec<_> = takers.iter().filter(takes).collect();
                 assert_eq!(all.len(), 1, "{all:?} race for {name}");

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// The main loop counts as stalled after this long. Its longest step, building 10,000 tables, takes less.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Forwards this host's eligibility to the election, and overrides it with false while the main loop is stalled.
 pub(super) async fn watch_over(
@@ -17,9 +17,11 @@ pub(super) async fn watch_over(
     let mut told = None;
     loop {
         let eligible = *able.borrow_and_update();
-        let hangs = heartbeat.borrow().elapsed() > PATIENCE;
+        let hangs = heartbeat.borrow().elapsed() > STALL_TIMEOUT;
         if hangs && told == Some(true) {
-            tracing::error!("main loop stalled for {PATIENCE:?}; releasing the VIPs to other hosts");
+            tracing::error!(
+                "main loop stalled for {STALL_TIMEOUT:?}; releasing the VIPs to other hosts"
+            );
         }
         let now = eligible && !hangs;
         if told.replace(now) != Some(now) {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 pub use self::packet::{Packet, Protocol};
 pub use self::simulation::explain;
-use crate::publish::BackendWay;
+use crate::publish::BackendPath;
 
 /// A packet's path, stage by stage, as `kube-vip explain` prints it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -75,7 +75,7 @@ pub struct Backend {
     /// ID of the backend's host, if that runs an agent.
     pub host: Option<String>,
     /// Forwarding mode from this host.
-    pub way: Option<BackendWay>,
+    pub way: Option<BackendPath>,
 }
 
 /// The flow table entry of an existing connection.

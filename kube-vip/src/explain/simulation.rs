@@ -6,9 +6,9 @@ use anyhow::{Context as _, ensure};
 use kube_vip_common::stats::Reason;
 use nix::net::if_::{if_indextoname, if_nametoindex};
 
-use super::packet::{SENDER, Headers};
+use super::packet::{Headers, SENDER};
 use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
-use crate::dataplane::{Action, Chosen, DryRun, FlowRecord, Live, Outcome};
+use crate::dataplane::{Action, DryRun, FlowRecord, Live, Outcome, TableLookup};
 use crate::publish::{FrontendStatus, Status, VipStatus};
 
 /// Simulates `packet` in the data plane of the agent that reported `status`.
@@ -32,7 +32,9 @@ pub fn explain(
     let first = status.uplinks.first().map(|uplink| &uplink.name);
     let interface = vip.map(|vip| &vip.interface).or(first).context("the agent has no uplink")?;
     let index = if_nametoindex(interface.as_str()).with_context(|| {
-        format!("interface {interface} not found: run this command in the agent's network namespace")
+        format!(
+            "interface {interface} not found: run this command in the agent's network namespace"
+        )
     })?;
     let own = live.own_mac(index)?;
     let own = own.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
@@ -72,7 +74,7 @@ struct Names<'a> {
 }
 
 impl Names<'_> {
-    fn frontend(&self, Chosen { slot, slots, backend, stays }: Chosen) -> Frontend {
+    fn frontend(&self, TableLookup { slot, slots, backend, stays }: TableLookup) -> Frontend {
         let destination = self.packet.destination;
         let is_it = |it: &&FrontendStatus| {
             let address = SocketAddr::new(it.address, it.port);
@@ -114,7 +116,8 @@ impl Names<'_> {
     /// Derives the decision from the program's action and output frame.
     fn way(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
-        let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop) else {
+        let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop)
+        else {
             return Ok(Decision::Dropped);
         };
         if outcome.action == Action::Pass {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kube_vip_common::stats::Reason;
 
 use super::{Backend, Decision, Explanation, Frontend, Owner, Protocol, Record};
-use crate::publish::BackendWay;
+use crate::publish::BackendPath;
 
 impl Display for Explanation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -86,11 +86,15 @@ impl Explanation {
             }
             Decision::Forwarded { host, mac, interface, tunnel: false } => {
                 let host = host.as_deref().unwrap_or("another host");
-                format!("forwarded to {host} ({mac}) through {interface}; addresses and ports unchanged")
+                format!(
+                    "forwarded to {host} ({mac}) through {interface}; addresses and ports unchanged"
+                )
             }
             Decision::Forwarded { host, interface, .. } => {
                 let host = host.as_deref().unwrap_or("another host");
-                format!("forwarded to {host} through {interface}, in a tunnel; addresses and ports unchanged")
+                format!(
+                    "forwarded to {host} through {interface}, in a tunnel; addresses and ports unchanged"
+                )
             }
             Decision::Translated { source, destination, interface } => {
                 format!("NAT: from {source} to {destination}, through {interface}")
@@ -130,9 +134,7 @@ impl Explanation {
         let backend = self.frontend.as_ref()?.backend.as_ref()?;
         Some(match backend {
             Backend { host: Some(its), address, .. } if its == host => {
-                format!(
-                    "{host} delivers it to {address}, or to the connection's existing backend"
-                )
+                format!("{host} delivers it to {address}, or to the connection's existing backend")
             }
             Backend { address, .. } => {
                 format!("{host} owns the VIP and applies NAT to {address}")
@@ -143,13 +145,16 @@ impl Explanation {
     fn replies(&self) -> Option<String> {
         let vip = self.destination;
         match &self.way {
-            Decision::Delivered { .. } => Some(format!("sent directly to the client (DSR) from {vip}")),
-            Decision::Translated { source, .. } => {
-                Some(format!("return to {}, and this host forwards them to the client", source.ip()))
+            Decision::Delivered { .. } => {
+                Some(format!("sent directly to the client (DSR) from {vip}"))
             }
+            Decision::Translated { source, .. } => Some(format!(
+                "return to {}, and this host forwards them to the client",
+                source.ip()
+            )),
             Decision::Forwarded { host, .. } => {
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
-                let straight = backend.host == *host && backend.way != Some(BackendWay::Nat);
+                let straight = backend.host == *host && backend.way != Some(BackendPath::Nat);
                 straight.then(|| format!("sent directly to the client (DSR) from {vip}"))
             }
             _ => None,
@@ -189,7 +194,7 @@ mod tests {
         let backend = Backend {
             address: "10.77.0.12:8080".parse().unwrap(),
             host: Some("n2".to_owned()),
-            way: Some(BackendWay::Peer),
+            way: Some(BackendPath::Peer),
         };
         Explanation {
             host: "n1".to_owned(),
@@ -248,7 +253,7 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
             remaining_ms: None,
         });
         if let Some(Frontend { backend: Some(backend), .. }) = &mut explanation.frontend {
-            (backend.host, backend.way) = (None, Some(BackendWay::Nat));
+            (backend.host, backend.way) = (None, Some(BackendPath::Nat));
         }
         let text = explanation.to_string();
         assert!(text.contains("n2 owns the VIP and applies NAT to 10.77.0.12:8080"), "{text}");

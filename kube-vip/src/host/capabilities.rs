@@ -37,7 +37,9 @@ pub(crate) fn check() -> anyhow::Result<()> {
                  host's network (in a manifest: remove hostUsers: false)"
             }
         };
-        anyhow::bail!("failed to open a packet socket despite capability NET_RAW ({error}): {remedy}");
+        anyhow::bail!(
+            "failed to open a packet socket despite capability NET_RAW ({error}): {remedy}"
+        );
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ const DEFAULT_LIMIT: usize = 1024;
 
 /// Raises `RLIMIT_NOFILE` to its hard limit, and returns the resulting limit. Each VIP needs a lock file and each
 /// proxied connection two sockets, so 1024 is too few.
-pub(crate) fn allow_all() -> usize {
+pub(crate) fn raise_limit() -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return DEFAULT_LIMIT };
     let limit = match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
         Ok(()) => hard,

@@ -42,7 +42,7 @@ pub(crate) fn pack<C: Default + IntoIterator + FromIterator<C::Item>>(all: &mut 
 
 /// Drops the executable's read-only pages after startup. The few that are needed again fault back in from the page
 /// cache.
-pub(crate) async fn let_go_of_start() {
+pub(crate) async fn release_startup_pages() {
     for time in RELEASE_DELAYS {
         sleep(time).await;
         // SAFETY: the callback has the required signature, and ignores its data pointer.

@@ -38,10 +38,7 @@ pub(crate) const LOOPBACK: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
     #[error("failed to open a netlink socket for {purpose}: {cause}")]
-    Open {
-        purpose: &'static str,
-        cause: io::Error,
-    },
+    Open { purpose: &'static str, cause: io::Error },
     /// The kernel returned an error.
     #[error("failed to {action}: {cause}")]
     Refused {
@@ -133,7 +130,9 @@ impl Requests {
         request.header.flags = NLM_F_REQUEST | flags;
         let kernel = SocketAddr::new(0, 0);
         let replies = self.handle.request(request, kernel).map_err(|_| no_answer())?;
-        tokio::time::timeout(REQUEST_TIMEOUT, collect(action, replies)).await.map_err(|_| no_answer())?
+        tokio::time::timeout(REQUEST_TIMEOUT, collect(action, replies))
+            .await
+            .map_err(|_| no_answer())?
     }
 }
 

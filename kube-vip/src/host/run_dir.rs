@@ -14,7 +14,7 @@ use nix::unistd::geteuid;
 pub const RUN_DIR_VARIABLE: &str = "KUBE_VIP_RUN_DIR";
 
 /// The default runtime directory.
-pub(crate) const USUAL: &str = "/run/kube-vip";
+pub(crate) const DEFAULT_RUN_DIR: &str = "/run/kube-vip";
 
 /// The fallback for containers with a read-only root and no volume. Each container has a private `/dev/shm`.
 pub(crate) const SHARED_MEMORY: &str = "/dev/shm/kube-vip";
@@ -29,7 +29,7 @@ pub fn run_dir() -> PathBuf {
 
 fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {
     let there = |place: &str| is_read_only(Path::new(place));
-    if there(USUAL) && !there(SHARED_MEMORY) { SHARED_MEMORY } else { USUAL }
+    if there(DEFAULT_RUN_DIR) && !there(SHARED_MEMORY) { SHARED_MEMORY } else { DEFAULT_RUN_DIR }
 }
 
 /// Whether the path, or its nearest existing ancestor, is on a read-only file system.
@@ -42,7 +42,7 @@ fn is_read_only(path: &Path) -> bool {
 /// mode 0700; a custom one keeps its mode.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    if [USUAL, SHARED_MEMORY].iter().any(|usual| Path::new(usual) == dir) {
+    if [DEFAULT_RUN_DIR, SHARED_MEMORY].iter().any(|usual| Path::new(usual) == dir) {
         close(dir)
     } else {
         Ok(())
@@ -158,10 +158,10 @@ mod tests {
 
     #[test]
     fn a_container_with_a_read_only_root_has_a_place_too() {
-        assert_eq!(choose(|_| false), USUAL);
+        assert_eq!(choose(|_| false), DEFAULT_RUN_DIR);
         assert_eq!(choose(|place| place.starts_with("/run")), SHARED_MEMORY);
         // If neither is writable, the error should name the default.
-        assert_eq!(choose(|_| true), USUAL);
+        assert_eq!(choose(|_| true), DEFAULT_RUN_DIR);
         assert!(!is_read_only(Path::new("/dev/shm/a/b/c")));
     }
 }

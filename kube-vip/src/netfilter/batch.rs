@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::attributes::{Attributes, pad};
-use super::expression::{self, Expression, UNNAMED, AnonymousSet, Verdict};
+use super::expression::{self, AnonymousSet, Expression, UNNAMED, Verdict};
 
 /// The subsystem's number in the upper byte of each message's type (`NFNL_SUBSYS_NFTABLES`).
 const NF_TABLES: u16 = 10;
@@ -186,7 +186,11 @@ impl Batch {
 
     /// Creates an anonymous map from each index in `verdicts` to its verdict. The next rule must use the map, which
     /// is deleted with that rule.
-    pub(crate) fn add_unnamed(&mut self, table: Table<'_>, verdicts: &[Verdict<'_>]) -> AnonymousSet {
+    pub(crate) fn add_unnamed(
+        &mut self,
+        table: Table<'_>,
+        verdicts: &[Verdict<'_>],
+    ) -> AnonymousSet {
         /// `TYPE_INTEGER` of nft.
         const INTEGER: u32 = 4;
         /// A netlink attribute is limited to 64 KiB.

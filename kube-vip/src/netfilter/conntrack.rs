@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::attributes::{self, Attributes};
 use super::batch::request;
-use super::{Filter, FilterError};
+use super::{Filter, NetfilterError};
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte, then `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE`.
 const GET: u16 = 1 << 8 | 1;
@@ -57,20 +57,26 @@ pub(crate) fn forget(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
 
 impl Filter {
     /// Visits all tracked connections.
-    pub(crate) fn connections(&self, mut each: impl FnMut(Connection)) -> Result<(), FilterError> {
+    pub(crate) fn connections(
+        &self,
+        mut each: impl FnMut(Connection),
+    ) -> Result<(), NetfilterError> {
         self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), MAX_DATAGRAM, |message| {
             Connection::read(message).into_iter().for_each(&mut each);
         })
     }
 
     /// Deletes the matching conntrack entries, and returns their number. Their next packet starts a new connection.
-    pub(crate) fn forget(&self, these: impl Fn(&Connection) -> bool) -> Result<usize, FilterError> {
+    pub(crate) fn forget(
+        &self,
+        these: impl Fn(&Connection) -> bool,
+    ) -> Result<usize, NetfilterError> {
         let mut found = Vec::new();
         self.connections(|it| found.extend(Some(it).filter(&these)))?;
         for connection in &found {
             match self.send(&connection.deletion()) {
                 // The entry has already expired.
-                Err(FilterError::Refused(error)) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(NetfilterError::Refused(error)) if error.kind() == io::ErrorKind::NotFound => {}
                 result => result?,
             }
         }

@@ -56,7 +56,7 @@ pub(crate) enum Meta {
 
 /// A conntrack key (`enum nft_ct_keys`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tracked {
+pub(crate) enum ConntrackKey {
     /// The state bits: four bytes in host order. [`NEW`] until the first reply.
     State = 0,
     /// One byte, which is 1 for a reply.
@@ -69,7 +69,7 @@ pub(crate) enum Tracked {
     Target6 = 22,
 }
 
-/// The bit of [`Tracked::State`] for a new connection (`NF_CT_STATE_BIT(IP_CT_NEW)`).
+/// The bit of [`ConntrackKey::State`] for a new connection (`NF_CT_STATE_BIT(IP_CT_NEW)`).
 pub(crate) const NEW: u32 = 8;
 
 /// The reply that a `reject` sends.
@@ -119,24 +119,15 @@ pub(crate) enum Expression<'r> {
         to: Register,
     },
     /// Loads `length` bytes at `offset` from the transport header.
-    Segment {
-        offset: u32,
-        length: u32,
-        to: Register,
-    },
+    Segment { offset: u32, length: u32, to: Register },
     /// Loads a conntrack field.
-    Track(Tracked, Register),
+    Track(ConntrackKey, Register),
     /// Applies a bitwise AND to a register.
     Mask(Register, &'r [u8]),
     /// Loads a constant.
     Put(Register, &'r [u8]),
     /// Stores the `jhash` of `length` bytes at `from`, scaled to `0..slots`, in the first register.
-    Hash {
-        from: Register,
-        length: u32,
-        seed: u32,
-        slots: u32,
-    },
+    Hash { from: Register, length: u32, seed: u32, slots: u32 },
     /// Turns eight bytes in the host's order into network order.
     NetworkOrder(Register),
     /// Matches if the comparison is true.
@@ -148,11 +139,7 @@ pub(crate) enum Expression<'r> {
     /// Applies the verdict from an anonymous map.
     MapUnnamed(Register, AnonymousSet),
     /// Destination NAT, with its arguments in registers. Valid only in NAT chains.
-    Translate {
-        v4: bool,
-        address: Register,
-        port: Register,
-    },
+    Translate { v4: bool, address: Register, port: Register },
     /// Masquerades with a random source port.
     Masquerade,
     /// Sets the packet's firewall mark.
@@ -209,7 +196,7 @@ impl Expression<'_> {
                 /// `IP_CT_DIR_ORIGINAL`.
                 const ORIGINAL: &[u8] = &[0];
                 it.u32(1, to.number()).u32(2, what as u32);
-                if matches!(what, Tracked::Target4 | Tracked::Target6) {
+                if matches!(what, ConntrackKey::Target4 | ConntrackKey::Target6) {
                     it.bytes(3, ORIGINAL);
                 }
             }),
@@ -266,7 +253,7 @@ impl Expression<'_> {
                 it.u32(2, Meta::Mark as u32).u32(3, from.number());
             }),
             Self::SetConnectionMark(from) => put("ct", &|it| {
-                it.u32(2, Tracked::Mark as u32).u32(4, from.number());
+                it.u32(2, ConntrackKey::Mark as u32).u32(4, from.number());
             }),
             Self::ClampMss(from) => put("exthdr", &|it| {
                 const MSS: u8 = 2;

@@ -20,11 +20,11 @@ pub(crate) use conntrack::{Connection, forget};
 pub use destinations::rule;
 pub(crate) use destinations::{Action, Destinations};
 pub(crate) use expression::{
-    Comparison, Expression, Meta, NEW, RejectWith, Register, Tracked, Verdict,
+    Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
 };
 pub(crate) use keys::{destination, key, octets, port_set};
 pub(crate) use ruleset::Bounds;
-pub(crate) use socket::{Filter, FilterError};
+pub(crate) use socket::{Filter, NetfilterError};
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use super::attributes::{self, Attributes};
 use super::batch::request;
-use super::{Filter, FilterError};
+use super::{Filter, NetfilterError};
 
 /// `NFNL_SUBSYS_NFTABLES` in the upper byte, then `NFT_MSG_GETTABLE`, `GETRULE`, `GETSETELEM` and `GETGEN`.
 const GET_TABLE: u16 = 10 << 8 | 1;
@@ -34,14 +34,14 @@ pub(crate) type Bounds = (Vec<u8>, Vec<u8>);
 
 impl Filter {
     /// A number that changes with every change of the ruleset.
-    pub(crate) fn generation(&self) -> Result<Option<u32>, FilterError> {
+    pub(crate) fn generation(&self) -> Result<Option<u32>, NetfilterError> {
         let mut generation = None;
         let query = request(GET_GENERATION, libc::NLM_F_ACK as u16, 0, |_| ());
         self.dump(&query, MAX_DATAGRAM, |message| generation = attributes::number(message, 1))?;
         Ok(generation)
     }
 
-    pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, FilterError> {
+    pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, NetfilterError> {
         let mut tables = Vec::new();
         for (number, family) in FAMILIES {
             self.dump(&listing(GET_TABLE, number, &[]), MAX_DATAGRAM, |message| {
@@ -58,7 +58,7 @@ impl Filter {
         &self,
         table: &ListedTable,
         mut each: impl FnMut(ListedRule<'_>),
-    ) -> Result<(), FilterError> {
+    ) -> Result<(), NetfilterError> {
         self.dump(&listing(GET_RULE, table.number, &[&table.name]), MAX_DATAGRAM, |message| {
             if let Some(chain) = attributes::text(message, 2)
                 && let Some(handle) = attributes::find(message, 3).and_then(<[u8]>::first_chunk)
@@ -73,11 +73,15 @@ impl Filter {
         &self,
         table: &ListedTable,
         set: &str,
-    ) -> Result<Vec<Bounds>, FilterError> {
+    ) -> Result<Vec<Bounds>, NetfilterError> {
         let mut elements = Vec::new();
-        self.dump(&listing(GET_ELEMENTS, table.number, &[&table.name, set]), MAX_DATAGRAM, |message| {
-            elements.extend(read_elements(message));
-        })?;
+        self.dump(
+            &listing(GET_ELEMENTS, table.number, &[&table.name, set]),
+            MAX_DATAGRAM,
+            |message| {
+                elements.extend(read_elements(message));
+            },
+        )?;
         Ok(join_intervals(elements))
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Filter(Socket);
 
 /// A failed netfilter request.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FilterError {
+pub(crate) enum NetfilterError {
     /// A socket operation failed.
     #[error("failed to communicate with nftables: {0}")]
     Reach(io::Error),
@@ -28,7 +28,7 @@ pub(crate) enum FilterError {
     Refused(io::Error),
 }
 
-impl FilterError {
+impl NetfilterError {
     /// The kernel's error number.
     pub(crate) fn errno(&self) -> Option<i32> {
         let (Self::Reach(error) | Self::Refused(error)) = self;
@@ -38,21 +38,21 @@ impl FilterError {
 
 impl Filter {
     /// Opens the socket. Requests need `CAP_NET_ADMIN`.
-    pub(crate) fn open() -> Result<Self, FilterError> {
-        let mut socket = Socket::new(NETFILTER).map_err(FilterError::Reach)?;
-        socket.bind_auto().map_err(FilterError::Reach)?;
+    pub(crate) fn open() -> Result<Self, NetfilterError> {
+        let mut socket = Socket::new(NETFILTER).map_err(NetfilterError::Reach)?;
+        socket.bind_auto().map_err(NetfilterError::Reach)?;
         // A batch is one datagram. If the buffer cannot grow, sending a large batch fails later.
         let _ = setsockopt(&socket, SndBufForce, &MAX_BATCH_BYTES);
         Ok(Self(socket))
     }
 
     /// Commits a batch atomically, and waits for the result.
-    pub(crate) fn change(&self, batch: Batch) -> Result<(), FilterError> {
+    pub(crate) fn change(&self, batch: Batch) -> Result<(), NetfilterError> {
         self.send(&batch.finish())
     }
 
     /// Whether a table exists. This is faster than a failing batch, which waits for an RCU grace period.
-    pub(crate) fn has(&self, table: Table<'_>) -> Result<bool, FilterError> {
+    pub(crate) fn has(&self, table: Table<'_>) -> Result<bool, NetfilterError> {
         match self.send(&Batch::query(table)) {
             Ok(()) => Ok(true),
             // The table does not exist, or the kernel lacks its family or nftables.
@@ -74,13 +74,13 @@ impl Filter {
         query: &[u8],
         longest: usize,
         mut each: impl FnMut(&[u8]),
-    ) -> Result<(), FilterError> {
+    ) -> Result<(), NetfilterError> {
         /// `struct nlmsghdr` and `struct nfgenmsg`.
         const HEADERS: usize = 20;
-        self.0.send(query, 0).map_err(FilterError::Reach)?;
+        self.0.send(query, 0).map_err(NetfilterError::Reach)?;
         loop {
             let mut part = Vec::with_capacity(longest);
-            self.0.recv(&mut part, 0).map_err(FilterError::Reach)?;
+            self.0.recv(&mut part, 0).map_err(NetfilterError::Reach)?;
             let mut rest = &part[..];
             while let Some(length) = rest.first_chunk().map(|it| u32::from_ne_bytes(*it) as usize) {
                 let message = rest.get(..length.max(4)).unwrap_or(rest);
@@ -88,7 +88,7 @@ impl Filter {
                     Some(0) => return Ok(()),
                     Some(code) => {
                         let error = io::Error::from_raw_os_error(code.saturating_abs());
-                        return Err(FilterError::Refused(error));
+                        return Err(NetfilterError::Refused(error));
                     }
                     None if is_end(message) => return Ok(()),
                     None => each(message.get(HEADERS..).unwrap_or_default()),
@@ -98,23 +98,23 @@ impl Filter {
         }
     }
 
-    pub(super) fn send(&self, messages: &[u8]) -> Result<(), FilterError> {
-        self.0.send(messages, 0).map_err(FilterError::Reach)?;
+    pub(super) fn send(&self, messages: &[u8]) -> Result<(), NetfilterError> {
+        self.0.send(messages, 0).map_err(NetfilterError::Reach)?;
         // The kernel handles the request within `send`, so all replies are already queued.
-        let mut result = Err(FilterError::Reach(io::ErrorKind::UnexpectedEof.into()));
+        let mut result = Err(NetfilterError::Reach(io::ErrorKind::UnexpectedEof.into()));
         loop {
             let mut answer = Vec::with_capacity(ACK_LENGTH);
             match self.0.recv(&mut answer, libc::MSG_DONTWAIT) {
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return result,
-                Err(error) => return Err(FilterError::Reach(error)),
+                Err(error) => return Err(NetfilterError::Reach(error)),
             }
             match error_code(&answer) {
-                Some(0) if matches!(result, Err(FilterError::Reach(_))) => result = Ok(()),
+                Some(0) if matches!(result, Err(NetfilterError::Reach(_))) => result = Ok(()),
                 // Keep the first error, since later ones may result from it.
-                Some(code) if code != 0 && !matches!(result, Err(FilterError::Refused(_))) => {
+                Some(code) if code != 0 && !matches!(result, Err(NetfilterError::Refused(_))) => {
                     let error = io::Error::from_raw_os_error(code.saturating_abs());
-                    result = Err(FilterError::Refused(error));
+                    result = Err(NetfilterError::Refused(error));
                 }
                 _ => {}
             }

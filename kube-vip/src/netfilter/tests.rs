@@ -131,12 +131,12 @@ const EXPRESSIONS: &[(Expression<'_>, &str, &str)] = &[
         "0800 0100 0000000d  0800 0200 00000002  0800 0300 00000002  0800 0400 00000002",
     ),
     (
-        Expression::Track(Tracked::State, Register::One),
+        Expression::Track(ConntrackKey::State, Register::One),
         "ct",
         "0800 0100 00000001  0800 0200 00000000",
     ),
     (
-        Expression::Track(Tracked::Target6, Register::One),
+        Expression::Track(ConntrackKey::Target6, Register::One),
         "ct",
         "0800 0100 00000001  0800 0200 00000016  0500 0300 00 000000",
     ),

@@ -31,7 +31,7 @@ pub struct Claim {
 
 /// When a claim was first and last seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct ClaimTimes {
     pub first: Instant,
     pub last: Instant,
 }
@@ -39,7 +39,7 @@ pub struct Heard {
 /// Recent claims, and when each VIP was last defended.
 #[derive(Debug, Default)]
 pub struct Conflicts {
-    claims: BTreeMap<Claim, Heard>,
+    claims: BTreeMap<Claim, ClaimTimes>,
     defended: BTreeMap<IpAddr, Instant>,
 }
 
@@ -53,7 +53,7 @@ impl Conflicts {
         match self.claims.get_mut(&claim) {
             Some(heard) => heard.last = now,
             None if known < MAX_CLAIMS => {
-                self.claims.insert(claim, Heard { first: now, last: now });
+                self.claims.insert(claim, ClaimTimes { first: now, last: now });
             }
             None => {}
         }
@@ -66,7 +66,7 @@ impl Conflicts {
     }
 
     /// Recent claims to `address`.
-    pub fn of(&self, address: IpAddr, now: Instant) -> impl Iterator<Item = (&Claim, &Heard)> {
+    pub fn of(&self, address: IpAddr, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
         let claims = self.claims.iter().filter(move |(claim, _)| claim.address == address);
         claims.filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
     }
@@ -76,6 +76,9 @@ impl Conflicts {
         self.defended.retain(|_, at| now.duration_since(*at) < DEFEND_INTERVAL);
     }
 }
+
+#[deprecated = "renamed to `ClaimTimes`"]
+pub type Heard = ClaimTimes;
 
 #[cfg(test)]
 mod tests {

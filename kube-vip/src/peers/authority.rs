@@ -11,7 +11,7 @@ use kube_vip_base::{Change, Symbol};
 use tokio::time::Instant;
 
 use crate::config::TransportAddr;
-use crate::dataplane::World;
+use crate::dataplane::MapSnapshot;
 use crate::host::memory::pack;
 use crate::plan::Frontend;
 
@@ -43,7 +43,7 @@ pub(super) enum Role {
 /// Present and past owners and backends.
 #[derive(Default)]
 pub(super) struct Authority {
-    world: Arc<World>,
+    world: Arc<MapSnapshot>,
     /// Each VIP's recent owners, with the time at which they lost it.
     former_owners: BTreeMap<IpAddr, Vec<(Symbol, Instant)>>,
     /// The VIPs that this host has just acquired, with the acquisition time.
@@ -64,7 +64,7 @@ struct History {
 
 impl Authority {
     /// Updates the history from a new data plane state.
-    pub(super) fn observe(&mut self, world: &Arc<World>) {
+    pub(super) fn observe(&mut self, world: &Arc<MapSnapshot>) {
         let (before, now) = (std::mem::replace(&mut self.world, Arc::clone(world)), Instant::now());
         self.former_owners.retain(|_, owners| {
             owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
@@ -112,7 +112,8 @@ impl Authority {
                     return true;
                 }
                 // The watch may have missed a short-lived owner. This host's own records are never overwritten.
-                let is_new = self.owned.get(&port.0).is_some_and(|it| it.elapsed() < TAKEOVER_GRACE);
+                let is_new =
+                    self.owned.get(&port.0).is_some_and(|it| it.elapsed() < TAKEOVER_GRACE);
                 is_new && history.had_backend(server)
             }),
             // The owner also sends corrections, for slots that map to hosts without an agent.

@@ -7,7 +7,7 @@ use kube_vip_common::filter::{Bit, Filter};
 use tokio::time::Instant;
 
 use crate::config::TransportAddr;
-use crate::dataplane::World;
+use crate::dataplane::MapSnapshot;
 
 /// For this long after startup, any new frontend may have flows from a previous agent.
 const STARTUP_GRACE: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ impl Departed {
     }
 
     /// Records removed frontends, and returns the scans that the change requires.
-    pub(super) fn note(&mut self, before: &World, now: &World) -> Effects {
+    pub(super) fn note(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
         let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
         let (mut returns, mut strays) = (self.began.elapsed() < STARTUP_GRACE, false);
         for change in before.frontends.changes(&now.frontends) {
@@ -59,27 +59,28 @@ impl Departed {
 mod tests {
     use super::*;
     use crate::config::Protocol;
-    use crate::dataplane::Balanced;
+    use crate::dataplane::FrontendSnapshot;
     use crate::plan::{Grant, Vip};
 
     /// One VIP with the given owner and `(port, table seed)` frontends.
-    fn world(owner: Option<&str>, ports: &[(u16, u64)]) -> World {
+    fn world(owner: Option<&str>, ports: &[(u16, u64)]) -> MapSnapshot {
         let address = [10, 0, 0, 9].into();
         let grant = (owner == Some("here")).then_some(Grant { epoch: 1 });
         let vip =
             |owner: &str| (address, Vip { grant, owner: Some(owner.into()), ..Vip::default() });
-        let frontend = |it: &(u16, u64)| ((address, it.0, Protocol::Tcp), Balanced::empty(it.1));
-        World {
+        let frontend =
+            |it: &(u16, u64)| ((address, it.0, Protocol::Tcp), FrontendSnapshot::empty(it.1));
+        MapSnapshot {
             vips: owner.map(vip).into_iter().collect(),
             frontends: ports.iter().map(frontend).collect(),
             local: Some("here".into()),
-            ..World::default()
+            ..MapSnapshot::default()
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn flows_are_gone_through_only_where_there_can_be_any() {
-        let (mut departed, mut before) = (Departed::new(), World::default());
+        let (mut departed, mut before) = (Departed::new(), MapSnapshot::default());
         let mut after = |owner, ports: &[(u16, u64)]| {
             let now = world(owner, ports);
             let Effects { strays, takeover } = departed.note(&before, &now);

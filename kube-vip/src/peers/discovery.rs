@@ -14,7 +14,7 @@ use kube_vip_kubernetes::annotation::Annotation;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::mesh::{Host, Mesh};
-use kube_vip_quorum::messaging::{Post, Receiver};
+use kube_vip_quorum::messaging::{Messenger, Receiver};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -59,7 +59,7 @@ impl Discovery {
     /// Starts discovery. Publishes the sending handle on `post`, and passes incoming messages to `receiver`.
     pub(super) fn start(
         self,
-        post: watch::Sender<Option<Post>>,
+        post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
     ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
@@ -71,7 +71,7 @@ impl Discovery {
 
     async fn run(
         mut self,
-        post: watch::Sender<Option<Post>>,
+        post: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
         last_error: watch::Sender<Option<String>>,
         mut ended: oneshot::Receiver<()>,
@@ -82,7 +82,8 @@ impl Discovery {
         };
         let card = self.card(&mesh);
         let (server, nodes) = (self.server.clone(), self.nodes.clone());
-        let annotation = Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
+        let annotation =
+            Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
         post.send_replace(Some(mesh.post()));
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
@@ -140,7 +141,8 @@ impl Discovery {
                 }
                 Err(error) => {
                     let port = self.port;
-                    let told = format!("failed to listen on TCP port {port} (vip_peerport): {error}");
+                    let told =
+                        format!("failed to listen on TCP port {port} (vip_peerport): {error}");
                     if last_error.borrow().as_ref() != Some(&told) {
                         warn!("agents on other nodes cannot reach this one: {told}");
                         last_error.send_replace(Some(told));

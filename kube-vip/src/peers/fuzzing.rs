@@ -1,6 +1,6 @@
 //! Fuzzing entry point for replication messages.
 
-use super::message::{Response, Message};
+use super::message::{Message, Response};
 
 /// Decodes the input as a message and as a response, and checks the round trip.
 pub fn peer(bytes: &[u8]) {

@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kube_vip_quorum::messaging::Receiver;
-use kube_vip_quorum::transport::Answering;
+use kube_vip_quorum::transport::ResponseFuture;
 use tokio::task::spawn_blocking;
 
 use super::Shared;
-use super::message::{Response, Message, Outcome, Stray, NatRecord, UNKNOWN_AGE};
+use super::message::{Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE};
 use super::quarantine::{Quarantine, Record};
-use crate::dataplane::{Link, Put, Recorded, Records, SysError, Translation, Uplink, World};
+use crate::dataplane::{Link, MapSnapshot, Put, Recorded, Records, SysError, Translation, Uplink};
 use crate::view::Mac;
 
 /// Handler for replication messages.
 pub(super) struct Inbox(pub(super) Arc<Shared>);
 
 impl Receiver for Inbox {
-    fn receive(&self, from: &str, body: Vec<u8>) -> Answering {
+    fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture {
         let (shared, from) = (Arc::clone(&self.0), from.to_owned());
         Box::pin(async move {
             // Write the maps on a blocking thread, so that quorum RPCs are not delayed.
@@ -97,7 +97,9 @@ impl Shared {
             {
                 return Ok(Outcome::RetryLater);
             }
-            Message::Strays(_) if !world.nodes.contains_key(from) => return Ok(Outcome::RetryLater),
+            Message::Strays(_) if !world.nodes.contains_key(from) => {
+                return Ok(Outcome::RetryLater);
+            }
             Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
             Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
             Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
@@ -128,7 +130,12 @@ impl Shared {
 
     /// Writes a stray flow whose backend may have been removed before this agent started. Returns true if it was
     /// written.
-    fn offer_old_stray(&self, world: &World, from: &str, told: &Stray) -> Result<bool, SysError> {
+    fn offer_old_stray(
+        &self,
+        world: &MapSnapshot,
+        from: &str,
+        told: &Stray,
+    ) -> Result<bool, SysError> {
         let age = Duration::from_secs(told.age.into());
         let is_old = told.flow.port().is_some_and(|port| self.authority().predates(&port, age));
         let Some(node) = world.nodes.get(from).filter(|_| is_old) else { return Ok(false) };
@@ -204,7 +211,7 @@ fn recorded(stray: &Stray, now: u32) -> Recorded {
 }
 
 /// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
-fn translation(world: &World, record: &NatRecord) -> Option<Translation> {
+fn translation(world: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
     let port = record.flow.port()?;
     // The NAT source port must not be a frontend's port, or replies would not be recognized.
     let source = (port.0, record.port, port.2);

@@ -312,7 +312,7 @@ impl Bytes<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kube_vip_quorum::transport::MAX_ASIDE;
+    use kube_vip_quorum::transport::MAX_APP_MESSAGE;
     use proptest::prelude::*;
 
     use super::*;
@@ -401,7 +401,9 @@ mod tests {
     #[test]
     fn bytes_and_answers() {
         let life = 0x0102_0304_0506_0708;
-        for (outcome, byte) in [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)] {
+        for (outcome, byte) in
+            [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)]
+        {
             let bytes = vec![2, byte, 1, 2, 3, 4, 5, 6, 7, 8];
             let answer = Response { outcome, life };
             assert_eq!(answer.encode(), bytes);
@@ -416,9 +418,10 @@ mod tests {
     #[test]
     fn the_longest_message_may_be_sent() {
         let longest = vec![translated(v6(), "[fd00::9]:8080"); MAX_BATCH];
-        assert!(Message::Translations(longest).encode().len() <= MAX_ASIDE);
+        assert!(Message::Translations(longest).encode().len() <= MAX_APP_MESSAGE);
         assert!(
-            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MAX_BATCH]).encode().len() <= MAX_ASIDE
+            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MAX_BATCH]).encode().len()
+                <= MAX_APP_MESSAGE
         );
     }
 

@@ -1,5 +1,5 @@
 //! Replicates flow state between agents, so that connections survive failovers and table changes. Messages use the
-//! quorum's encrypted transport ([`Post`]); with a Lease election, agents discover each other through Node
+//! quorum's encrypted transport ([`Messenger`]); with a Lease election, agents discover each other through Node
 //! annotations.
 //!
 //! ```text
@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kube_vip_quorum::cluster::NodeId;
-use kube_vip_quorum::messaging::{Post, Receiver};
+use kube_vip_quorum::messaging::{Messenger, Receiver};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -49,8 +49,8 @@ use self::discovery::DiscoveryTask;
 use self::outbox::Outbox;
 pub use self::outbox::Progress;
 use self::quarantine::Quarantine;
-pub use self::readiness::Said;
-use crate::dataplane::{Records, Sessions, Travels, World};
+pub use self::readiness::OwnerReadiness;
+use crate::dataplane::{MapSnapshot, Records, ReplicationMaps, Sessions};
 
 /// Poll interval of the peer list.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -67,11 +67,11 @@ pub struct Peers {
 /// State shared by the replication tasks.
 struct Shared {
     /// `None` while the transport is not running.
-    post: watch::Receiver<Option<Post>>,
+    post: watch::Receiver<Option<Messenger>>,
     /// `None` without eBPF; the agent then only sends keepalives.
     records: Option<Records>,
     sessions: Sessions,
-    world: watch::Sender<Arc<World>>,
+    world: watch::Sender<Arc<MapSnapshot>>,
     authority: Mutex<Authority>,
     /// Unauthorized records by sender. Locked while records are written, to keep them in order.
     quarantines: Mutex<BTreeMap<String, Quarantine>>,
@@ -84,7 +84,7 @@ struct Shared {
     caught_up: CaughtUp,
     /// The backends that this host excludes as the owner, as last sent to peers.
     unready: Mutex<Option<BTreeSet<String>>>,
-    said: watch::Sender<Said>,
+    said: watch::Sender<OwnerReadiness>,
 }
 
 /// Counters of received records.
@@ -112,13 +112,13 @@ pub struct Report {
 
 impl Peers {
     /// Starts replication. No records are accepted before the first [`show`](Self::show).
-    pub fn start(post: watch::Receiver<Option<Post>>, travels: Travels) -> Self {
+    pub fn start(post: watch::Receiver<Option<Messenger>>, travels: ReplicationMaps) -> Self {
         Self::spawn(post, Some(travels))
     }
 
-    fn spawn(post: watch::Receiver<Option<Post>>, travels: Option<Travels>) -> Self {
+    fn spawn(post: watch::Receiver<Option<Messenger>>, travels: Option<ReplicationMaps>) -> Self {
         let (records, changes, sessions) = match travels {
-            Some(Travels { records, changes, sessions }) => {
+            Some(ReplicationMaps { records, changes, sessions }) => {
                 (Some(records), Some(changes), sessions)
             }
             None => Default::default(),
@@ -150,7 +150,7 @@ impl Peers {
     }
 
     /// Starts replication with peers discovered through Node annotations.
-    pub fn discover(discovery: Discovery, travels: impl Into<Option<Travels>>) -> Self {
+    pub fn discover(discovery: Discovery, travels: impl Into<Option<ReplicationMaps>>) -> Self {
         let (post, found) = watch::channel(None);
         let peers = Self::spawn(found, travels.into());
         let presence = Some(discovery.start(post, peers.receiver()));
@@ -181,12 +181,12 @@ impl Peers {
     }
 
     /// Watches the last list of excluded backends received from an owner.
-    pub fn said(&self) -> watch::Receiver<Said> {
+    pub fn said(&self) -> watch::Receiver<OwnerReadiness> {
         self.shared.said.subscribe()
     }
 
     /// Updates the data plane state that replication works from.
-    pub fn show(&self, world: World) {
+    pub fn show(&self, world: MapSnapshot) {
         // Hold the lock until the new state is published, because authorized records are written against it.
         let (mut authority, world) = (self.shared.authority(), Arc::new(world));
         authority.observe(&world);
@@ -237,11 +237,11 @@ impl Peers {
 }
 
 impl Shared {
-    fn world(&self) -> Arc<World> {
+    fn world(&self) -> Arc<MapSnapshot> {
         Arc::clone(&self.world.borrow())
     }
 
-    fn post(&self) -> Option<Post> {
+    fn post(&self) -> Option<Messenger> {
         self.post.borrow().clone()
     }
 
@@ -294,3 +294,6 @@ async fn manage_senders(shared: Arc<Shared>) {
         sleep(POLL_INTERVAL).await;
     }
 }
+
+#[deprecated = "renamed to `OwnerReadiness`"]
+pub type Said = OwnerReadiness;

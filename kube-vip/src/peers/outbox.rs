@@ -222,7 +222,8 @@ impl Outbox {
 
     pub(super) fn progress(&self) -> Progress {
         let inner = self.lock();
-        let oldest = inner.in_flight.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
+        let oldest =
+            inner.in_flight.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
         Progress {
             reached: inner.reached,
             translations: inner.translations,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::authority::Role;
-use super::message::{AffinityRecord, Stray, NatRecord};
+use super::message::{AffinityRecord, NatRecord, Stray};
 
 /// How long records are held. Exceeds a Lease failover, because a failed sender cannot resend them.
 const EXPIRY: Duration = Duration::from_secs(30);

@@ -4,27 +4,27 @@
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 
-use kube_vip_quorum::transport::MAX_ASIDE;
+use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 
 use super::Shared;
 use super::message::Message;
-use crate::view::{Standing, Standings};
+use crate::view::{VipRole, VipRoles};
 
 /// The unready backends reported by a VIP owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Said {
+pub struct OwnerReadiness {
     /// Name of the reporting host.
     by: String,
     /// Health check keys, as in [`Check::question`](crate::view::Check::question).
     unready: BTreeSet<String>,
 }
 
-impl Said {
+impl OwnerReadiness {
     /// The backends to exclude; `None` unless the reporting peer owns all VIPs.
-    pub fn counts(&self, standings: &Standings) -> Option<BTreeSet<String>> {
-        let by_owner = |standing: &Standing| match standing {
-            Standing::Follower { owner } => owner.as_deref() == Some(&self.by),
-            Standing::Owner { .. } => false,
+    pub fn counts(&self, standings: &VipRoles) -> Option<BTreeSet<String>> {
+        let by_owner = |standing: &VipRole| match standing {
+            VipRole::Follower { owner } => owner.as_deref() == Some(&self.by),
+            VipRole::Owner { .. } => false,
         };
         let counts = !standings.is_empty() && standings.values().all(by_owner);
         counts.then(|| self.unready.clone())
@@ -35,8 +35,9 @@ impl Shared {
     /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
     pub(super) fn leave_out(&self, unready: Option<BTreeSet<String>>) {
         // A list that exceeds one message is not sent, and peers must rely on their own checks.
-        let fits =
-            |set: &BTreeSet<String>| Message::Unready(set.clone()).encode().len() <= MAX_ASIDE;
+        let fits = |set: &BTreeSet<String>| {
+            Message::Unready(set.clone()).encode().len() <= MAX_APP_MESSAGE
+        };
         let unready = unready.filter(fits);
         let mut told = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
         if *told != unready {
@@ -54,7 +55,7 @@ impl Shared {
 
     /// Stores the list of excluded backends received from a peer.
     pub(super) fn receive_unready(&self, by: &str, unready: BTreeSet<String>) {
-        let said = Said { by: by.to_owned(), unready };
+        let said = OwnerReadiness { by: by.to_owned(), unready };
         self.said.send_if_modified(|old| {
             let changed = *old != said;
             *old = said;
@@ -69,13 +70,16 @@ mod tests {
 
     #[test]
     fn only_the_owners_word_counts_and_only_for_others() {
-        let said = Said { by: "n2".to_owned(), unready: ["tcp://10.0.0.1:80".to_owned()].into() };
+        let said = OwnerReadiness {
+            by: "n2".to_owned(),
+            unready: ["tcp://10.0.0.1:80".to_owned()].into(),
+        };
         let under = |standing| said.counts(&[([10, 0, 0, 9].into(), standing)].into()).is_some();
-        let follower = |owner: Option<&str>| Standing::Follower { owner: owner.map(Into::into) };
+        let follower = |owner: Option<&str>| VipRole::Follower { owner: owner.map(Into::into) };
         assert!(under(follower(Some("n2"))));
         assert!(!under(follower(Some("n3"))));
         assert!(!under(follower(None)));
-        assert!(!under(Standing::Owner { epoch: 1 }));
-        assert!(said.counts(&Standings::default()).is_none());
+        assert!(!under(VipRole::Owner { epoch: 1 }));
+        assert!(said.counts(&VipRoles::default()).is_none());
     }
 }

@@ -9,9 +9,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Shared;
-use super::message::{Response, AffinityRecord, MAX_BATCH, Message, Outcome, Stray, NatRecord, UNKNOWN_AGE};
+use super::message::{
+    AffinityRecord, MAX_BATCH, Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE,
+};
 use super::outbox::{Next, Outbox, Sweep};
-use crate::dataplane::{Key, Link, Recorded, Records, Translation, Uplink, World};
+use crate::dataplane::{Key, Link, MapSnapshot, Recorded, Records, Translation, Uplink};
 use crate::view::Mac;
 
 /// Rate limits as time per record: 20,000 NAT flows or 100,000 stray flows per second.
@@ -34,7 +36,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Replicates to the peer `node` until the task is aborted.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) {
-    let mut sender = PeerSender { shared, node, outbox, sweep: None, began: 0, free: Instant::now() };
+    let mut sender =
+        PeerSender { shared, node, outbox, sweep: None, began: 0, free: Instant::now() };
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
@@ -61,7 +64,9 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>) 
             Some(Next::Strays(records)) => Some(strays(&records)),
             Some(Next::Sessions(sessions)) => {
                 let now = Records::now();
-                Some(Message::Sessions(sessions.iter().map(|it| AffinityRecord::of(it, now)).collect()))
+                Some(Message::Sessions(
+                    sessions.iter().map(|it| AffinityRecord::of(it, now)).collect(),
+                ))
             }
             Some(Next::Unready(questions)) => Some(Message::Unready(questions)),
             Some(Next::Sweep(sweep)) => {
@@ -121,7 +126,9 @@ impl PeerSender {
                 told.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
             });
             if let Err(error) = result {
-                tracing::warn!("failed to scan the NAT table; flow replication is incomplete: {error:#}");
+                tracing::warn!(
+                    "failed to scan the NAT table; flow replication is incomplete: {error:#}"
+                );
             }
         });
         self.sweep = Some(to_tell);
@@ -203,12 +210,12 @@ fn strays(records: &[Recorded]) -> Message {
 }
 
 /// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
-fn can_move(known: &Translation, world: &World) -> bool {
+fn can_move(known: &Translation, world: &MapSnapshot) -> bool {
     known.flow.port().and_then(|port| world.frontends.get(&port)).is_none_or(|it| !it.from_node)
 }
 
 /// Whether a scanned flow should be replicated.
-fn should_replicate(known: &Translation, sweep: Sweep, world: &World) -> bool {
+fn should_replicate(known: &Translation, sweep: Sweep, world: &MapSnapshot) -> bool {
     let owned = world.owns(&known.flow.vip.ip());
     let used = match sweep {
         Sweep::All => true,
@@ -225,7 +232,7 @@ fn should_replicate(known: &Translation, sweep: Sweep, world: &World) -> bool {
 const TCP: u8 = 6;
 
 /// Converts a local NAT entry to a host-independent record.
-fn translated(world: &World, known: &Translation) -> NatRecord {
+fn translated(world: &MapSnapshot, known: &Translation) -> NatRecord {
     let there = |link: Option<Link>, uplink: Option<Uplink>| match (link, uplink) {
         (Some(link), Some((interface, _))) if link.interface == interface => link.there,
         // The next hop is on another network, so the peer uses its own route.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Shared;
 use crate::config::TransportAddr;
-use crate::dataplane::{Flow, Recorded, SysError, World};
+use crate::dataplane::{Flow, MapSnapshot, Recorded, SysError};
 
 /// Minimum delay between scans, since tables may change many times a second.
 const MIN_SCAN_DELAY: Duration = Duration::from_millis(200);
@@ -73,13 +73,13 @@ impl Shared {
 
 /// Maps flows to the hosts that the current tables select.
 struct Finder<'a> {
-    world: &'a World,
+    world: &'a MapSnapshot,
     /// Cache of each frontend's slot table, filled on demand.
     tables: HashMap<TransportAddr, Vec<u8>>,
 }
 
 impl<'a> Finder<'a> {
-    fn new(world: &'a World) -> Self {
+    fn new(world: &'a MapSnapshot) -> Self {
         Self { world, tables: HashMap::new() }
     }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::links::{missing_interface, interface_error};
-use crate::config::{Config, LinkGroups, Trouble, VipInterface, Vlan, is_network};
+use super::links::{interface_error, missing_interface};
+use crate::config::{Config, LinkGroups, ServiceCondition, VipInterface, Vlan, is_network};
 use crate::view::Link;
 
 /// Replaces alternative interface names (altnames) in the configuration with primary names.
-pub(crate) fn use_first_names(config: &mut Config, links: &BTreeMap<String, Link>) {
-    let first = |name: &String| first_name(name, links).unwrap_or(name).clone();
+pub(crate) fn use_primary_names(config: &mut Config, links: &BTreeMap<String, Link>) {
+    let first = |name: &String| primary_name(name, links).unwrap_or(name).clone();
     config.vips.set_interfaces(|_, interface| match interface {
         VipInterface::Named(name) => Some(VipInterface::Named(first(name))),
         other => Some(other.clone()),
@@ -68,7 +68,10 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
 }
 
 /// The primary name of the interface that has the altname `name`.
-pub(crate) fn first_name<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> Option<&'a String> {
+pub(crate) fn primary_name<'a>(
+    name: &str,
+    links: &'a BTreeMap<String, Link>,
+) -> Option<&'a String> {
     if links.contains_key(name) {
         return None;
     }
@@ -76,21 +79,21 @@ pub(crate) fn first_name<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> O
     Some(first)
 }
 
-fn not_here(text: String) -> Trouble {
-    Trouble::new("NotOnThisNode", text)
+fn not_here(text: String) -> ServiceCondition {
+    ServiceCondition::new("NotOnThisNode", text)
 }
 
 fn by_vlan(
     name: &str,
     Vlan { parent, id, .. }: &Vlan,
     links: &BTreeMap<String, Link>,
-) -> Result<String, Trouble> {
-    let lower = links.get(first_name(parent, links).unwrap_or(parent));
+) -> Result<String, ServiceCondition> {
+    let lower = links.get(primary_name(parent, links).unwrap_or(parent));
     let lower = lower.ok_or_else(|| {
         not_here(format!("cannot create {name}: {}", missing_interface(parent, links)))
     })?;
     match links.get(name) {
-        None => Err(Trouble {
+        None => Err(ServiceCondition {
             reason: "LinkPending",
             text: format!("waiting for {name} to be created"),
             waits: true,
@@ -230,7 +233,7 @@ mod tests {
         let vip = "10.1.0.8".parse().unwrap();
         let named = |name: &str| Vip { interface: VipInterface::read(name), ..Vip::default() };
         config.vips.insert(vip, named("lan-of-the-second-floor"));
-        use_first_names(&mut config, &links);
+        use_primary_names(&mut config, &links);
         assert_eq!((&*config.interface, &config.uplinks[..]), ("eth1", &["eth0".to_owned()][..]));
         assert_eq!(config.vips.get(&vip), Some(&named("eth1")));
     }

@@ -200,7 +200,9 @@ fn not_ours(address: IpAddr, config: &Config, links: &BTreeMap<String, Link>) ->
         peer.addresses.iter().any(|address| links.values().any(|link| has(link, *address)))
     });
     let hint = match copied {
-        Some(Peer { id, .. }) => format!("; this host matches {id:?} in remotePeers, so set that entry as localPeer"),
+        Some(Peer { id, .. }) => {
+            format!("; this host matches {id:?} in remotePeers, so set that entry as localPeer")
+        }
         None => String::new(),
     };
     format!("{address} is not an address of this host, which has {own}{hint}")

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::first_name;
 use super::links::missing_interface;
+use super::primary_name;
 use crate::config::{Config, Mirror};
 use crate::view::Link;
 
 /// Why traffic cannot be mirrored as configured.
 pub fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
     let Mirror { source, target } = config.mirror.as_ref()?;
-    let find = |name| links.get(name).or_else(|| links.get(first_name(name, links)?));
+    let find = |name| links.get(name).or_else(|| links.get(primary_name(name, links)?));
     let cause = match (find(source), find(target)) {
         (None, _) => missing_interface(source, links),
         (_, None) => missing_interface(target, links),

@@ -7,7 +7,7 @@ mod mirror;
 mod ports;
 
 pub use change::check_change;
-pub(crate) use interfaces::{find_vip_interfaces, first_name, keep_uplinks, use_first_names};
+pub(crate) use interfaces::{find_vip_interfaces, keep_uplinks, primary_name, use_primary_names};
 pub use links::check_host;
 pub(crate) use links::{missing_interface, unfit_vip};
 pub use mirror::mirror_error;

@@ -170,7 +170,8 @@ impl Exchange {
                 };
                 let used = connection.used;
                 address_to(&mut request, backend)?;
-                let (why, back) = match self.send_on(connection, backend, request, &progress).await {
+                let (why, back) = match self.send_on(connection, backend, request, &progress).await
+                {
                     Ok(response) => return Ok(response),
                     Err(failed) => failed,
                 };

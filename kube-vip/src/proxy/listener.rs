@@ -32,7 +32,7 @@ const MAX_CONNECTIONS: usize = 16_384;
 
 /// Limits concurrent connections across all listeners. Each needs a client socket and a backend socket.
 static CONNECTION_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    let permits = descriptors::allow_all().saturating_sub(RESERVED_FDS) / 2;
+    let permits = descriptors::raise_limit().saturating_sub(RESERVED_FDS) / 2;
     Arc::new(Semaphore::new(permits.clamp(16, MAX_CONNECTIONS)))
 });
 

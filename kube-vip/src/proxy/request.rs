@@ -6,7 +6,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, Version};
 
-use super::exchange::{ProxyResponse, ProxyError};
+use super::exchange::{ProxyError, ProxyResponse};
 
 /// Requires one valid `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1), and rejects CONNECT.
 /// hyper has already resolved conflicting lengths (§6.3).
@@ -124,7 +124,9 @@ mod tests {
         assert!(handle_max_forwards(&mut with("OPTIONS", "0")).is_some());
         let answer = handle_max_forwards(&mut with("TRACE", "0")).unwrap();
         assert_eq!(answer.headers()[header::CONTENT_TYPE], "message/http");
-        let Either::Right(body) = answer.into_body() else { panic!("expected a response from the proxy itself") };
+        let Either::Right(body) = answer.into_body() else {
+            panic!("expected a response from the proxy itself")
+        };
         let body = body.collect().await.unwrap().to_bytes();
         assert_eq!(body, "TRACE /x HTTP/1.1\r\nhost: a\r\nmax-forwards: 0\r\n\r\n");
     }

@@ -119,7 +119,9 @@ impl Pool {
         trust: Option<&Trust>,
     ) -> io::Result<SendRequest<Body>> {
         let stream = connect(backend).await?;
-        let Some(trust) = trust.filter(|_| backend.tls) else { return http_handshake(stream).await };
+        let Some(trust) = trust.filter(|_| backend.tls) else {
+            return http_handshake(stream).await;
+        };
         let settings = {
             let mut tls = self.tls.lock().unwrap_or_else(PoisonError::into_inner);
             let settings =

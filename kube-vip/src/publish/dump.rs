@@ -7,7 +7,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 
 use super::{FenceStrength, Status, Style, render};
-use crate::settings::{Agreement, ControlPlane, Manager, Mode};
+use crate::settings::{ControlPlane, ElectionBackend, Manager, Mode};
 
 const LINE: &str =
     "================================================================================\n";
@@ -131,9 +131,9 @@ impl Dump {
         self.line("Control Plane Enabled", plane.is_some());
         if let Some(plane) = plane {
             let kind = match plane.agreement {
-                Agreement::Lease => "kubernetes",
-                Agreement::Raft(_) => "raft",
-                Agreement::Etcd(_) => "etcd",
+                ElectionBackend::Lease => "kubernetes",
+                ElectionBackend::Raft(_) => "raft",
+                ElectionBackend::Etcd(_) => "etcd",
             };
             self.line("Leader Election Type", kind);
         }

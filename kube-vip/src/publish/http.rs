@@ -38,16 +38,16 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A query from an HTTP handler to the agent.
-pub enum Question {
+pub enum HttpQuery {
     /// The full status, for metrics.
     Status(oneshot::Sender<Status>),
     /// Liveness and readiness.
-    Verdict(oneshot::Sender<Verdict>),
+    Verdict(oneshot::Sender<AgentHealth>),
 }
 
 /// The result of the liveness and readiness checks. `None` means passed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct AgentHealth {
     /// Why the data plane is unhealthy.
     pub broken: Option<String>,
     /// Why this host is not ready.
@@ -67,24 +67,24 @@ enum Endpoints {
 /// The handlers' access to the agent.
 #[derive(Clone)]
 struct Source {
-    questions: mpsc::Sender<Question>,
+    questions: mpsc::Sender<HttpQuery>,
     beat: watch::Receiver<Instant>,
     stall_timeout: Duration,
 }
 
 /// The HTTP listeners. Dropping this closes them.
-pub struct Pages {
+pub struct HttpServer {
     source: Source,
     listeners: BTreeMap<SocketAddr, (Endpoints, AbortHandle)>,
     /// Bind errors by address.
     failed: BTreeMap<SocketAddr, String>,
 }
 
-impl Pages {
+impl HttpServer {
     /// Creates a server without listeners. The main loop counts as stalled once its heartbeat, `beat`, is older than
     /// `stall_timeout`.
     pub fn new(
-        questions: mpsc::Sender<Question>,
+        questions: mpsc::Sender<HttpQuery>,
         beat: watch::Receiver<Instant>,
         stall_timeout: Duration,
     ) -> Self {
@@ -138,7 +138,7 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for HttpServer {
     fn drop(&mut self) {
         self.listeners.values().for_each(|(_, task)| task.abort());
     }
@@ -212,7 +212,8 @@ const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>
 impl Source {
     async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> Page {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
+            let mut refusal =
+                text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
@@ -232,7 +233,7 @@ impl Source {
     }
 
     async fn metrics(&self, details: bool) -> Page {
-        let status = self.ask(Question::Status, STATUS_TIMEOUT).await;
+        let status = self.ask(HttpQuery::Status, STATUS_TIMEOUT).await;
         match status.map(|it| metrics::page(&it, details)) {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -242,12 +243,12 @@ impl Source {
 
     /// Serves a health endpoint. `wrong` selects the relevant failure. `busy` is the failure to report, if any, when
     /// the query times out.
-    async fn verdict(&self, wrong: fn(Verdict) -> Option<String>, busy: Option<&str>) -> Page {
+    async fn verdict(&self, wrong: fn(AgentHealth) -> Option<String>, busy: Option<&str>) -> Page {
         let silent = self.beat.borrow().elapsed();
         let wrong = if silent > self.stall_timeout {
             Some(format!("the agent's main loop has stalled for {} s", silent.as_secs()))
         } else {
-            match self.ask(Question::Verdict, VERDICT_TIMEOUT).await {
+            match self.ask(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
                 Some(verdict) => wrong(verdict),
                 None => busy.map(str::to_owned),
             }
@@ -263,7 +264,7 @@ impl Source {
     /// Queries the agent. Returns `None` on timeout.
     async fn ask<T>(
         &self,
-        question: fn(oneshot::Sender<T>) -> Question,
+        question: fn(oneshot::Sender<T>) -> HttpQuery,
         limit: Duration,
     ) -> Option<T> {
         let (sender, answer) = oneshot::channel();
@@ -296,7 +297,7 @@ mod tests {
 
     /// Requests `path` from a mock agent whose last heartbeat was `silent` ago.
     async fn ask(
-        verdict: Option<Verdict>,
+        verdict: Option<AgentHealth>,
         silent: Duration,
         endpoints: Endpoints,
         path: &str,
@@ -307,8 +308,8 @@ mod tests {
         let agent = tokio::spawn(async move {
             while let Some(question) = asked.recv().await {
                 match (question, &verdict) {
-                    (Question::Status(answer), _) => drop(answer.send(example())),
-                    (Question::Verdict(answer), Some(verdict)) => {
+                    (HttpQuery::Status(answer), _) => drop(answer.send(example())),
+                    (HttpQuery::Verdict(answer), Some(verdict)) => {
                         drop(answer.send(verdict.clone()));
                     }
                     // Keep the channel open without replying.
@@ -327,9 +328,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn health_pages_say_what_is_wrong_in_one_line() {
         let line = |text: &str| Some(text.to_owned());
-        let well = Verdict::default();
-        let unready = Verdict { unready: line("no leader"), ..Verdict::default() };
-        let broken = Verdict { broken: line("eth0: no\nprogram"), unready: line("too") };
+        let well = AgentHealth::default();
+        let unready = AgentHealth { unready: line("no leader"), ..AgentHealth::default() };
+        let broken = AgentHealth { broken: line("eth0: no\nprogram"), unready: line("too") };
         let (ok, busy) = ((200, "OK"), (503, "the agent is busy with a change\n"));
         for (verdict, silent, healthz, readyz) in [
             (Some(well), 0, ok, ok),
@@ -345,15 +346,20 @@ mod tests {
                 }
             }
         }
-        let hangs =
-            ask(Some(Verdict::default()), Duration::from_secs(12), Endpoints::Health, "/healthz");
+        let hangs = ask(
+            Some(AgentHealth::default()),
+            Duration::from_secs(12),
+            Endpoints::Health,
+            "/healthz",
+        );
         let said = "the agent's main loop has stalled for 12 s\n";
         assert_eq!(hangs.await, (503, said.to_owned()));
     }
 
     #[tokio::test]
     async fn metrics_are_not_at_the_port_for_health() {
-        let asked = |endpoints, path| ask(Some(Verdict::default()), Duration::ZERO, endpoints, path);
+        let asked =
+            |endpoints, path| ask(Some(AgentHealth::default()), Duration::ZERO, endpoints, path);
         let (status, page) = asked(Endpoints::All, "/metrics").await;
         assert!(status == 200 && page.contains("kube_vip_build_info{"), "{status} {page}");
         let (status, page) = asked(Endpoints::All, "/").await;
@@ -368,7 +374,7 @@ mod tests {
         let (questions, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
         tokio::spawn(async move {
-            while let Some(Question::Status(answer)) = asked.recv().await {
+            while let Some(HttpQuery::Status(answer)) = asked.recv().await {
                 let _ = answer.send(example());
             }
         });

@@ -18,7 +18,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::host::memory::pack;
 use crate::host::run_dir;
-use crate::host::run_dir::{SHARED_MEMORY, USUAL};
+use crate::host::run_dir::{DEFAULT_RUN_DIR, SHARED_MEMORY};
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
@@ -27,24 +27,15 @@ pub enum LockError {
         "instance {instance:?} is already running on this host ({holder}): stop it, or give \
          this one another name (`instance: NAME` in the configuration)"
     )]
-    InstanceTaken {
-        instance: String,
-        holder: Holder,
-    },
+    InstanceTaken { instance: String, holder: Holder },
     /// Another instance has the VIP.
     #[error(
         "VIP {vip} belongs to another instance on this host ({holder}): \
          remove it from one of the two configurations, or stop that instance"
     )]
-    VipTaken {
-        vip: IpAddr,
-        holder: Holder,
-    },
+    VipTaken { vip: IpAddr, holder: Holder },
     #[error("failed to lock {}: {cause}", path.display())]
-    Io {
-        path: PathBuf,
-        cause: io::Error,
-    },
+    Io { path: PathBuf, cause: io::Error },
 }
 
 /// The lock holder, as recorded in the lock file.
@@ -121,7 +112,7 @@ fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
 /// The abstract socket address for a lock file: its path after a NUL byte (unix(7), "Abstract sockets").
 fn marker_address(path: &Path) -> Option<SockAddr> {
     // Agents that use the fallback run directory must bind the same address as all others.
-    let usual = path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(USUAL).join(name));
+    let usual = path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(DEFAULT_RUN_DIR).join(name));
     let path = usual.as_deref().unwrap_or(path);
     let name = [&[0], path.as_os_str().as_bytes()].concat();
     SockAddr::unix(OsStr::from_bytes(&name)).ok()

@@ -26,7 +26,7 @@ mod wireguard;
 pub use columns::Style;
 pub use dump::dump;
 pub use egress::EgressStatus;
-pub use http::{Pages, Question, Verdict};
+pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};
@@ -34,18 +34,36 @@ pub use network::{DhcpStatus, UpnpStatus};
 pub use proxies::{ProxyBackendStatus, ProxyStatus};
 pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
-pub use services::{ServiceStatus, TroubleStatus};
+pub use services::{ServiceProblem, ServiceStatus};
 pub use socket::{
-    AgentSocket, AskError, SocketError, copy_json, fetch, fetch_service, instances, order, silence,
+    AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_service, instances, order,
+    silence,
 };
 pub use stale_files::{left_instances, remove_left};
 pub use status::{
-    BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
+    BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus, ConfigStatus,
     ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
-    FrontendStatus, HealthStatus, LeaseStatus, PeerStatus, PeerWay, ProcessStatus,
+    FrontendStatus, HealthStatus, LeaseStatus, PeerPath, PeerStatus, ProcessStatus,
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus,
     ReplyDeviceStatus, Status, UplinkStatus, VipStatus, XdpMode,
 };
 pub use stream::{LongStatus, Parts};
 pub use table::render;
 pub use wireguard::TunnelStatus;
+
+#[deprecated = "renamed to `HttpServer`"]
+pub type Pages = HttpServer;
+#[deprecated = "renamed to `RequestError`"]
+pub type AskError = RequestError;
+#[deprecated = "renamed to `ServiceProblem`"]
+pub type TroubleStatus = ServiceProblem;
+#[deprecated = "renamed to `BackendPath`"]
+pub type BackendWay = BackendPath;
+#[deprecated = "renamed to `PeerPath`"]
+pub type PeerWay = PeerPath;
+#[deprecated = "renamed to `ClientsPath`"]
+pub type ClientsWay = ClientsPath;
+#[deprecated = "renamed to `AgentHealth`"]
+pub type Verdict = AgentHealth;
+#[deprecated = "renamed to `HttpQuery`"]
+pub type Question = HttpQuery;

@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use kube_vip_quorum::node::{Order, OrderError};
+use kube_vip_quorum::node::{AdminCommand, AdminError};
 use serde::{Deserialize, Serialize};
 
 use super::status::Status;
@@ -18,7 +18,7 @@ pub enum Request {
     /// The age of the main loop's heartbeat, for liveness probes.
     Silence,
     /// An admin command for the quorum leader.
-    Order(Order),
+    Order(AdminCommand),
 }
 
 /// The response to a [`Request`].
@@ -29,7 +29,7 @@ pub enum Answer {
     /// Time since the main loop's last heartbeat.
     Silence(Duration),
     /// The result of an admin command.
-    Ordered(Result<(), OrderError>),
+    Ordered(Result<(), AdminError>),
     /// The request was rejected for this reason.
     Refused(String),
 }

@@ -26,12 +26,12 @@ pub struct ServiceStatus {
     /// Packets received on this host.
     pub packets: u64,
     /// Problems that affect the Service.
-    pub troubles: Vec<TroubleStatus>,
+    pub troubles: Vec<ServiceProblem>,
 }
 
 /// A problem that keeps a Service from being served as specified.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TroubleStatus {
+pub struct ServiceProblem {
     /// Machine-readable reason, such as `PortTaken`.
     pub reason: String,
     /// Description and remedy.

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kube_vip_quorum::node::{Order, OrderError};
+use kube_vip_quorum::node::{AdminCommand, AdminError};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
@@ -40,10 +40,7 @@ pub enum SocketError {
         pid: i32,
     },
     #[error("failed to listen on {}: {cause}", path.display())]
-    Io {
-        path: PathBuf,
-        cause: io::Error,
-    },
+    Io { path: PathBuf, cause: io::Error },
 }
 
 /// The listening control socket. Its file is removed on drop.
@@ -177,7 +174,7 @@ fn remove_if_there(path: &Path) -> io::Result<()> {
 
 /// A failed control socket request.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum RequestError {
     #[error(
         "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
         path.display(), hint(others)
@@ -192,16 +189,13 @@ pub enum AskError {
     Forbidden(PathBuf),
     /// The response timed out or was invalid.
     #[error("request to the agent at {} failed: {why}", path.display())]
-    Broken {
-        path: PathBuf,
-        why: String,
-    },
+    Broken { path: PathBuf, why: String },
     /// The agent rejected the request.
     #[error("{0}")]
     Refused(String),
     /// The admin command failed.
     #[error(transparent)]
-    Order(#[from] OrderError),
+    Order(#[from] AdminError),
 }
 
 fn hint(others: &[String]) -> String {
@@ -212,7 +206,7 @@ fn hint(others: &[String]) -> String {
 }
 
 /// Fetches the status of a local instance.
-pub fn fetch(dir: &Path, instance: &str) -> Result<Status, AskError> {
+pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
     fetch_service(dir, instance, None)
 }
 
@@ -221,7 +215,7 @@ pub fn fetch_service(
     dir: &Path,
     instance: &str,
     service: Option<&str>,
-) -> Result<Status, AskError> {
+) -> Result<Status, RequestError> {
     match ask(dir, instance, &status_request(service), IO_TIMEOUT)? {
         Answer::Status(status) => Ok(*status),
         answer => Err(unexpected_response(dir, instance, answer)),
@@ -234,9 +228,10 @@ pub fn copy_json(
     instance: &str,
     service: Option<&str>,
     out: impl Write,
-) -> Result<(), AskError> {
+) -> Result<(), RequestError> {
     let read = |answer| super::stream::copy(answer, out);
-    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?.map_err(AskError::Refused)
+    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?
+        .map_err(RequestError::Refused)
 }
 
 fn status_request(service: Option<&str>) -> Request {
@@ -244,29 +239,29 @@ fn status_request(service: Option<&str>) -> Request {
 }
 
 /// Returns the time since the instance's last main loop heartbeat; `None` if no agent is listening.
-pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, AskError> {
+pub fn silence(dir: &Path, instance: &str) -> Result<Option<Duration>, RequestError> {
     match ask(dir, instance, &Request::Silence, IO_TIMEOUT) {
         Ok(Answer::Silence(time)) => Ok(Some(time)),
-        Err(AskError::NoAgent { .. }) => Ok(None),
+        Err(RequestError::NoAgent { .. }) => Ok(None),
         Ok(answer) => Err(unexpected_response(dir, instance, answer)),
         Err(error) => Err(error),
     }
 }
 
 /// Sends an admin command to the quorum leader through a local instance.
-pub fn order(dir: &Path, instance: &str, order: Order) -> Result<(), AskError> {
+pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), RequestError> {
     match ask(dir, instance, &Request::Order(order), COMMAND_TIMEOUT)? {
         Answer::Ordered(result) => Ok(result?),
         answer => Err(unexpected_response(dir, instance, answer)),
     }
 }
 
-fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> AskError {
+fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
-        Answer::Refused(why) => AskError::Refused(why),
+        Answer::Refused(why) => RequestError::Refused(why),
         Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) => {
             let why = "unexpected response type".to_owned();
-            AskError::Broken { path: path(dir, instance), why }
+            RequestError::Broken { path: path(dir, instance), why }
         }
     }
 }
@@ -276,7 +271,7 @@ fn ask(
     instance: &str,
     request: &Request,
     timeout: Duration,
-) -> Result<Answer, AskError> {
+) -> Result<Answer, RequestError> {
     round_trip(dir, instance, request, timeout, |mut answer| {
         let mut json = Vec::new();
         answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
@@ -293,14 +288,14 @@ fn round_trip<T>(
     request: &Request,
     timeout: Duration,
     read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
-) -> Result<T, AskError> {
+) -> Result<T, RequestError> {
     let path = path(dir, instance);
     let mut stream = match std::os::unix::net::UnixStream::connect(&path) {
         Ok(stream) => stream,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err(AskError::Forbidden(path));
+            return Err(RequestError::Forbidden(path));
         }
-        Err(_) => return Err(AskError::NoAgent { path, others: others(dir, instance) }),
+        Err(_) => return Err(RequestError::NoAgent { path, others: others(dir, instance) }),
     };
     let mut send = || {
         stream.set_read_timeout(Some(timeout))?;
@@ -317,7 +312,7 @@ fn round_trip<T>(
         }
         Err(error) => error.to_string(),
     };
-    Err(AskError::Broken { path, why })
+    Err(RequestError::Broken { path, why })
 }
 
 /// The instances that run on this host, by name.
@@ -344,7 +339,7 @@ mod tests {
     use super::*;
     use crate::testing::TempDir;
 
-    async fn fetch_async(dir: &Path, instance: &'static str) -> Result<Status, AskError> {
+    async fn fetch_async(dir: &Path, instance: &'static str) -> Result<Status, RequestError> {
         let dir = dir.to_owned();
         tokio::task::spawn_blocking(move || fetch(&dir, instance)).await.unwrap()
     }
@@ -418,7 +413,7 @@ mod tests {
         let dir = TempDir::new();
         let socket = AgentSocket::bind(dir.path(), "a").await.unwrap();
         let order = |dir: PathBuf| {
-            let order = Order::Admit { host: "n4".to_owned() };
+            let order = AdminCommand::Admit { host: "n4".to_owned() };
             tokio::task::spawn_blocking(move || super::order(&dir, "a", order))
         };
         let (carry_out, carried_out) = tokio::sync::watch::channel(false);
@@ -428,7 +423,7 @@ mod tests {
             assert!(!ordered.is_finished());
             carry_out.send_replace(true);
             let error = ordered.await.unwrap().unwrap_err().to_string();
-            assert_eq!(error, OrderError::NoLeader("there is none".to_owned()).to_string());
+            assert_eq!(error, AdminError::NoLeader("there is none".to_owned()).to_string());
         };
         let reply = async |request| match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
@@ -437,7 +432,7 @@ mod tests {
                 let mut carried_out = carried_out.clone();
                 Reply::Later(Box::pin(async move {
                     let _ = carried_out.wait_for(|it| *it).await;
-                    Answer::Ordered(Err(OrderError::NoLeader("there is none".to_owned())))
+                    Answer::Ordered(Err(AdminError::NoLeader("there is none".to_owned())))
                 }))
             }
         };

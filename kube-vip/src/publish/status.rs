@@ -202,7 +202,7 @@ pub struct PeerStatus {
     /// The probed address.
     pub address: IpAddr,
     /// The forwarding path for this address family.
-    pub way: PeerWay,
+    pub way: PeerPath,
     /// The path MTU in bytes, including tunnel headers.
     pub mtu: Option<u32>,
     /// Probes have confirmed that the path carries forwarded packets and the peer's replies.
@@ -222,7 +222,7 @@ pub struct PeerStatus {
 /// How packets get to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PeerWay {
+pub enum PeerPath {
     /// Directly, on a shared link.
     Link,
     /// In a tunnel: behind a router, or where the link filters source addresses.
@@ -236,7 +236,7 @@ pub enum PeerWay {
 pub struct ClientsStatus {
     /// The configured scope: `host`, `all` or `none`.
     pub processes: String,
-    pub way: ClientsWay,
+    pub way: ClientsPath,
     /// The cgroup whose sockets are redirected.
     pub cgroup: Option<String>,
     /// Why redirection is off or differs from the configuration.
@@ -246,7 +246,7 @@ pub struct ClientsStatus {
 /// How sockets of this host get to a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ClientsWay {
+pub enum ClientsPath {
     /// eBPF programs redirect the socket on connect or send.
     Led,
     /// Through the VIP's owner, like a remote client.
@@ -413,7 +413,7 @@ pub struct BackendStatus {
     /// ID of the backend's host, if that runs an agent.
     pub node: Option<String>,
     /// Forwarding mode from this host.
-    pub way: BackendWay,
+    pub way: BackendPath,
     pub state: BackendState,
     /// Why the backend is not ready.
     pub reason: Option<String>,
@@ -446,7 +446,7 @@ pub struct HealthStatus {
 /// How packets get to a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum BackendWay {
+pub enum BackendPath {
     /// Delivered locally.
     Here,
     /// Forwarded to the peer that hosts the backend.

@@ -11,8 +11,8 @@ use super::proxies::ProxyStatus;
 use super::routing::{self, RouteStatus};
 use super::services::ServiceStatus;
 use super::status::{
-    BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConflictStatus,
-    DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, HealthStatus, PeerWay,
+    BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus, ConflictStatus,
+    DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, HealthStatus, PeerPath,
     QuorumHostStatus, QuorumRole, QuorumStatus, ReplicationHostStatus, ReplicationStatus, Status,
     XdpMode,
 };
@@ -135,9 +135,9 @@ fn interface(out: &mut String, name: &str, summary: &str, reason: Option<&str>) 
 
 fn clients(out: &mut String, clients: &ClientsStatus) {
     let way = match (clients.way, clients.processes.as_str()) {
-        (ClientsWay::Led, "all") => "redirected to backends, in all network namespaces",
-        (ClientsWay::Led, _) => "redirected to backends",
-        (ClientsWay::Owner, _) => "through the owner",
+        (ClientsPath::Led, "all") => "redirected to backends, in all network namespaces",
+        (ClientsPath::Led, _) => "redirected to backends",
+        (ClientsPath::Owner, _) => "through the owner",
     };
     let _ = write!(out, "clients on this host: {way}");
     if let Some(reason) = &clients.reason {
@@ -271,9 +271,9 @@ fn peers(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["PEER", "ADDRESS", "PATH", "MTU", "VERSION", "ANSWERED", ""]);
     for peer in &status.peers {
         let way = match peer.way {
-            PeerWay::Link => "link",
-            PeerWay::Tunnel => "tunnel",
-            PeerWay::None => "-",
+            PeerPath::Link => "link",
+            PeerPath::Tunnel => "tunnel",
+            PeerPath::None => "-",
         };
         let answered = match peer.answered_ms {
             Some(ms) => format!("{}.{} s ago", ms / 1000, ms % 1000 / 100),
@@ -378,11 +378,11 @@ fn counter(status: &Status) -> fn(u64) -> Cell {
 
 fn backend_row(backend: &BackendStatus, style: Style, count: fn(u64) -> Cell) -> Vec<Cell> {
     let way = match backend.way {
-        BackendWay::Here => "here",
-        BackendWay::Peer => "peer",
-        BackendWay::Tunnel => "tunnel",
-        BackendWay::Nat => "nat",
-        BackendWay::None => "-",
+        BackendPath::Here => "here",
+        BackendPath::Peer => "peer",
+        BackendPath::Tunnel => "tunnel",
+        BackendPath::Nat => "nat",
+        BackendPath::None => "-",
     };
     let state = match backend.state {
         BackendState::Ready => ready("ready"),

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::events::{Event, Subject};
 use kube_vip_kubernetes::services::Name;
 use tokio::time::Instant;
 
-use crate::config::{Service, Trouble};
+use crate::config::{Service, ServiceCondition};
 use crate::observe::conflicts::Claim;
 use crate::plan::{Desired, Vip};
 
@@ -30,7 +30,7 @@ pub(super) struct EventState {
 }
 
 /// When each problem began; `None` once it has been reported.
-type Problems = BTreeMap<Trouble, Option<Instant>>;
+type Problems = BTreeMap<ServiceCondition, Option<Instant>>;
 
 impl EventState {
     pub(super) fn new(node: &str) -> Self {
@@ -162,7 +162,8 @@ fn report_problems(
 
 fn named<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let mut addresses = addresses.into_iter();
-    let all: Vec<String> = addresses.by_ref().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
+    let all: Vec<String> =
+        addresses.by_ref().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
     match addresses.count() {
         0 => all.join(", "),
         more => format!("{} and {more} more", all.join(", ")),
@@ -176,7 +177,11 @@ fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> 
     let about = Subject::Node;
     if !gone.is_empty() {
         let (warning, reason, note) = if leaving {
-            (false, "VirtualIPReleased", format!("released {gone} because kube-vip is shutting down"))
+            (
+                false,
+                "VirtualIPReleased",
+                format!("released {gone} because kube-vip is shutting down"),
+            )
         } else {
             (true, "VirtualIPLost", format!("lost ownership of {gone}"))
         };
@@ -219,7 +224,7 @@ mod tests {
 
     /// A Service of which all addresses are owned here.
     fn news(uid: &str, owned: &[&str], troubles: &[(&'static str, bool)]) -> Service {
-        let trouble = |it: &(&'static str, bool)| Trouble {
+        let trouble = |it: &(&'static str, bool)| ServiceCondition {
             reason: it.0,
             text: "it is wrong".to_owned(),
             waits: it.1,
@@ -324,7 +329,8 @@ mod tests {
         };
         assert!(event_state.conflict(&claim(8)).is_empty(), "nobody owns it here");
         emit(&mut event_state, &services, (now, usize::MAX), false);
-        let about: Vec<_> = event_state.conflict(&claim(8)).into_iter().map(|it| it.about).collect();
+        let about: Vec<_> =
+            event_state.conflict(&claim(8)).into_iter().map(|it| it.about).collect();
         let service = Subject::Service { name: name(1), uid: "1".into() };
         assert_eq!(about, [Subject::Node, service]);
     }

@@ -27,7 +27,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The inputs of an ARP flux probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Question {
+pub struct FluxProbe {
     /// The local address to probe for.
     address: Option<IpAddr>,
     /// Index and MAC address of each uplink with a carrier.
@@ -38,7 +38,7 @@ pub struct Question {
     parents: BTreeSet<String>,
 }
 
-impl Question {
+impl FluxProbe {
     pub fn of(uplinks: &[&String], links: &Links) -> Self {
         let own = || uplinks.iter().filter_map(|name| links.get(*name));
         let network = |link: &Link| {
@@ -90,7 +90,7 @@ impl Question {
 
 /// Probes whenever the inputs change, and publishes the interfaces that answer. An interface stays listed while it
 /// has a carrier, because the mitigation stops it from answering later probes.
-pub fn follow(mut asked: watch::Receiver<Question>) -> watch::Receiver<BTreeSet<String>> {
+pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
     let (found, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
         let mut is_open = asked.changed().await.is_ok();
@@ -105,7 +105,7 @@ pub fn follow(mut asked: watch::Receiver<Question>) -> watch::Receiver<BTreeSet<
     receiver
 }
 
-async fn probe(question: Question, found: &watch::Sender<BTreeSet<String>>) {
+async fn probe(question: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
         let asked = question.clone();
@@ -121,6 +121,9 @@ async fn probe(question: Question, found: &watch::Sender<BTreeSet<String>>) {
         });
     }
 }
+
+#[deprecated = "renamed to `FluxProbe`"]
+pub type Question = FluxProbe;
 
 #[cfg(test)]
 mod tests {
@@ -141,7 +144,7 @@ mod tests {
             ("pod", kind("veth", link(5, &["fe80::1/64"]))),
         ];
         let links = links.map(|(name, link)| (name.to_owned(), link)).into();
-        let question = Question::of(&[&"mv0".to_owned()], &links);
+        let question = FluxProbe::of(&[&"mv0".to_owned()], &links);
         assert_eq!(question.address, "10.0.0.1".parse().ok());
         assert!(question.others.keys().eq(["eth0", "wlan0"]), "{question:?}");
         assert!(question.parents.iter().eq(["eth0"]), "{question:?}");

@@ -31,7 +31,8 @@ fn preferred<'a>(routes: impl Iterator<Item = &'a RouteMessage>) -> Option<u32> 
         (destination_prefix_length, table, kind)
             == (0, RouteHeader::RT_TABLE_MAIN, RouteType::Unicast)
     };
-    let ways = routes.filter(default).filter_map(|route| Some((metric(route), output_interface(route)?)));
+    let ways =
+        routes.filter(default).filter_map(|route| Some((metric(route), output_interface(route)?)));
     ways.min_by_key(|(metric, _)| *metric).map(|(_, index)| index)
 }
 

@@ -94,7 +94,8 @@ impl Resolvers {
         for (name, who) in wanted {
             self.tasks.entry(name.clone()).or_insert_with(|| {
                 let own = self.own_slots.entry(who.clone());
-                let own = own.or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
+                let own =
+                    own.or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
                 let of_all = who.as_ref().map(|_| Arc::clone(&self.slots));
                 let slots = [Some(Arc::clone(own)), of_all].into_iter().flatten().collect();
                 let names = Arc::clone(&self.names);
@@ -160,7 +161,9 @@ fn log_change(name: &str, old: &Resolution, new: &Resolution) {
         Some(why) if addresses.is_empty() => {
             warn!(error = %why, "failed to resolve {name}; retrying every {PERIOD:?}");
         }
-        Some(why) => warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses"),
+        Some(why) => {
+            warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses")
+        }
         None if old.addresses != new.addresses => info!(%addresses, "resolved {name}"),
         None => info!("resolved {name} again"),
     }

@@ -6,7 +6,7 @@
 
 use crate::config::LinkGroups;
 use crate::netfilter::{
-    Batch, Comparison, Expression, Family, Filter, FilterError, Hook, Meta, Register, Table,
+    Batch, Comparison, Expression, Family, Filter, Hook, Meta, NetfilterError, Register, Table,
     Verdict,
 };
 
@@ -20,7 +20,7 @@ fn name(instance: &str) -> String {
 }
 
 /// Writes the table unless it exists.
-pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), FilterError> {
+pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), NetfilterError> {
     use Expression::{Compare, Do, Load, Segment};
     let (filter, table) = (Filter::open()?, Table { family: Family::Ipv6, name: &name(instance) });
     if filter.has(table)? {
@@ -54,7 +54,7 @@ pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), FilterErr
     filter.change(batch)
 }
 
-pub(super) fn remove(instance: &str) -> Result<(), FilterError> {
+pub(super) fn remove(instance: &str) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Ipv6, name: &name(instance) };
     // A kernel without nftables has nothing to remove.
     let Some(filter) = Filter::open().ok().filter(|it| it.has(table).unwrap_or(false)) else {

@@ -21,8 +21,8 @@ use crate::netfilter::Expression::{
     Track,
 };
 use crate::netfilter::{
-    Batch, Comparison, Element, Expression, Family, Filter, FilterError, Hook, Meta, Register,
-    Table, Tracked, Verdict, destination, key, octets, port_set,
+    Batch, Comparison, ConntrackKey, Element, Expression, Family, Filter, Hook, Meta,
+    NetfilterError, Register, Table, Verdict, destination, key, octets, port_set,
 };
 use crate::plan::OwnedTunnel;
 
@@ -36,9 +36,9 @@ const IS_SYN: [Expression<'_>; 5] = [
     Mask(ONE, &[2]),
     is(&[2]),
 ];
-const IS_REPLY: [Expression<'_>; 2] = [Track(Tracked::Direction, ONE), is(&[1])];
+const IS_REPLY: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, ONE), is(&[1])];
 const IS_ESTABLISHED_OR_RELATED: [Expression<'_>; 3] = [
-    Track(Tracked::State, ONE),
+    Track(ConntrackKey::State, ONE),
     Mask(ONE, &6_u32.to_ne_bytes()),
     Compare(ONE, Comparison::Different, &[0; 4]),
 ];
@@ -57,7 +57,7 @@ type Tunnels = BTreeMap<String, OwnedTunnel>;
 pub(super) struct Rules {
     name: String,
     /// `None` before the first attempt.
-    written: Option<Result<Tunnels, FilterError>>,
+    written: Option<Result<Tunnels, NetfilterError>>,
 }
 
 impl Rules {
@@ -80,7 +80,7 @@ impl Rules {
         }
     }
 
-    fn write(&self, tunnels: &Tunnels, is_same: bool) -> Result<(), FilterError> {
+    fn write(&self, tunnels: &Tunnels, is_same: bool) -> Result<(), NetfilterError> {
         let filter = match Filter::open() {
             // A kernel without nftables has nothing to remove.
             Err(_) if tunnels.is_empty() => return Ok(()),
@@ -129,7 +129,7 @@ fn add(batch: &mut Batch, table: Table<'_>, tunnel: &OwnedTunnel, index: u32) {
     let [index, mark, id] = [index, routes::mark(port), port.into()].map(u32::to_ne_bytes);
     let mss = (MTU - if vip.is_ipv4() { 40 } else { 60 }).to_be_bytes();
     let inbound = &[Load(Meta::InputInterface, ONE), is(&index)];
-    let tracked = &[Track(Tracked::Mark, ONE), is(&id)];
+    let tracked = &[Track(ConntrackKey::Mark, ONE), is(&id)];
     let (set_mark, clamp) = (&[Put(ONE, &mark), SetMark(ONE)], &[Put(ONE, &mss), ClampMss(ONE)]);
     let destination = &destination(vip.is_ipv4());
     let mut rule =

@@ -11,7 +11,7 @@ use super::shared::{NODES, on_cluster};
 const MANIFEST: &str = "/etc/kubernetes/manifests/kube-apiserver.yaml";
 const DISABLED_MANIFEST: &str = "/etc/kubernetes/kube-apiserver.yaml";
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Clients send ten requests per second, a third of which would reach the stopped server.
 const MAX_FAILURES: usize = 3;
@@ -26,7 +26,7 @@ fn one_that_ends_costs_few_of_them() -> Result<()> {
         let node = site.node(other);
         node.run(&["mv", MANIFEST, DISABLED_MANIFEST])?;
         let answers = || node.shell("exec 3<>/dev/tcp/127.0.0.1/6443").is_ok();
-        let gone = eventually(PATIENCE, "the API server's exit", || {
+        let gone = eventually(TIMEOUT, "the API server's exit", || {
             ensure!(!answers(), "still listening");
             Ok(())
         });
@@ -34,14 +34,18 @@ fn one_that_ends_costs_few_of_them() -> Result<()> {
         std::thread::sleep(Duration::from_secs(10));
         node.run(&["mv", DISABLED_MANIFEST, MANIFEST])?;
         gone?;
-        eventually(PATIENCE, "the API server's restart", || {
+        eventually(TIMEOUT, "the API server's restart", || {
             ensure!(answers(), "not listening");
             Ok(())
         })?;
         site.wait_ready(&NODES)?;
         let seen = clients.finish()?;
         let (failed, all) = seen.failures();
-        ensure!(failed.len() <= MAX_FAILURES, "{} of {all} visits failed: {failed:?}", failed.len());
+        ensure!(
+            failed.len() <= MAX_FAILURES,
+            "{} of {all} visits failed: {failed:?}",
+            failed.len()
+        );
         Ok(())
     })
 }

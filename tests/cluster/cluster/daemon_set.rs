@@ -8,7 +8,7 @@ use lab::eventually;
 use super::shared::{NODES, on_cluster};
 
 /// Allows for the kubelet's restart backoff.
-const PATIENCE: Duration = Duration::from_mins(3);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Allows for ARP and TCP retries on a busy machine.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
@@ -20,7 +20,7 @@ fn its_pods_take_over_node_by_node_and_may_be_deleted() -> Result<()> {
         let clients = site.watch()?;
         site.serve_by_daemon_set("n1")?;
         let follows = |node: &str, old: Option<u32>| {
-            eventually(PATIENCE, "an agent of the DaemonSet is ready", || {
+            eventually(TIMEOUT, "an agent of the DaemonSet is ready", || {
                 ensure!(Some(site.agent(node)?) != old, "{node} still runs the old agent");
                 let ready = site.ready_pods("n1", "kube-vip-ds")?;
                 ensure!(ready.contains(&node.to_owned()), "ready nodes: {ready:?}");

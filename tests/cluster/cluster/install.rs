@@ -13,7 +13,7 @@ use super::services::{ADDRESS, web};
 use super::shared::alone;
 use crate::rig::{Site, VIP};
 
-const PATIENCE: Duration = Duration::from_mins(3);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The commands of one installation method.
 struct InstallMethod {
@@ -68,7 +68,7 @@ fn chart_and_kustomize_bases_with_the_image() -> Result<()> {
         site.apply("n1", &web())?;
         site.kubectl("n1", &format!("annotate service web kube-vip.io/loadbalancerIPs={ADDRESS}"))?;
         // kube-proxy sets route_localnet when it starts.
-        eventually(PATIENCE, "kube-proxy", || {
+        eventually(TIMEOUT, "kube-proxy", || {
             shell(&site, "grep -q 1 /proc/sys/net/ipv4/conf/all/route_localnet")
         })?;
         for form in [CHART, KUSTOMIZE] {
@@ -108,7 +108,7 @@ fn life_cycle(site: &Site, form: &InstallMethod) -> Result<()> {
     held.echo("after").context("a connection from before the upgrade")?;
     roll_out(site, form, form.release)?;
     shell(site, form.remove)?;
-    eventually(PATIENCE, "the node as it was found", || {
+    eventually(TIMEOUT, "the node as it was found", || {
         let left = shell(site, STATE)?;
         ensure!(left == found, "found:\n{found}\nleft:\n{left}");
         for address in [VIP, ADDRESS.into()] {
@@ -128,7 +128,7 @@ fn roll_out(site: &Site, form: &InstallMethod, commands: &str) -> Result<()> {
         let status = "kubectl -n kube-system rollout status --timeout 3m daemonset";
         shell(site, &format!("{status} -l app.kubernetes.io/name={name}"))?;
     }
-    eventually(PATIENCE, "new agents serve", || {
+    eventually(TIMEOUT, "new agents serve", || {
         let now = agents()?;
         let new = now.lines().filter(|pid| old.lines().all(|old| old != *pid));
         ensure!(new.count() == form.agents.len(), "agents before: {old:?}, now: {now:?}");

@@ -11,12 +11,12 @@ use crate::rig::Site;
 /// Allows for ARP and TCP retries on a busy machine.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Removes a node's static Pod and waits for the agent to exit.
 fn remove_agent(site: &Site, node: &str) -> Result<()> {
     site.remove_manifest(node)?;
-    eventually(PATIENCE, "the agent has ended", || {
+    eventually(TIMEOUT, "the agent has ended", || {
         ensure!(site.agent(node).is_err(), "the agent is still running");
         Ok(())
     })
@@ -37,7 +37,7 @@ fn a_node_whose_agent_is_gone_still_reaches_the_address_when_the_owner_changes()
         let clients = site.watch()?;
         let pid = site.agent(&owner)?.to_string();
         site.node(&owner).run(&["kill", "-TERM", &pid])?;
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             ensure!(site.holder(without)? != owner, "{owner} has the Lease");
             Ok(())
         })?;
@@ -57,7 +57,7 @@ fn an_agent_without_kernel_programs_follows_one_that_had_them() -> Result<()> {
         for node in ["n1", "n2"] {
             remove_agent(site, node)?;
         }
-        eventually(PATIENCE, "n3 as the owner", || {
+        eventually(TIMEOUT, "n3 as the owner", || {
             ensure!(site.holder("n3")? == "n3", "n3 does not hold the Lease");
             Ok(())
         })?;

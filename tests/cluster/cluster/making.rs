@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::shared::{NODES, alone, on_cluster};
-use crate::rig::{Site, ElectionMethod};
+use crate::rig::{ElectionMethod, Site};
 
 /// Allows for etcd and API server restarts as each node joins.
 const MAX_JOIN_OUTAGE: Duration = Duration::from_secs(5);

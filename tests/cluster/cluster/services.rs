@@ -12,7 +12,7 @@ use crate::rig::{POD_SERVER, Site};
 /// The Service's VIP.
 pub(super) const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A DaemonSet of backends that report their node's name, and its Service.
 pub(super) fn web() -> String {
@@ -75,13 +75,13 @@ fn a_daemon_set_serves_them_beside_the_static_pods() -> Result<()> {
             ensure!(report.by_host.len() == NODES.len(), "not every Pod was visited: {report}");
             Ok(())
         };
-        eventually(PATIENCE, "the Service is answered", visits)
+        eventually(TIMEOUT, "the Service is answered", visits)
             .with_context(|| site.state("service/web", "kube-vip-ds"))?;
         NODES.iter().try_for_each(|node| expect_default_link(site, node))?;
         // Clean up for the next test.
         site.kubectl("n1", "delete daemonset,service web --wait=false")?;
         site.kubectl("n1", "-n kube-system delete daemonset kube-vip-ds")?;
-        eventually(PATIENCE, "each node has one agent", || {
+        eventually(TIMEOUT, "each node has one agent", || {
             NODES.iter().try_for_each(|node| site.agent(node).map(drop))
         })
     })

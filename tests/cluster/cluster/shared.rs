@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail};
 
-use crate::rig::{Observations, Site, ElectionMethod};
+use crate::rig::{ElectionMethod, Observations, Site};
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 

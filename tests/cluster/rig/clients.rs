@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Question, Questions, expect_one_answer, outage};
+use lab::{Host, OwnerPoller, OwnerProbe, expect_one_answer, outage};
 
 use super::visits::{Visit, Visits};
 
@@ -17,7 +17,7 @@ const PORT: u16 = 6443;
 #[derive(Debug)]
 pub(crate) struct Clients {
     began: Instant,
-    questions: Questions,
+    questions: OwnerPoller,
     visits: Visits,
 }
 
@@ -26,7 +26,7 @@ pub(crate) struct Clients {
 pub(crate) struct Observations {
     began: Instant,
     ended: Instant,
-    questions: Vec<Question>,
+    questions: Vec<OwnerProbe>,
     visits: Vec<Visit>,
 }
 
@@ -34,7 +34,7 @@ impl Clients {
     pub(super) fn start(host: &Host, address: IpAddr, authority: &Path) -> Result<Self> {
         Ok(Self {
             began: Instant::now(),
-            questions: Questions::start(host, address)?,
+            questions: OwnerPoller::start(host, address)?,
             visits: Visits::start(host, SocketAddr::new(address, PORT), authority)?,
         })
     }

@@ -38,5 +38,7 @@ pub(super) fn join_command(output: &str) -> Result<String> {
     let commands = output.split("\n\n").map(str::trim);
     let mut joins = commands.filter(|text| text.starts_with("kubeadm join"));
     let found = joins.find(|text| text.contains("--control-plane"));
-    Ok(found.with_context(|| format!("kubeadm init printed no join command:\n{output}"))?.to_owned())
+    Ok(found
+        .with_context(|| format!("kubeadm init printed no join command:\n{output}"))?
+        .to_owned())
 }

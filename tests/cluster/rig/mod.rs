@@ -16,7 +16,7 @@ use std::net::Ipv4Addr;
 
 pub(crate) use clients::Observations;
 pub(crate) use server::{POD_SERVER, serve};
-pub(crate) use site::{Site, VIP, ElectionMethod};
+pub(crate) use site::{ElectionMethod, Site, VIP};
 
 /// The nodes' default gateway, which has no upstream.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);

@@ -20,7 +20,7 @@ const SYSTEMCTL: &str = include_str!("systemctl.sh");
 const JOIN: &str = r#"for it in $JOINED; do echo 0 >"$it"; done; unset JOINED; exec "$@""#;
 
 /// The boot timeout.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node that takes over a lab host's bridge port and addresses, in separate namespaces.
 #[derive(Debug)]
@@ -99,13 +99,13 @@ impl Node {
             .stderr(console);
         let outer = command.spawn().with_context(|| format!("starting {}", self.name()))?;
         let children = format!("/proc/{0}/task/{0}/children", outer.id());
-        let init = eventually(PATIENCE, "a first process", || {
+        let init = eventually(TIMEOUT, "a first process", || {
             let children = fs::read_to_string(&children)?;
             Ok(children.trim().parse::<u32>()?)
         })?;
         self.running = Some(Running { outer, init, cgroups });
         self.plug(init)?;
-        let up = eventually(PATIENCE, "its container runtime answers", || {
+        let up = eventually(TIMEOUT, "its container runtime answers", || {
             self.run(&["ctr", "--timeout", "5s", "version"])
         });
         up.map(drop).with_context(|| {
@@ -135,7 +135,7 @@ impl Node {
             true => bail!("PID 1 is still running"),
             false => Ok(()),
         };
-        eventually(PATIENCE, &format!("{} is off", self.name()), gone)?;
+        eventually(TIMEOUT, &format!("{} is off", self.name()), gone)?;
         running.cgroups.remove()
     }
 

@@ -28,7 +28,7 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/kube-vip.yaml";
 const LEASE: &str = "plndr-cp-lock";
 
 /// How long agents may take until they are ready.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The election method, which selects the documented bootstrap commands.
 #[derive(Clone, Copy, Debug)]
@@ -242,7 +242,7 @@ impl Site {
     pub(crate) fn holder(&self, node: &str) -> Result<String> {
         let path = "jsonpath={.spec.holderIdentity}";
         let ask = format!("-n kube-system get lease {LEASE} -o {path}");
-        eventually(PATIENCE, "a Lease holder", || {
+        eventually(TIMEOUT, "a Lease holder", || {
             let holder = self.kubectl(node, &ask)?;
             ensure!(!holder.is_empty(), "the Lease is free");
             Ok(holder)
@@ -261,7 +261,7 @@ impl Site {
         let new = "/etc/kubernetes/manifests/.new";
         let write = format!("cat >{new} <<'END'\n{text}\nEND\nmv {new} {MANIFEST}");
         self.node(node).shell(&write)?;
-        eventually(PATIENCE, "the kubelet starts the changed Pod", || {
+        eventually(TIMEOUT, "the kubelet starts the changed Pod", || {
             let now = self.agent(node)?;
             ensure!(Some(now) != old, "the old agent is still running");
             Ok(())
@@ -287,7 +287,7 @@ impl Site {
             node.boot()?;
         }
         let names = self.nodes.iter().map(Node::name).collect::<Vec<_>>();
-        eventually(PATIENCE, "no DaemonSet has agents", || {
+        eventually(TIMEOUT, "no DaemonSet has agents", || {
             self.kubectl(names[0], "-n kube-system delete daemonset --ignore-not-found kube-vip-ds")
         })?;
         for (name, manifest) in names.iter().zip(&self.manifests) {
@@ -336,7 +336,7 @@ impl Site {
     pub(crate) fn wait_ready(&self, nodes: &[&str]) -> Result<()> {
         let path =
             "jsonpath={range .items[*]}{.metadata.name}={.status.containerStatuses[0].ready} {end}";
-        eventually(PATIENCE, "agents are ready", || {
+        eventually(TIMEOUT, "agents are ready", || {
             // The Pod status of a freshly booted node is stale.
             nodes.iter().try_for_each(|node| self.agent(node).map(drop))?;
             let ready = self.kubectl(nodes[0], &format!("-n kube-system get pods -o '{path}'"))?;

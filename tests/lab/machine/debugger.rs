@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 /// qemu's packets hold 4096 characters, two for each byte.
 const CHUNK: usize = 2000;
 
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registers {
@@ -33,7 +33,7 @@ impl Debugger {
     /// Stops the machine.
     pub fn attach(socket: &Path) -> Result<Self> {
         let stream = UnixStream::connect(socket).with_context(|| socket.display().to_string())?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let mut debugger = Self(BufReader::new(stream));
         debugger.answer()?;
         Ok(debugger)

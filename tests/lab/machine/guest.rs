@@ -17,7 +17,7 @@ use crate::{Host, Lab};
 const INIT: &str = include_str!("guest.sh");
 
 /// The timeout for each line of console output.
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A running machine.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Guest {
     fn answer(&self) -> Result<String> {
         let mut output = String::new();
         loop {
-            let line = self.console.recv_timeout(PATIENCE);
+            let line = self.console.recv_timeout(TIMEOUT);
             let line = line.with_context(|| format!("the console is silent after:\n{output}"))?;
             if let Some(status) = line.strip_prefix("guest-status ") {
                 ensure!(status == "0", "exit status {status}: {output}");

@@ -14,7 +14,7 @@ const OBJECT: &str = "/programs.o";
 /// The prefix that separates result lines from kernel messages on the console.
 const MARK: &str = "figures of ";
 /// Only guards against hangs. A run takes 30 s on an idle core, but the VM has the lowest priority.
-const PATIENCE: Duration = Duration::from_mins(40);
+const TIMEOUT: Duration = Duration::from_mins(40);
 
 /// Verifies each program on `kernel`. `arguments` must make the current binary call [`first_process`].
 pub fn look_elsewhere(
@@ -25,7 +25,7 @@ pub fn look_elsewhere(
     let program = env::current_exe().context("failed to locate the current executable")?;
     let mut machine = Machine::new(kernel, &[], &program)?;
     machine.file(OBJECT, object);
-    let said = machine.run(arguments, PATIENCE)?;
+    let said = machine.run(arguments, TIMEOUT)?;
     let figures = said.lines().filter_map(|line| line.strip_prefix(MARK)).map(str::parse);
     let figures: Vec<Figures> = figures.collect::<Result<_>>()?;
     ensure!(said.contains(DONE), "Linux {} ended before all were seen, see above", kernel.name);

@@ -20,9 +20,9 @@ use self::calls::Calls;
 pub use self::elsewhere::{first_process, look_elsewhere};
 
 /// The verifier's limit on processed instructions.
-pub const MOST_WALKED: u32 = 1_000_000;
+pub const MAX_INSTRUCTIONS: u32 = 1_000_000;
 /// The stack limit of a call chain, in bytes.
-pub const MOST_STACK: u32 = 512;
+pub const MAX_STACK: u32 = 512;
 /// The exclusive limit on stack bytes in use at a tail call.
 pub const MAX_TAIL_CALL_STACK: u32 = 256;
 

@@ -27,7 +27,9 @@ use kube_vip_common::settings::{Settings, TRANSLATES};
 use kube_vip_common::source::Source;
 use kube_vip_common::stats::{BackendTraffic, Count, Reason, Traffic};
 use kube_vip_common::stray::Stray;
-use kube_vip_common::table::{Geometry, Line, SLOTS_PER_LINE, Slot, USUAL_LINES, USUAL_SLOTS};
+use kube_vip_common::table::{
+    DEFAULT_TABLE_LINES, DEFAULT_TABLE_SLOTS, Geometry, Line, SLOTS_PER_LINE, Slot,
+};
 use kube_vip_common::vip::Vip;
 
 use super::values::{
@@ -177,7 +179,7 @@ impl Kernel {
             ["TABLES", "TABLES_SIZED"].map(|name| take(&mut programs, name));
         let tables = (0..).zip(TABLES).map(|(id, slots)| {
             let (outer, lines, flags) = match slots as u32 {
-                USUAL_SLOTS => (&mut usual, USUAL_LINES, 0),
+                DEFAULT_TABLE_SLOTS => (&mut usual, DEFAULT_TABLE_LINES, 0),
                 _ => (&mut sized, lines(slots, LOCALS), INNER_MAP),
             };
             let table = Array::create(lines, flags).expect("a table is made");

@@ -7,7 +7,7 @@ use kube_vip_common::stats::Reason;
 
 use super::kernel::{self, Counts, Hook, Kernel};
 use super::show;
-use crate::generate::frame::{Body, Payload, Frame, Ip};
+use crate::generate::frame::{Body, Frame, Ip, Payload};
 use crate::generate::world::{self, HOSTS};
 use crate::generate::{Answer, Sequence, Step};
 use crate::reference::host::Host;
@@ -178,13 +178,7 @@ impl Run<'_> {
                 Verdict::Transmit | Verdict::Redirect if !frame.leaves => {
                     let to: Mac = *outcome.frame.first_chunk().unwrap_or(&[0; 6]);
                     if let Some((next, bytes)) = received(to, outcome.frame) {
-                        ways.push_back(InFlight {
-                            host: next,
-                            leaves: false,
-                            bytes,
-                            answer,
-                            hops,
-                        });
+                        ways.push_back(InFlight { host: next, leaves: false, bytes, answer, hops });
                     }
                 }
                 Verdict::Pass if outcome.delivered && answer != Answer::Nothing => {

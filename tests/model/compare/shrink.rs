@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::run::{Difference, Rig};
 use super::show;
-use crate::generate::frame::{Body, Payload, Frame};
+use crate::generate::frame::{Body, Frame, Payload};
 use crate::generate::{Answer, Sequence, Step};
 use crate::reference::host::{Configuration, Hop};
 use crate::reference::packet::{ACK, SYN};

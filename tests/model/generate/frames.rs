@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::frame::{Body, Payload, Damage, Frame, Ip};
+use super::frame::{Body, Damage, Frame, Ip, Payload};
 use super::random::Random;
 use super::world::{CLOSED_PORT, DIGEST, HOSTS, PROBE_PORT, ROUTER, World, address, mac, pod, vip};
 use crate::reference::checksum;

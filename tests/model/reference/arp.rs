@@ -6,7 +6,7 @@ use kube_vip_common::stats::Reason;
 
 use super::host::Host;
 use super::packet::{Frame, Mac, take};
-use super::{Conflict, Action, Verdict};
+use super::{Action, Conflict, Verdict};
 
 /// Ethernet, IPv4, and their lengths.
 pub(crate) const TYPES: [u8; 6] = [0, 1, 8, 0, 6, 4];

@@ -2,7 +2,7 @@
 
 use kube_vip_common::stats::Reason;
 
-use super::host::{Endpoint, Teardown, Frontend, Host, Node, Slot, THIS, Tuple, add};
+use super::host::{Endpoint, Frontend, Host, Node, Slot, THIS, Teardown, Tuple, add};
 use super::packet::{ACK, FIN, Frame, IP6IP6, IPIP, Ip, RST, SCTP, TCP, Transport, UDP, octets};
 use super::refuse::{self, Refusal};
 use super::{Action, LAST, Verdict, marked, nat, position};
@@ -248,7 +248,12 @@ pub(super) fn delivered(ttl: u8) -> u8 {
 }
 
 /// Tunnels a packet to a peer behind a router, marked with `position`.
-pub(super) fn tunnel(host: &mut Host, frame: &Frame, ip: &Ip, (slot, position): (Slot, u8)) -> Action {
+pub(super) fn tunnel(
+    host: &mut Host,
+    frame: &Frame,
+    ip: &Ip,
+    (slot, position): (Slot, u8),
+) -> Action {
     host.has.onward = Some((slot, position));
     let node = host.is.nodes.get(&slot.node).copied().unwrap_or_default();
     let hop = node.hop(ip.is_v4());
@@ -515,7 +520,13 @@ fn another_port(flow: &Tuple, turn: u32) -> u16 {
 }
 
 /// Delivers to a local backend by DNAT.
-fn deliver(host: &mut Host, frame: &Frame, ip: &Ip, endpoint: Endpoint, from_agent: bool) -> Action {
+fn deliver(
+    host: &mut Host,
+    frame: &Frame,
+    ip: &Ip,
+    endpoint: Endpoint,
+    from_agent: bool,
+) -> Action {
     add(&mut host.has.sent, endpoint.backend, frame.length(ip));
     let mut ip = ip.clone();
     ip.change(|ip| {

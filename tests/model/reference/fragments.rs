@@ -3,7 +3,7 @@
 use kube_vip_common::stats::Reason;
 
 use super::balance::tunnel;
-use super::host::{Fate, Host, FragmentId, add};
+use super::host::{Fate, FragmentId, Host, add};
 use super::packet::{Frame, Ip};
 use super::{Action, Verdict};
 
@@ -26,7 +26,9 @@ pub(super) fn remember(host: &mut Host, frame: &Frame, ip: &Ip, end: &Action) {
     let (verdict, after) = match end {
         // Record the original frame: each fragment is encapsulated and checked against the MTU separately.
         _ if tunnel.is_some() => (Verdict::Transmit, frame),
-        Action::Untouched | Action::Counted(_) | Action::Many(_, Verdict::Pass) => (Verdict::Pass, frame),
+        Action::Untouched | Action::Counted(_) | Action::Many(_, Verdict::Pass) => {
+            (Verdict::Pass, frame)
+        }
         Action::Delivered(after, _) => (Verdict::Pass, after),
         // The counters distinguish a generated reply from a forwarded packet.
         Action::Changed(verdict, after, counted) if counted.iter().all(is_sent_on) => {

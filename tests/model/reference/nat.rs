@@ -62,7 +62,12 @@ pub(super) fn known(
 }
 
 /// Handles a backend's reply to a NAT port of the VIP.
-pub(super) fn reply(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transport) -> Option<Action> {
+pub(super) fn reply(
+    host: &mut Host,
+    frame: &Frame,
+    ip: &Ip,
+    transport: &Transport,
+) -> Option<Action> {
     let to = *host.has.translations.get(&flow(ip, transport)).filter(|to| to.reply)?;
     if to.link.interface == 0 {
         return Some(Action::Dropped(Reason::NatClientUnknown));

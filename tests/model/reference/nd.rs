@@ -7,7 +7,7 @@ use kube_vip_common::stats::Reason;
 use super::checksum::checksum;
 use super::host::Host;
 use super::packet::{Frame, ICMPV6, Ip, Mac, pseudo, take};
-use super::{Conflict, Action, Verdict};
+use super::{Action, Conflict, Verdict};
 
 pub(crate) const ROUTER_SOLICITATION: u8 = 133;
 pub(crate) const SOLICITATION: u8 = 135;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Attempt, Authority, BACKEND_PORT, Balancer, Burst, Cluster, Host, Lab, PATIENCE,
-    Process, Server, Transport, VIPS, Web, backends, eventually,
+    Agent, Attempt, Authority, BACKEND_PORT, Balancer, Burst, Cluster, Host, Lab, Process, Server,
+    TIMEOUT, Transport, VIPS, Web, backends, eventually,
 };
 use serde_json::Value;
 
@@ -123,9 +123,9 @@ fn server_process(host: &Host) -> Result<Process> {
     command.env("LAB_SERVER", host.name());
     command.env("LAB_ADDRESSES", format!("{},{}", host.v4(), host.v6()));
     let process = host.spawn("server", command)?;
-    eventually(PATIENCE, "a server of its own", || {
+    eventually(TIMEOUT, "a server of its own", || {
         for address in on(host, WEB_PORT) {
-            ensure!(Attempt::to(host, address, PATIENCE)? == Attempt::Accepted);
+            ensure!(Attempt::to(host, address, TIMEOUT)? == Attempt::Accepted);
         }
         Ok(())
     })?;
@@ -162,7 +162,7 @@ fn a_server_that_hangs_is_found_by_an_http_check_and_not_by_connecting() -> Resu
             found.len() == 2 && found.iter().all(|health| health["up"] == false)
         })?;
         for found in health(&status, "by HTTP") {
-            ensure!(found["error"] == "http: nothing within 300ms", "{found}");
+            ensure!(found["error"] == "http: timeout after 300ms", "{found}");
         }
         for found in health(&status, "by TCP") {
             ensure!(found["up"] == true, "{found}");
@@ -190,7 +190,7 @@ fn a_server_behind_a_wall_is_left_out() -> Result<()> {
                  add rule inet wall in tcp dport 8080 drop\n",
             )?;
             let statuses = all_say(cluster, "n3", false)?;
-            because(&statuses, "n3", "connect: nothing within 300ms")?;
+            because(&statuses, "n3", "connect: timeout after 300ms")?;
             served_by(cluster, &["n1", "n2"])?;
             cluster.host("n3").shell("nft delete table inet wall")?;
             all_say(cluster, "n3", true)?;
@@ -261,7 +261,7 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
                 let status = agent.wait_until("all are down and kept", |status| {
                     let notices = status["notices"].as_array().into_iter().flatten();
                     let kept = notices.filter(|notice| {
-                        notice.as_str().is_some_and(|text| text.contains("so all are kept"))
+                        notice.as_str().is_some_and(|text| text.contains("failing open"))
                     });
                     kept.count() == 2
                 })?;
@@ -269,7 +269,7 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
                     ensure!(backend["state"] == "ready" && backend["health"]["up"] == false);
                     ensure!(backend["share"] == 0.5, "{backend}");
                 }
-                ensure!(agent.log().contains("so all are kept"), "{}", agent.log());
+                ensure!(agent.log().contains("failing open"), "{}", agent.log());
             }
             let clients = |cluster: &Cluster| -> Result<Vec<Attempt>> {
                 let patience = Duration::from_millis(700);
@@ -293,7 +293,7 @@ fn all_down_are_kept_or_refused_or_not_answered() -> Result<()> {
                         })
                     })?;
                 }
-                eventually(PATIENCE, "clients are treated so", || {
+                eventually(TIMEOUT, "clients are treated so", || {
                     let found = clients(cluster)?;
                     ensure!(found == [expected; 2], "{found:?}, not {expected:?}");
                     let status = cluster.agents.on("n1").status()?;

@@ -206,14 +206,17 @@ fn a_backend_that_is_gone_gets_nothing_and_without_any_clients_are_told() -> Res
         let one = url(VIPS[0], PORT, "/who");
         let told = status_of(client, &one)?;
         println!("{told}");
-        ensure!(told.ends_with(" 502") && told.contains("app: no backend takes connections"));
+        ensure!(told.ends_with(" 502") && told.contains("app: failed to connect to any backend"));
         eventually(SETTLE_TIMEOUT, "503", || {
             let told = status_of(client, &one)?;
-            ensure!(told.ends_with(" 503") && told.contains("app: no backend is there"), "{told}");
+            ensure!(
+                told.ends_with(" 503") && told.contains("app: no backend is available"),
+                "{told}"
+            );
             Ok(())
         })?;
         let notices = cluster.agents.on("n1").status()?["notices"].to_string();
-        ensure!(notices.contains("no backend is there, clients get 503"), "{notices}");
+        ensure!(notices.contains("no backend available; clients get 503"), "{notices}");
         let _site = Site::start(cluster.host("n3"), SITE_PORT)?;
         eventually(SETTLE_TIMEOUT, "n3 to serve again", || {
             let answers = ask(cluster.host("c1"), &[&one])?;

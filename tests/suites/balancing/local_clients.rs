@@ -109,7 +109,7 @@ fn every_host_reaches_every_backend_and_sees_the_virtual_address() -> Result<()>
             let found = counter(&status, "client_balanced");
             ensure!(found == expected, "{node} led {found} calls, not {expected}");
             let table = cluster.agents.on(node).cli(&["status"])?;
-            ensure!(table.contains("\nclients on this host: led to backends\n"), "{table}");
+            ensure!(table.contains("\nclients on this host: redirected to backends\n"), "{table}");
         }
         // The backends saw the hosts' own addresses, this one's included.
         let seen = cluster.server("n1")?.tcp_clients();
@@ -348,9 +348,9 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
         ensure!(config.contains(here), "{config}");
         for (keys, reason) in [
             ("localClients: none\n", "localClients: none"),
-            ("cgroupRoot: /proc\n", "cgroupRoot: /proc is not a directory of cgroup2"),
+            ("cgroupRoot: /proc\n", "cgroupRoot: /proc is not a cgroup2 directory"),
             // Like a container, a lab host sees only its own cgroup subtree.
-            ("", "/sys/fs/cgroup is only the part of the cgroup hierarchy that"),
+            ("", "/sys/fs/cgroup is only a subtree of the cgroup hierarchy"),
         ] {
             let agent = cluster.agents.on("n2");
             agent.rewrite_with(&config.replace(here, keys))?;
@@ -368,7 +368,8 @@ fn what_stands_in_the_way_is_said_and_packets_go_through_the_owner() -> Result<(
             ensure!(visits.contains_key("n1") || visits.contains_key("n3"), "{visits:?}");
             // Restore the configuration.
             agent.rewrite_with(&config)?;
-            agent.wait_until("redirection to resume", |status| status["clients"]["way"] == "led")?;
+            agent
+                .wait_until("redirection to resume", |status| status["clients"]["way"] == "led")?;
             ensure!(attached(&host)? == PROGRAMS, "{:?}", attached(&host)?);
             expect_even(&visit(&host, "tcp", (VIPS[0], 80), 60)?)?;
         }

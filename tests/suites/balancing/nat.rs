@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Client, Cluster, Connection, Lab, PATIENCE, Server, Setup,
-    Topology, Transport, VIPS, Who, Worker, backends, eventually, web,
+    BACKEND_PORT, BackendReply, Balancer, Burst, Client, Cluster, Connection, Lab, Server, Setup,
+    TIMEOUT, Topology, Transport, VIPS, Worker, backends, eventually, web,
 };
 use socket2::{Domain, Socket, Type};
 
@@ -135,7 +135,7 @@ fn exhausted_ports_are_told_and_disturb_nobody() -> Result<()> {
         let count = status["counters"]["nat_ports_exhausted"].as_u64().unwrap_or(0);
         ensure!(count > 0, "not counted: {}", status["counters"]);
         eventually(Duration::from_secs(5), "the warning in the log", || {
-            ensure!(agent.log().contains("no free port for another translated connection"));
+            ensure!(agent.log().contains("NAT ports exhausted"));
             Ok(())
         })?;
         for (_, connection) in &mut held {
@@ -179,20 +179,23 @@ fn connections_stay_translated_when_their_host_gets_an_agent() -> Result<()> {
     Cluster::start(lab, &balancers)?.explain(|cluster| {
         // The host's servers keep running without the agent.
         ensure!(cluster.agents.on("n2").stop()?.success(), "the agent exited with an error");
-        let translated = |(who, _): &(Who, Connection)| VIPS.contains(&who.client.ip());
+        let translated = |(who, _): &(BackendReply, Connection)| VIPS.contains(&who.client.ip());
         let mut open = Vec::new();
         for vip in VIPS {
-            open.extend(eventually(PATIENCE, "connections that are translated", || {
+            open.extend(eventually(TIMEOUT, "connections that are translated", || {
                 let report = cluster.client.connect(Burst::new((vip, 80), 300).hold())?;
                 report.expect_all(300)?;
                 let to_n2 = || report.held.iter().filter(|(who, _)| who.host == "n2");
-                ensure!(to_n2().count() > 0 && to_n2().all(translated), "expected NAT for all connections to n2");
+                ensure!(
+                    to_n2().count() > 0 && to_n2().all(translated),
+                    "expected NAT for all connections to n2"
+                );
                 Ok(report.held)
             })?);
         }
         cluster.agents.on("n2").restart()?;
         for vip in VIPS {
-            eventually(PATIENCE, "connections without translation", || {
+            eventually(TIMEOUT, "connections without translation", || {
                 let report = cluster.client.connect(Burst::new((vip, 80), 100).hold())?;
                 report.expect_all(100)?;
                 ensure!(!report.held.iter().any(translated), "some are translated");

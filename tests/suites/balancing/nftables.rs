@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Attempt, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Entry, Host, Lab,
-    Launch, Mac, PATIENCE, Progress, Server, Transport, VIPS, Who, ask_by_datagram, backends,
+    Agent, Attempt, BACKEND_PORT, BackendReply, Balancer, Burst, Client, Config, Connection, Entry,
+    Host, Lab, Launch, Mac, Progress, Server, TIMEOUT, Transport, VIPS, ask_by_datagram, backends,
     by_quorum, eventually, router_advertisement,
 };
 
@@ -123,13 +123,13 @@ fn usual() -> Result<Vec<Balancer>> {
     Ok(balancers(&Lab::bridge(3, 0)?))
 }
 
-fn held(client: &Client, vip: IpAddr, count: usize) -> Result<Vec<(Who, Connection)>> {
+fn held(client: &Client, vip: IpAddr, count: usize) -> Result<Vec<(BackendReply, Connection)>> {
     let report = client.connect(Burst::new((vip, 80), count).hold())?;
     report.expect_all(count)?;
     Ok(report.held)
 }
 
-fn go_on(connections: &mut [(Who, Connection)]) -> Result<()> {
+fn go_on(connections: &mut [(BackendReply, Connection)]) -> Result<()> {
     for (who, connection) in connections {
         let now = connection.who().with_context(|| format!("{who:?}"))?;
         ensure!(now == *who, "{who:?} became {now:?}");
@@ -170,7 +170,7 @@ fn connections_are_spread_over_all_hosts_and_none_fails() -> Result<()> {
             // Ports without a frontend reach the owner's local stack.
             let _ssh = Server::with_banner(&owner, &[(vip, 22).into()], "SSH-2.0-lab")?;
             ensure!(Connection::open(&client, (vip, 22).into())?.read_line()?.starts_with("SSH"));
-            let refused = Attempt::to(&client, (vip, 9999).into(), PATIENCE)?;
+            let refused = Attempt::to(&client, (vip, 9999).into(), TIMEOUT)?;
             ensure!(refused == Attempt::Refused, "{refused:?}");
         }
         let status = site.n1().status()?;
@@ -178,8 +178,7 @@ fn connections_are_spread_over_all_hosts_and_none_fails() -> Result<()> {
         ensure!(plane["kind"] == "nftables", "{plane}");
         let said = site.n1().cli(&["status"])?;
         println!("{said}");
-        for part in ["nftables balances", "capability BPF is missing", "hostPath", "/sys/fs/cgroup"]
-        {
+        for part in ["nftables NAT", "capability BPF is missing", "hostPath", "/sys/fs/cgroup"] {
             ensure!(said.contains(part), "no {part:?} in {said}");
         }
         ensure!(site.n1().stop()?.success());
@@ -277,23 +276,23 @@ fn a_backend_that_dies_gets_nothing_new_and_without_any_clients_are_refused() ->
             let first = ask(vip)?.host;
             ensure!(ask(vip)?.host == first, "{first} was left");
             site.servers.remove(&first);
-            let then = eventually(PATIENCE, "another backend", || Ok(ask(vip)?.host))?;
+            let then = eventually(TIMEOUT, "another backend", || Ok(ask(vip)?.host))?;
             ensure!(then != first);
             let left: Vec<_> = NODES.iter().copied().filter(|name| *name != first).collect();
-            eventually(PATIENCE, "nothing new", || {
+            eventually(TIMEOUT, "nothing new", || {
                 let report = site.client.connect(Burst::new((vip, 80), 200))?;
                 report.expect_all(200)?;
                 report.expect_even(&left, 0.4)
             })?;
             let server = Server::on_port(site.lab.host(&first), BACKEND_PORT)?;
             site.servers.insert(first, server);
-            eventually(PATIENCE, "all back", || {
+            eventually(TIMEOUT, "all back", || {
                 site.client.connect(Burst::new((vip, 80), 300))?.expect_even(&NODES, 0.4)
             })?;
         }
         site.servers.clear();
         for vip in VIPS {
-            eventually(PATIENCE, "a refusal", || {
+            eventually(TIMEOUT, "a refusal", || {
                 let refused = Attempt::to(&client, (vip, 80).into(), Duration::from_secs(2))?;
                 ensure!(refused == Attempt::Refused, "{refused:?}");
                 Ok(())
@@ -332,7 +331,7 @@ fn an_owner_whose_lease_is_over_answers_nobody_new() -> Result<()> {
         go_on(&mut open)?;
         site.n1().process().thaw()?;
         for vip in VIPS {
-            eventually(PATIENCE, "an answer again", || {
+            eventually(TIMEOUT, "an answer again", || {
                 site.client.connect(Burst::new((vip, BACKEND_PORT), 30))?.expect_all(30)
             })?;
         }
@@ -400,7 +399,7 @@ fn the_next_agent_goes_on_with_rules_or_programs_and_leaves_nothing_double() -> 
         }
         site.n1().process().kill()?;
         let cleaned = site.n1().cli(&["cleanup"])?;
-        ensure!(cleaned.contains("rules of nf_tables") && tables(&owner)? == 0, "{cleaned}");
+        ensure!(cleaned.contains("nftables rules") && tables(&owner)? == 0, "{cleaned}");
         Ok(())
     })
 }
@@ -416,8 +415,8 @@ fn a_connection_that_began_before_the_host_owned_the_vip_gets_through() -> Resul
         client.believe(VIPS[0], owner.mac(), Entry::Permanent)?;
         // The host forwards the SYN to an unused MAC address.
         owner.believe(VIPS[0], Mac([2, 0, 0, 0, 0, 1]), Entry::Permanent)?;
-        let attempt = std::thread::spawn(move || Attempt::to(&client, (VIPS[0], 80).into(), 3 * PATIENCE));
-        eventually(PATIENCE, "a tracked SYN", || {
+        let attempt = std::thread::spawn(move || Attempt::to(&client, (VIPS[0], 80).into(), 3 * TIMEOUT));
+        eventually(TIMEOUT, "a tracked SYN", || {
             ensure!(!owner.run(&["nft", "list", "table", "inet", "other"])?.contains("packets 0"));
             Ok(())
         })?;
@@ -522,12 +521,12 @@ fn clients_find_the_next_owner_when_one_is_lost_or_ends() -> Result<()> {
         let ends: [fn(&mut Agent) -> Result<()>; 2] =
             [|agent| agent.process().kill(), |agent| agent.stop().map(drop)];
         for end in ends {
-            let before = eventually(4 * PATIENCE, "an owner", || site.lab.owner_of(VIPS[0]))?;
+            let before = eventually(4 * TIMEOUT, "an owner", || site.lab.owner_of(VIPS[0]))?;
             let opening = Client::start(site.lab.host("c1"))?;
             let progress = Arc::new(Progress::default());
             let burst = Burst::new((VIPS[0], 80), 4000).at_once(AT_ONCE).progress(&progress);
             let opening = std::thread::spawn(move || opening.connect(burst));
-            eventually(PATIENCE, "some connections", || {
+            eventually(TIMEOUT, "some connections", || {
                 ensure!(progress.so_far().values().sum::<usize>() > 500);
                 Ok(())
             })?;
@@ -563,7 +562,7 @@ fn an_advertised_default_route_survives_forwarding_or_is_named() -> Result<()> {
     let launch = Launch::default().through(&["unshare", "-m", "sh", "-ec", line, "sh"]);
     for (accept_ra, is_refused) in [("1", true), ("2", false)] {
         node.sysctl(&[("net.ipv6.conf.eth0.accept_ra", accept_ra)])?;
-        eventually(PATIENCE, "an advertised route", || {
+        eventually(TIMEOUT, "an advertised route", || {
             router.send_frame("eth0", &router_advertisement(router.mac()))?;
             ensure!(node.shell("ip -6 route show default")?.contains("proto ra"), "none");
             Ok(())

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, PATIENCE, Services, Setup,
+    Agent, BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, Services, Setup, TIMEOUT,
     Topology, Transport, VIPS, backends, eventually, web,
 };
 use serde_json::Value;
@@ -74,7 +74,7 @@ fn expect_served(cluster: &Cluster, hosts: &[&str], sees_client: bool) -> Result
 /// One connection per IP family to the backend on a host.
 fn connections_to(cluster: &Cluster, host: &str) -> Result<Vec<Connection>> {
     let open = |vip| {
-        eventually(PATIENCE, "a connection to that host", || {
+        eventually(TIMEOUT, "a connection to that host", || {
             let mut connection = Connection::open(cluster.host("c1"), (vip, 80).into())?;
             ensure!(connection.who()?.host == host, "another host has answered");
             Ok(connection)
@@ -221,7 +221,7 @@ fn a_service_is_served_behind_secured_ports_with_one_event_per_node() -> Result<
         let address = format!("annotations: {{kube-vip.io/loadbalancerIPs: \"{}\"}}", VIPS[0]);
         cluster.serve("web", "web", &address)?;
         cluster.expect_all_pods(VIPS[0])?;
-        eventually(PATIENCE, "one event per node", || {
+        eventually(TIMEOUT, "one event per node", || {
             let events = cluster.admin.get("/api/v1/events?fieldSelector=reason%3DPathDegraded")?;
             let items = events["items"].as_array().into_iter().flatten();
             let mut nodes: Vec<_> =

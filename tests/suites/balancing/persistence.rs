@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
-    Agent, Balancer, Burst, Cluster, Config, Connection, Dice, Host, Lab, Transport, VIPS, Who,
-    Worker, brief_or,
+    Agent, BackendReply, Balancer, Burst, Cluster, Config, Connection, Host, Lab, SeededRng,
+    Transport, VIPS, Worker, brief_or,
 };
 use nix::sys::signal::Signal;
 
@@ -21,7 +21,7 @@ const SAMPLE: usize = 100;
 /// Size of each burst of new connections between changes. They close gracefully, so TIME-WAIT prevents port reuse.
 const FRESH: usize = 5;
 
-type Held = (Who, Connection);
+type Held = (BackendReply, Connection);
 
 fn on(host: &Host) -> [SocketAddr; 2] {
     PORTS.map(|port| (host.v4(), port).into())
@@ -53,7 +53,7 @@ const KINDS: [&str; 4] = ["added", "resumed", "drained", "removed"];
 
 impl Backends {
     /// Changes a random backend, and returns the index into `KINDS`.
-    fn change(&mut self, dice: &mut Dice) -> usize {
+    fn change(&mut self, dice: &mut SeededRng) -> usize {
         let pick = self.all[dice.below(self.all.len())];
         let (here, drains) = (self.serving.contains(&pick), self.draining.contains(&pick));
         let active = self.serving.len() - self.draining.len();
@@ -96,7 +96,7 @@ fn no_connection_breaks_while_backends_come_go_and_drain() -> Result<()> {
         let mut held = report.held;
         println!("{CONNECTIONS} connections open after {:?}", began.elapsed());
 
-        let (mut dice, changes) = (Dice::new(0), brief_or(40, 200));
+        let (mut dice, changes) = (SeededRng::new(0), brief_or(40, 200));
         let mut backends = Backends { serving: all.clone(), draining: vec![], all };
         let (mut used, mut kinds) = (0, [0; KINDS.len()]);
         let began = Instant::now();

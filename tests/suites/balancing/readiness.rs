@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, PATIENCE, Server, VIPS, Who, brief_or,
-    electing_over, eventually, web,
+    BACKEND_PORT, BackendReply, Balancer, Burst, Cluster, Connection, Lab, Server, TIMEOUT, VIPS,
+    brief_or, electing_over, eventually, web,
 };
 use serde_json::Value;
 
@@ -81,7 +81,7 @@ fn lose_leader(cluster: &mut Cluster) -> Result<String> {
 }
 
 /// Describes the broken connections, ignoring those to `gone`.
-fn broken(held: &mut [(Who, Connection)], gone: &str) -> Vec<String> {
+fn broken(held: &mut [(BackendReply, Connection)], gone: &str) -> Vec<String> {
     let others = held.iter_mut().filter(|(who, _)| who.host != gone);
     others
         .filter_map(|(who, connection)| match connection.who() {
@@ -149,7 +149,7 @@ fn a_host_that_alone_cannot_reach_a_backend_changes_no_tables() -> Result<()> {
         };
         while !seen(&cluster.agents.on("n1").status()?) {
             all_have(cluster, "n2", true)?;
-            ensure!(began.elapsed() < PATIENCE, "n1 sees nothing");
+            ensure!(began.elapsed() < TIMEOUT, "n1 sees nothing");
         }
         let table = cluster.agents.on("n1").cli(&["status"])?;
         ensure!(table.contains("up, here down"), "{table}");

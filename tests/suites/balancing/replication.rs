@@ -6,15 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Config, Connection, Dice, Host, Lab, Server, Setup,
-    Topology, Transport, VIPS, Who, Worker, backends, brief_or, by_quorum, eventually, owner,
+    BACKEND_PORT, BackendReply, Balancer, Burst, Cluster, Config, Connection, Host, Lab, SeededRng,
+    Server, Setup, Topology, Transport, VIPS, Worker, backends, brief_or, by_quorum, eventually,
+    owner,
 };
 use nix::sys::signal::Signal;
 
 /// Timeout with margin for a loaded machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Held = (Who, Connection);
+type Held = (BackendReply, Connection);
 
 /// Three hosts with agents; all backends are on two hosts without.
 struct NatCluster {
@@ -192,8 +193,9 @@ fn datagrams_of_a_flow_come_from_the_same_port_under_the_next_owner() -> Result<
 fn an_owner_that_begins_anew_is_told_what_the_last_one_translates() -> Result<()> {
     const COUNT: usize = 500;
     // Stalled agents let the grant lapse, so a single request may go unanswered.
-    let current_owner =
-        |cluster: &Cluster| eventually(4 * SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]));
+    let current_owner = |cluster: &Cluster| {
+        eventually(4 * SETTLE_TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))
+    };
     NatCluster::start()?.cluster.explain(|cluster| {
         let report = cluster.client.connect(Burst::new((VIPS[0], 80), COUNT).hold())?;
         report.expect_all(COUNT)?;
@@ -243,7 +245,7 @@ fn web(backends: Vec<SocketAddr>) -> Vec<Balancer> {
 }
 
 /// Adds or removes a random backend, keeping at least half of them.
-fn change(serving: &mut Vec<SocketAddr>, all: &[SocketAddr], dice: &mut Dice) {
+fn change(serving: &mut Vec<SocketAddr>, all: &[SocketAddr], dice: &mut SeededRng) {
     let pick = all[dice.below(all.len())];
     if !serving.contains(&pick) {
         serving.push(pick);
@@ -273,7 +275,7 @@ fn only_connections_of_the_host_that_forgets_break_while_tables_change() -> Resu
         let mut held = report.held;
         println!("{CONNECTIONS} connections open: {:?}", report.by_host);
 
-        let mut dice = Dice::new(0);
+        let mut dice = SeededRng::new(0);
         let mut serving = all.clone();
         let forgets = "n4";
         let changes = changes();

@@ -295,7 +295,7 @@ fn a_host_whose_agent_was_never_started_is_a_plain_host() -> Result<()> {
         let peers = status["peers"].as_array().into_iter().flatten();
         status["ready"] == true
             && peers.into_iter().all(|peer| match peer["id"].as_str() {
-                Some("n2") => reason(peer).contains("no data plane answers for n2"),
+                Some("n2") => reason(peer).contains("no probe reply from n2"),
                 _ => reason(peer).is_empty() && peer["answered_ms"].is_u64(),
             })
     })?;

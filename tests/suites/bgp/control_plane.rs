@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::{Agent, ApiServer, Attempt, ROUTED_VIPS as VIPS, Routed, eventually, frr_for_nodes};
 use nix::sys::signal::Signal;
 
-use super::{Node, PATIENCE, explain, launch, says};
+use super::{Node, TIMEOUT, explain, launch, says};
 
 #[test]
 fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> Result<()> {
@@ -42,7 +42,7 @@ fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> 
         ensure!(metrics.contains(series), "{metrics}");
         println!("{}", first.agent.cli(&["status"])?);
         first.agent.process().signal(Signal::SIGUSR1)?;
-        eventually(PATIENCE, "the dump", || {
+        eventually(TIMEOUT, "the dump", || {
             let dump = first.agent.output();
             ensure!(dump.contains("BGP Peer 10.77.1.1: established, 2 routes"), "{dump}");
             ensure!(
@@ -56,10 +56,10 @@ fn both_families_go_over_one_session_of_either_and_follow_the_health_check() -> 
         VIPS.iter().try_for_each(|vip| router.expect_paths(*vip, [n2]))?;
         ensure!(says(
             &first.agent.status()?["vips"][0]["route"],
-            "API server does not pass its check"
+            "API server fails its health check"
         ));
         // Processes on n1 reach the other node through the router.
-        eventually(PATIENCE, "the other server", || {
+        eventually(TIMEOUT, "the other server", || {
             ensure!(n1.page((VIPS[0], 6443).into(), "/")?.0 == 200);
             Ok(())
         })?;
@@ -85,8 +85,8 @@ fn the_route_follows_a_real_api_server_and_a_node_without_programs_balances() ->
         Agent::start_as(node, "", &launch(node, &server.kubeconfig(), &more).without_programs())?;
     let reach = || {
         [6443, 443].into_iter().try_for_each(|port| {
-            eventually(PATIENCE, "the API server", || {
-                let attempt = Attempt::to(client, (VIPS[0], port).into(), PATIENCE)?;
+            eventually(TIMEOUT, "the API server", || {
+                let attempt = Attempt::to(client, (VIPS[0], port).into(), TIMEOUT)?;
                 ensure!(attempt == Attempt::Accepted, "port {port}: {attempt:?}");
                 Ok(())
             })
@@ -150,7 +150,7 @@ fn a_planned_end_says_graceful_shutdown_first_and_a_cut_cable_is_found_by_bfd() 
         first.router(0, |it| it["state"] != "established" && it["bfd"] == "down")?;
         ensure!(
             first.agent.status()?["ready"] == false
-                && first.agent.log().contains("BFD has found the path")
+                && first.agent.log().contains("BFD detected a path failure")
         );
         lab.plug_in("n1")?;
         router.expect_paths(VIPS[0], [n1, n2])?;
@@ -158,7 +158,7 @@ fn a_planned_end_says_graceful_shutdown_first_and_a_cut_cable_is_found_by_bfd() 
         router.vty("bgpd", "debug bgp updates in")?;
         router.vty("bgpd", "debug bgp neighbor-events")?;
         ensure!(second.agent.stop()?.success());
-        eventually(PATIENCE, "the router's log of it", || {
+        eventually(TIMEOUT, "the router's log of it", || {
             let log = router.log();
             let steps = [
                 "community graceful-shutdown",

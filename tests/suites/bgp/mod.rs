@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow};
 use lab::{Agent, BY_BGP, Host, Launch, Web, eventually, managing};
 use serde_json::Value;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A control-plane node whose API server is a web server, with an agent that reaches no Kubernetes API.
 pub(crate) struct Node {
@@ -42,7 +42,7 @@ impl Node {
 
     /// Waits until the session with router `number` satisfies `is_so`, and returns its status.
     pub(crate) fn router(&self, number: usize, is_so: impl Fn(&Value) -> bool) -> Result<Value> {
-        let found = eventually(PATIENCE, "a session's state", || {
+        let found = eventually(TIMEOUT, "a session's state", || {
             let router = self.agent.status()?["routing"]["routers"][number].clone();
             if is_so(&router) { Ok(router) } else { Err(anyhow!("{router}")) }
         });

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use anyhow::{Result, ensure};
 use lab::{ROUTED_VIPS as VIPS, Routed, Router, Server, eventually, frr_for_nodes};
 
-use super::{Node, PATIENCE, explain, says};
+use super::{Node, TIMEOUT, explain, says};
 
 const INTO_KERNEL: &str =
     "protocol kernel { ipv4 { export all; }; } protocol kernel { ipv6 { export all; }; }";
@@ -39,7 +39,7 @@ fn bird_dials_a_passive_node_at_any_port_with_password_and_bfd() -> Result<()> {
             }
         }
         first.router(0, |it| it["bfd"] == "up")?;
-        eventually(PATIENCE, "the agreed timers", || {
+        eventually(TIMEOUT, "the agreed timers", || {
             let sessions = router.birdc("show bfd sessions")?;
             ensure!(
                 sessions.split_whitespace().collect::<Vec<_>>().ends_with(&["0.200", "1.000"]),
@@ -82,7 +82,7 @@ fn gobgp_gets_an_internal_multihop_session_from_a_source_address_with_a_fixed_ne
         ("bgp_routerinterface", "eth0"),
     ];
     explain([Node::start(n1, &internal)?, Node::start(n2, &external)?], |_| {
-        eventually(PATIENCE, "both paths of both families", || {
+        eventually(TIMEOUT, "both paths of both families", || {
             let rib =
                 router.gobgp_says("global rib")? + &router.gobgp_says("global rib -a ipv6")?;
             let words = rib.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -144,7 +144,7 @@ fn an_unnumbered_link_carries_both_families_to_frr() -> Result<()> {
             only.router(0, |it| it["announced"] == 2 && it["asn"] == 65100 && it["bfd"] == "up")?;
             ensure!(says(&only.agent.status()?["uplinks"], "eth1"));
             for vip in VIPS {
-                eventually(PATIENCE, "a route over the link", || {
+                eventually(TIMEOUT, "a route over the link", || {
                     let route = core.run(&["ip", "route", "get", &vip.to_string()])?;
                     ensure!(route.contains("dev swp1"), "{route}\n{}", router.log());
                     Ok(())
@@ -178,7 +178,7 @@ fn each_bad_router_is_named_and_costs_no_other_session() -> Result<()> {
             (2, "not a BGP message"),
             (4, "refused"),
             (1, "or the password is wrong"),
-            (3, "silent for 10 s"),
+            (3, "no message from the router for 10 s"),
         ] {
             only.router(number, |it| says(&it["last_error"], words))?;
         }
@@ -211,7 +211,7 @@ fn a_hundred_thousand_routes_from_a_router_cost_no_memory() -> Result<()> {
         })?;
         let before = only.agent.process().anonymous()?;
         router.birdc("enable many")?;
-        eventually(PATIENCE, "all of them read", || {
+        eventually(TIMEOUT, "all of them read", || {
             let queues = lab.host("n1").shell("ss -Htin state established dport = 179")?;
             let received = queues
                 .split("bytes_received:")

@@ -8,7 +8,7 @@ use lab::{Attempt, Burst, Launch, ROUTED_VIPS as VIPS, Routed, Server, eventuall
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use super::{PATIENCE, says};
+use super::{TIMEOUT, says};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const BOTH: &str = "kube-vip.io/loadbalancerIPs: '10.99.0.1,fd99::1'";
@@ -42,13 +42,13 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
     Routed::start(3, &[])?.explain(|routed| {
         let wishes = format!("{BOTH}, kube-vip.io/bgp-communities: '65001:7, no-export', kube-vip.io/bgp-med: many");
         routed.cluster.serve("web", "web", &annotated(&wishes))?;
-        routed.cluster.expect_event("web", "NoEndpoints", "no Pod serves it")?;
+        routed.cluster.expect_event("web", "NoEndpoints", "no ready endpoints")?;
         routed.expect_paths(&VIPS, &[])?;
         let pods = [routed.cluster.run_pod("n1", "web")?, routed.cluster.run_pod("n2", "web")?];
         routed.expect_paths(&VIPS, &NODES)?;
         let cluster = &mut routed.cluster;
         cluster.expect_told("web", &["10.99.0.1", "fd99::1"])?;
-        cluster.expect_event("web", "AnnotationUnclear", "kube-vip.io/bgp-med is left out")?;
+        cluster.expect_event("web", "AnnotationUnclear", "kube-vip.io/bgp-med is ignored")?;
         let (client, neighbour) = (cluster.lab.host("c1").clone(), cluster.lab.host("x1").clone());
         let _ssh = cluster.lab.nodes().map(|it| Server::start(it, &[(Ipv4Addr::UNSPECIFIED, 22).into()])).collect::<Result<Vec<_>>>()?;
         for vip in VIPS {
@@ -56,7 +56,7 @@ fn all_nodes_announce_a_service_until_the_last_one_at_its_address_has_gone() -> 
             ensure!(routed.router.frr_paths(vip)?.iter().all(|it| it["community"]["string"] == "65001:7 no-export"));
             client.run(&["ping", "-c1", "-W5", &vip.to_string()])?;
             ensure!(who_has(&neighbour, vip)?.is_empty(), "{vip} is answered for on the link");
-            ensure!(Attempt::to(&client, (vip, 22).into(), PATIENCE)? == Attempt::Refused);
+            ensure!(Attempt::to(&client, (vip, 22).into(), TIMEOUT)? == Attempt::Refused);
         }
         // These packets reach a node with the TTL that agents use as their last forwarding mark.
         client.sysctl(&[("net.ipv4.ip_default_ttl", "245")])?;
@@ -157,7 +157,7 @@ fn a_service_with_an_election_is_announced_by_its_holder_beside_one_without() ->
         );
         let mut drained = Vec::new();
         for _ in 0..2 {
-            let holder = eventually(PATIENCE, "a holder", || {
+            let holder = eventually(TIMEOUT, "a holder", || {
                 let lease = routed
                     .cluster
                     .admin
@@ -232,7 +232,7 @@ fn a_pod_on_a_node_without_agent_is_reached_from_each_nodes_own_address() -> Res
         routed.expect_paths(&VIPS, &NODES)?;
         let process = routed.cluster.agent("n3").process();
         process.signal(Signal::SIGINT)?;
-        process.wait(PATIENCE)?.context("it has not ended")?;
+        process.wait(TIMEOUT)?.context("it has not ended")?;
         routed.expect_paths(&VIPS, &NODES[..2])?;
         for vip in VIPS {
             let mut report = routed.cluster.client.connect(Burst::new((vip, 80), 100).hold())?;
@@ -257,7 +257,7 @@ fn without_kernel_programs_kube_proxy_serves_what_arrives() -> Result<()> {
         routed.cluster.run_pod("n1", "web")?;
         routed.cluster.serve("web", "web", &annotated("kube-vip.io/loadbalancerIPs: 10.99.0.1"))?;
         routed.expect_paths(&VIPS[..1], &["n1", "n2"])?;
-        eventually(PATIENCE, "kube-proxy's rules", || {
+        eventually(TIMEOUT, "kube-proxy's rules", || {
             routed
                 .cluster
                 .client

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lab::{Admin, ApiServer, Host, ROUTED_VIPS as VIPS, Routed, Router, eventually, frr_for_nodes};
 use serde_json::{Value, json};
 
-use super::{Node, PATIENCE, explain};
+use super::{Node, TIMEOUT, explain};
 
 /// The local end of the node's BGP connection; a reset changes its port.
 fn connection(node: &Host) -> Result<String> {
@@ -17,7 +17,7 @@ fn connection(node: &Host) -> Result<String> {
 }
 
 fn expect_path(router: &Router, vip: IpAddr, matches: impl Fn(&Value) -> bool) -> Result<()> {
-    eventually(PATIENCE, "the updated path", || {
+    eventually(TIMEOUT, "the updated path", || {
         let paths = router.frr_paths(vip)?;
         ensure!(paths.iter().any(&matches), "{}", json!(paths));
         Ok(())

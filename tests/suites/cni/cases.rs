@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Attempt, Burst, Connection, Host, Server, Who, eventually};
+use lab::{Attempt, BackendReply, Burst, Connection, Host, Server, eventually};
 
 use super::cluster::Balancer::{KubeProxy, KubeVip};
 use super::cluster::{AGENTS, Case, Cluster, Service, TIMEOUT};
@@ -211,7 +211,7 @@ fn expect_access(client: &Host, target: SocketAddr, allowed: bool) -> Result<()>
     })
 }
 
-fn hold(cluster: &Cluster, service: &Service) -> Result<Vec<(Who, Connection)>> {
+fn hold(cluster: &Cluster, service: &Service) -> Result<Vec<(BackendReply, Connection)>> {
     const COUNT: usize = 20;
     let mut open = Vec::new();
     for target in &service.targets {
@@ -222,7 +222,7 @@ fn hold(cluster: &Cluster, service: &Service) -> Result<Vec<(Who, Connection)>> 
     Ok(open)
 }
 
-fn expect_alive(open: &mut [(Who, Connection)]) -> Result<()> {
+fn expect_alive(open: &mut [(BackendReply, Connection)]) -> Result<()> {
     open.iter_mut().try_for_each(|(who, connection)| {
         connection.echo("alive").with_context(|| format!("{who:?}"))
     })

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Config, Connection, Lab, Launch, PATIENCE, Server, VIPS, eventually, web,
+    Agent, BACKEND_PORT, Config, Connection, Lab, Launch, Server, TIMEOUT, VIPS, eventually, web,
 };
 
 /// Starts an agent on a file of these bytes, and expects its backend behind the VIP.
@@ -16,7 +16,7 @@ fn serve(lab: &Lab, bytes: &[u8]) -> Result<Agent> {
     let mut agent =
         Agent::start_as(node, "", &Launch::default().flags(&["-c", &file.to_string_lossy()]))?;
     agent.wait_ready()?;
-    eventually(PATIENCE, "the backend behind the VIP", || {
+    eventually(TIMEOUT, "the backend behind the VIP", || {
         ensure!(Connection::open(lab.host("c1"), (VIPS[0], 80).into())?.who()?.host == "n1");
         Ok(())
     })?;

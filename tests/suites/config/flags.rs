@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Balancer, Config, Connection, Lab, Launch, PATIENCE, Refusal, Server,
-    VIPS, eventually, owner, web,
+    Agent, BACKEND_PORT, Balancer, Config, Connection, Lab, Launch, Refusal, Server, TIMEOUT, VIPS,
+    eventually, owner, web,
 };
 
 #[test]
@@ -25,7 +25,7 @@ fn flags_and_variables_do_without_a_file() -> Result<()> {
     ensure!(status["config"]["path"] == "the command line", "{}", status["config"]);
     for vip in VIPS {
         // Duplicate address detection delays the first reply.
-        eventually(PATIENCE, "an owner", || {
+        eventually(TIMEOUT, "an owner", || {
             ensure!(owner(client, vip)? == node.mac(), "another host answers for {vip}");
             Ok(())
         })?;
@@ -89,6 +89,6 @@ fn an_old_file_whose_ports_are_not_on_the_vip_is_served_with_a_warning() -> Resu
     let mut agent = Agent::start_with(node, &file)?;
     agent.wait_for(&balancers)?;
     ensure!(Connection::open(lab.host("c1"), (node.v4(), 80).into())?.who()?.host == "n1");
-    ensure!(agent.log().contains("write `bindToVip: true`"), "{}", agent.log());
+    ensure!(agent.log().contains("set `bindToVip: true`"), "{}", agent.log());
     Ok(())
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Balancer, Config, Connection, Credentials, Lab, Launch, PATIENCE, Refusal, STATE_DIR,
-    Server, Transport, User, VIPS, backends, by_quorum, eventually, managing, owner, web,
+    Agent, Balancer, Config, Connection, Credentials, Lab, Launch, Refusal, STATE_DIR, Server,
+    TIMEOUT, Transport, User, VIPS, backends, by_quorum, eventually, managing, owner, web,
 };
 
 /// A substitution that breaks a valid file, and the strings that the error must contain.
@@ -131,7 +131,7 @@ const CASES: [Case; 21] = [
         what: "a state directory that cannot be made",
         from: "election: file\n",
         to: "insecurePeers: true\nquorum: {stateDir: /proc/kube-vip}\n",
-        named: &["/proc/kube-vip", "cannot make the directory"],
+        named: &["/proc/kube-vip", "failed to create the directory"],
     },
     Case {
         what: "a preference for a VIP that is not there",
@@ -161,7 +161,7 @@ fn refuse(lab: &Lab, content: &str, named: &[&str]) -> Result<()> {
 fn a_wrong_file_is_refused_in_one_line_that_names_the_thing() -> Result<()> {
     let lab = Lab::bridge(3, 0)?;
     // Wait for IPv6 duplicate address detection to finish.
-    eventually(PATIENCE, "n1 to be at rest", || {
+    eventually(TIMEOUT, "n1 to be at rest", || {
         let before = lab.host("n1").snapshot()?;
         std::thread::sleep(Duration::from_millis(500));
         before.expect_same(&lab.host("n1").snapshot()?)
@@ -234,13 +234,13 @@ fn what_is_no_file_is_refused() -> Result<()> {
 #[test]
 fn a_file_that_would_never_end_or_fit_is_refused() -> Result<()> {
     let lab = Lab::bridge(1, 0)?;
-    refuse(&lab, "vip: &a [*a]\n", &["line 1", "alias", "write it out"])?;
+    refuse(&lab, "vip: &a [*a]\n", &["line 1", "alias", "is recursive"])?;
     let node = lab.host("n1");
     let port =
         |port| Balancer::new(&format!("p{port}"), Transport::Udp, port, backends([node], 53));
     let mut config = Config::of(&lab, node, &(20_000..30_000).map(port).collect::<Vec<_>>());
     config.vips = (100..210).map(|last| [10, 77, 0, last].into()).collect();
-    refuse(&lab, &config.to_string(), &["1100000 frontends", "at most 1048576"])
+    refuse(&lab, &config.to_string(), &["too many frontends: 1100000", "maximum 1048576"])
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn a_client_certificate_of_version_1_is_refused_with_the_way_to_another() -> Res
     ))?;
     let launch = managing(node, &kubeconfig, &[("RUST_LOG", "error")]);
     let refusal = Refusal::of(node, &["manager"], &launch)?;
-    refusal.expect(&["X.509 of version 1", "openssl x509"])
+    refusal.expect(&["X.509 version 1", "openssl x509"])
 }
 
 /// Configuration of a named instance on n1, without remote peers.
@@ -345,17 +345,17 @@ fn state_that_is_not_this_hosts_or_damaged_is_refused() -> Result<()> {
 
     refuse(&lab, &good.replace("{id: n1,", "{id: n9,"), &["n1", "n9", "localPeer.id", &state])?;
     let _taken = Server::start(node, &[(node.v4(), 10000).into()])?;
-    refuse(&lab, &good, &["cannot listen for peers at 10.77.0.11:10000", "localPeer"])?;
+    refuse(&lab, &good, &["failed to listen for peers at 10.77.0.11:10000", "localPeer"])?;
     drop(_taken);
     let shell = |line: &str| node.shell(line).map(drop);
     shell(&format!(
         "cp -a {state} {state}.good; printf x | dd of={state}/identity conv=notrunc bs=1 seek=20"
     ))?;
-    refuse(&lab, &good, &["identity", "is damaged", "move the directory away"])?;
+    refuse(&lab, &good, &["identity", "is corrupt", "move the directory away"])?;
     shell(&format!("rm -r {state}; cp -a {state}.good {state}; rm {state}/log"))?;
     refuse(&lab, &good, &["/log is missing", "move the directory away"])?;
     shell(&format!("rm -r {state}; cp -a {state}.good {state}; : > {state}/identity"))?;
-    refuse(&lab, &good, &["identity", "is damaged"])?;
+    refuse(&lab, &good, &["identity", "is corrupt"])?;
     shell(&format!("rm -r {state}; mv {state}.good {state}"))?;
     let mut agent = Agent::start_as(node, &good, &Launch::default())?;
     agent.wait_ready()?;

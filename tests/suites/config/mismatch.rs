@@ -80,8 +80,12 @@ fn the_leaders_list_of_vips_counts_and_a_host_holds_none_that_it_does_not_know()
             differing.len() == 2 && status["quorum"]["role"] == "voter"
         })?;
         println!("{}", status["quorum"]["differing"]);
-        ensure!(agent.cli(&["status"])?.contains("the hosts' files differ: 192.0.2.7, fd77::100"));
-        ensure!(agent.log().contains("the leader's list counts"), "not in the log");
+        ensure!(
+            agent
+                .cli(&["status"])?
+                .contains("VIPs not configured on all hosts: 192.0.2.7, fd77::100")
+        );
+        ensure!(agent.log().contains("the leader's list applies"), "not in the log");
         let ours = |status: &Value| {
             let vips = status["vips"].as_array().cloned().unwrap_or_default();
             vips.into_iter().find(|vip| vip["address"] == "192.0.2.7")

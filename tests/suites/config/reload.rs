@@ -44,7 +44,7 @@ fn a_frontend_that_is_added_works_and_one_that_is_removed_is_refused() -> Result
         }
         cluster.agents.rewrite(&cluster.lab, &balancers[1..])?;
         for vip in VIPS {
-            let gone = lab::Attempt::to(cluster.host("c1"), (vip, 80).into(), lab::PATIENCE)?;
+            let gone = lab::Attempt::to(cluster.host("c1"), (vip, 80).into(), lab::TIMEOUT)?;
             ensure!(gone == lab::Attempt::Refused, "{vip} at its removed port: {gone:?}");
             cluster.client.connect(Burst::new((vip, 8443), 500))?.expect_all(500)?;
         }
@@ -67,7 +67,7 @@ fn a_broken_file_is_refused_whole_and_the_old_one_stays() -> Result<()> {
             ensure!(file != text, "{named} changes nothing");
             let before = cluster.agents.on("n1").log().len();
             cluster.agents.on("n1").rewrite_with(&file)?;
-            eventually(lab::PATIENCE, "an error about the invalid file", || {
+            eventually(lab::TIMEOUT, "an error about the invalid file", || {
                 let log = cluster.agents.on("n1").log();
                 let new = log.get(before..).unwrap_or_default();
                 ensure!(!new.is_empty() && new.contains(named), "{named:?} is not in {new:?}");

@@ -8,14 +8,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kube_vip_quorum::mesh::{Host as Peer, Mesh};
 use kube_vip_quorum::messaging::Receiver;
-use kube_vip_quorum::transport::{Answering, PublicKey};
+use kube_vip_quorum::transport::{PublicKey, ResponseFuture};
 use lab::{
     Agent, ApiServer, ControlPlane, Credentials, Host, LEASE, Lab, LongWatch, Topology, VIPS,
     eventually, kubectl, managing,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const BALANCED: [(&str, &str); 3] =
     [("lb_enable", "true"), ("lb_port", "6443"), ("backend_health_check_interval", "1")];
@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Waits until a node other than `old` owns both VIPs.
     fn owner_other_than(&self, old: &str) -> Result<String> {
-        eventually(PATIENCE, "an owner", || {
+        eventually(TIMEOUT, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
             let (v4, v6, holder) = (v4?, v6?, self.server.holder(LEASE)?);
             ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
@@ -93,7 +93,7 @@ fn told(agent: &Agent, others: usize, connections: u64) -> Result<()> {
             && host["sweeping"] == false
             && host["translations"].as_u64().is_some_and(|told| told >= connections)
     };
-    eventually(PATIENCE, "replication to catch up", || {
+    eventually(TIMEOUT, "replication to catch up", || {
         let replication = agent.status()?["replication"].take();
         let hosts = replication["hosts"].as_array().context("no replication peers")?;
         ensure!(hosts.len() == others && hosts.iter().all(knows), "{replication}");
@@ -116,13 +116,13 @@ fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lo
     Cluster::start()?.explain(|cluster| {
         let first = cluster.owner_other_than("nobody")?;
         let open = |vip: IpAddr| {
-            eventually(PATIENCE, "an answer through the address", || {
+            eventually(TIMEOUT, "an answer through the address", || {
                 LongWatch::start(cluster.lab.host("c1"), vip, &cluster.credentials)
             })
         };
         let watches = VIPS.iter().flat_map(|vip| (0..EACH).map(|_| open(*vip)));
         let watches = watches.collect::<Result<Vec<_>>>()?;
-        let all_hear = |of: &str| watches.iter().try_for_each(|it| it.hears_of(of, PATIENCE));
+        let all_hear = |of: &str| watches.iter().try_for_each(|it| it.hears_of(of, TIMEOUT));
         all_hear(&first)?;
         let count = watches.len() as u64;
 
@@ -149,7 +149,7 @@ fn translated_connections_outlive_an_owner_by_lease_that_ends_and_one_that_is_lo
 struct NullReceiver;
 
 impl Receiver for NullReceiver {
-    fn receive(&self, _: &str, _: Vec<u8>) -> Answering {
+    fn receive(&self, _: &str, _: Vec<u8>) -> ResponseFuture {
         Box::pin(async { None })
     }
 }
@@ -161,12 +161,13 @@ fn intrude(from: &Host, node: &Host, key: PublicKey, name: &str) -> Result<Strin
     from.in_net(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let mesh = Mesh::listen(name, ([127, 0, 0, 1], 0).into(), Arc::new(NullReceiver)).await?;
+            let mesh =
+                Mesh::listen(name, ([127, 0, 0, 1], 0).into(), Arc::new(NullReceiver)).await?;
             mesh.know(vec![known]);
             let post = mesh.post();
             let to = post.hosts().into_keys().next().context("no peer")?;
             // A greeting, which every agent answers.
-            match post.send(to, vec![1, 0], PATIENCE).await {
+            match post.send(to, vec![1, 0], TIMEOUT).await {
                 Ok(answer) => anyhow::bail!("the stranger was answered {answer:?}"),
                 Err(error) => Ok(error.to_string()),
             }
@@ -182,10 +183,10 @@ fn a_stranger_is_not_answered_whatever_he_knows_and_calls_himself() -> Result<()
         let key: PublicKey = serde_json::from_value(card["key"].clone())?;
         for name in ["n2", "c1"] {
             let said = intrude(cluster.lab.host("c1"), cluster.lab.host("n1"), key, name)?;
-            ensure!(said.contains("does not know the other's key"), "{said}");
+            ensure!(said.contains("unknown or outdated public key"), "{said}");
         }
         let log = cluster.agent("n1")?.log();
-        ensure!(log.contains("connection to the peers' port refused"), "n1 did not log the rejection");
+        ensure!(log.contains("rejected a peer connection"), "n1 did not log the rejection");
         told(cluster.agent("n2")?, 2, 0)
     })
 }
@@ -196,7 +197,7 @@ fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result
         told(plane.agent("n1"), 2, 0)?;
         let forget = ["annotate", "node", "n1", &format!("{ANNOTATION}-")];
         plane.administer(&forget)?;
-        eventually(PATIENCE, "the annotation is back", || {
+        eventually(TIMEOUT, "the annotation is back", || {
             let node = plane.administer(&["get", "node", "n1", "-o", "yaml"])?;
             ensure!(node.contains(ANNOTATION), "{node}");
             Ok(())
@@ -209,9 +210,12 @@ fn an_agent_that_may_not_write_on_its_node_says_so_and_does_all_else() -> Result
         plane.grant(&fewer)?;
         plane.administer(&forget)?;
         let refused = r#"cannot patch resource "nodes""#;
-        eventually(PATIENCE, "the RBAC error in the status", || {
+        eventually(TIMEOUT, "the RBAC error in the status", || {
             let shown = plane.agent("n1").cli(&["status"])?;
-            ensure!(shown.contains("nobody is told") && shown.contains(refused), "{shown}");
+            ensure!(
+                shown.contains("flow replication: unavailable") && shown.contains(refused),
+                "{shown}"
+            );
             Ok(())
         })?;
         told(plane.agent("n2"), 1, 0)?;
@@ -249,7 +253,7 @@ fn all_leave_out_what_the_owner_does_not_reach_and_nothing_else() -> Result<()> 
             cluster.lab.host(host).feed(&["nft", "-f", "-"], &rules)
         };
         let expect = |agreed: bool| {
-            eventually(PATIENCE, "the owner's health result to apply", || {
+            eventually(TIMEOUT, "the owner's health result to apply", || {
                 let seen = backend(&cluster.agents[other], address)?;
                 ensure!(seen["health"]["up"] == false && seen["agreed"] == agreed, "{seen}");
                 println!("{other}: {seen}");

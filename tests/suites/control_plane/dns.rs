@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lab::{Agent, ApiServer, Host, Lab, Mac, Services, VIPS, eventually, managing, owner, who_has};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longer than the DNS refresh interval.
 const REFRESH_WAIT: Duration = Duration::from_secs(8);
@@ -21,7 +21,7 @@ fn lead(lab: &Lab, names: &[(&str, IpAddr)]) -> Result<()> {
 
 /// Waits for an owner of `address`, and returns its MAC address.
 fn answers(client: &Host, address: IpAddr) -> Result<Mac> {
-    eventually(PATIENCE, &format!("an answer at {address}"), || owner(client, address))
+    eventually(TIMEOUT, &format!("an answer at {address}"), || owner(client, address))
 }
 
 #[test]
@@ -39,9 +39,9 @@ fn the_control_planes_address_is_where_its_name_leads() -> Result<()> {
     let mut test = || -> Result<()> {
         // There is no such name yet.
         agents.iter_mut().try_for_each(|agent| agent.wait_ready().map(drop))?;
-        eventually(PATIENCE, "the DNS error in the log", || {
+        eventually(TIMEOUT, "the DNS error in the log", || {
             let log = agents[0].log();
-            ensure!(log.contains("kube.lab leads nowhere"), "{log}");
+            ensure!(log.contains("failed to resolve kube.lab"), "{log}");
             Ok(())
         })?;
         lead(&lab, &VIPS.map(|vip| (NAME, vip)))?;

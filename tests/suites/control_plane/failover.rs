@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use lab::{ControlPlane, LongWatch, User, VIPS, Visits, brief_or, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const BALANCED: [(&str, &str); 2] = [("lb_enable", "true"), ("lb_port", "6443")];
 
@@ -46,7 +46,7 @@ fn an_owner_whose_agent_is_gone_for_good_goes_on_serving() -> Result<()> {
 }
 
 fn kubectl_from_everywhere(plane: &mut ControlPlane) -> Result<()> {
-    eventually(PATIENCE, "all API servers behind the address", || {
+    eventually(TIMEOUT, "all API servers behind the address", || {
         let reached = plane.reached()?;
         ensure!(reached.len() == 3, "{reached:?}");
         Ok(())
@@ -57,7 +57,7 @@ fn kubectl_from_everywhere(plane: &mut ControlPlane) -> Result<()> {
 fn a_node_that_is_not_ready(plane: &mut ControlPlane) -> Result<()> {
     let (tired, all) = (plane.others(&plane.owner()?).remove(0), names(&plane.others("nobody")));
     let reaches = |wanted: &BTreeSet<String>| {
-        eventually(PATIENCE, "other nodes are reached", || {
+        eventually(TIMEOUT, "other nodes are reached", || {
             let reached = plane.reached()?;
             ensure!(reached == *wanted, "{reached:?} instead of {wanted:?}");
             Ok(())
@@ -83,7 +83,7 @@ fn another_nodes_api_server_is_lost(plane: &mut ControlPlane) -> Result<()> {
     let late = failed.iter().filter(|after| **after > Duration::from_secs(2)).count();
     ensure!(late == 0, "{lost} gets connections still: {failed:?}");
     plane.server(&lost).restart()?;
-    eventually(PATIENCE, "its API server is back", || {
+    eventually(TIMEOUT, "its API server is back", || {
         let reached = plane.reached()?;
         ensure!(reached.contains(&lost), "{reached:?}");
         Ok(())
@@ -96,14 +96,14 @@ fn the_owners_api_server_is_lost(plane: &mut ControlPlane) -> Result<()> {
     plane.server(&old).process().kill()?;
     plane.owner_other_than(&old)?;
     let others = names(&plane.others(&old));
-    eventually(PATIENCE, "only living API servers are reached", || {
+    eventually(TIMEOUT, "only living API servers are reached", || {
         let reached = plane.reached()?;
         ensure!(reached == others, "{reached:?}");
         Ok(())
     })?;
     let visits = visits.finish()?;
     let good: Vec<_> = visits.iter().filter(|it| it.server.is_ok()).map(|it| it.at).collect();
-    let longest = good.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(PATIENCE);
+    let longest = good.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(TIMEOUT);
     println!("{} of {} visits went well, {longest:?} without one", good.len(), visits.len());
     ensure!(longest < Duration::from_secs(5), "{longest:?} without an API server");
     plane.server(&old).restart()
@@ -119,10 +119,10 @@ fn the_owners_host_is_lost(plane: &mut ControlPlane) -> Result<()> {
     ensure!(!watches.is_empty(), "all twelve watches lead to {old}");
     plane.lab.unplug(&old)?;
     let new = plane.owner_other_than(&old)?;
-    watches.iter().try_for_each(|watch| watch.hears_of(&new, PATIENCE))?;
+    watches.iter().try_for_each(|watch| watch.hears_of(&new, TIMEOUT))?;
     println!("{} long watches went on from {old} to {new}", watches.len());
     plane.lab.plug_in(&old)?;
-    eventually(PATIENCE, "its API server is back", || {
+    eventually(TIMEOUT, "its API server is back", || {
         let reached = plane.reached()?;
         ensure!(reached.contains(&old), "{reached:?}");
         Ok(())
@@ -157,7 +157,7 @@ fn an_address_leaves_a_node_whose_api_server_is_lost() -> Result<()> {
         plane.agent(&owner).wait_ready()?;
         let owner = plane.owner()?;
         // Wait until the current owner's agent has seen its API server healthy.
-        eventually(PATIENCE, "an API server behind the address", || {
+        eventually(TIMEOUT, "an API server behind the address", || {
             let reached = plane.reached()?;
             ensure!(reached == names(std::slice::from_ref(&owner)), "{reached:?}");
             Ok(())

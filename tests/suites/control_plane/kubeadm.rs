@@ -12,7 +12,7 @@ use lab::{
     owner, who_has,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const ADMIN: &str = "/etc/kubernetes/admin.conf";
 const SUPER_ADMIN: &str = "/etc/kubernetes/super-admin.conf";
@@ -94,7 +94,7 @@ impl FirstNode {
     }
 
     fn expect_owner(&self) -> Result<()> {
-        eventually(PATIENCE, "the node answers for its address", || owner(self.client(), self.vip))
+        eventually(TIMEOUT, "the node answers for its address", || owner(self.client(), self.vip))
             .map(drop)
     }
 
@@ -136,7 +136,7 @@ fn begin(vip: IpAddr) -> Result<()> {
         let nodes = |from: &Host| kubectl(from, &admin, &["get", "nodes", "-o", "name"]);
         let expect_nodes = |wanted: &str| -> Result<()> {
             for from in [client, node] {
-                eventually(PATIENCE, "an answer through the VIP", || nodes(from))?;
+                eventually(TIMEOUT, "an answer through the VIP", || nodes(from))?;
                 let said = nodes(from)?;
                 ensure!(said == wanted, "{said:?} instead of {wanted:?}");
             }
@@ -164,7 +164,7 @@ fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<
         let _server = first.server()?;
         first.expect_owner()?;
 
-        let refused = eventually(PATIENCE, "an answer through the VIP", || {
+        let refused = eventually(TIMEOUT, "an answer through the VIP", || {
             match first.kubectl(ADMIN, &["get", "nodes"]) {
                 Err(error) if format!("{error:#}").contains("forbidden") => Ok(()),
                 other => Err(anyhow::anyhow!("{other:?}")),
@@ -179,7 +179,10 @@ fn kubeadm_gives_its_administrator_his_rights_by_way_of_the_address() -> Result<
         first.kubectl(ADMIN, &["get", "nodes"])?;
         let log = agent.log();
         ensure!(!log.contains("forbidden"), "a transient RBAC error was logged");
-        ensure!(log.contains("super-admin.conf is used"), "the fallback was not logged");
+        ensure!(
+            log.contains("super-admin.conf until kubeadm grants"),
+            "the fallback was not logged"
+        );
         Ok(())
     })
 }
@@ -190,8 +193,8 @@ fn without_the_super_admin_the_address_comes_up_with_the_rights() -> Result<()> 
     first.write(ADMIN, &first.kubeconfig(KUBEADM_USER)?)?;
     explain(&mut first.agent(ADMIN)?, |agent| {
         let server = first.server()?;
-        eventually(PATIENCE, "the log says what is missing", || {
-            ensure!(agent.log().contains("super-admin.conf beside admin.conf"), "not in the log");
+        eventually(TIMEOUT, "the log says what is missing", || {
+            ensure!(agent.log().contains("super-admin.conf next to admin.conf"), "not in the log");
             Ok(())
         })?;
         ensure!(who_has(first.client(), first.vip)?.is_empty(), "an address without a Lease");

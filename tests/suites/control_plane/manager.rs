@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, ApiServer, Lab, Questions, VIPS, eventually, expect_one_answer, kube_proxy, managing,
+    Agent, ApiServer, Lab, OwnerPoller, VIPS, eventually, expect_one_answer, kube_proxy, managing,
     outage,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Cluster {
     agents: Vec<Agent>,
@@ -38,7 +38,7 @@ impl Cluster {
 
     /// The one node that answers for both addresses and that the Lease names.
     fn owner(&self) -> Result<String> {
-        eventually(PATIENCE, "an owner", || {
+        eventually(TIMEOUT, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
             let (v4, v6, holder) = (v4?, v6?, self.server.holder("plndr-cp-lock")?);
             ensure!(v4 == v6 && holder.as_ref() == Some(&v4), "{v4}, {v6}, {holder:?}");
@@ -54,7 +54,7 @@ impl Cluster {
     /// Disrupts the owner, waits for a failover, and returns the outage duration.
     fn change(&mut self, happen: impl FnOnce(&mut Agent) -> Result<()>) -> Result<Duration> {
         let old = self.owner()?;
-        let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(200));
         let from = Instant::now();
         happen(self.agent(&old))?;
@@ -102,7 +102,7 @@ fn the_api_server_is_reached_through_the_address_on_whatever_node_it_is() -> Res
     Cluster::start(&[("lb_enable", "true"), ("lb_port", "6443")])?.explain(|cluster| {
         let everywhere = |cluster: &Cluster| -> Result<()> {
             for vip in VIPS {
-                eventually(PATIENCE, "an answer through the address", || {
+                eventually(TIMEOUT, "an answer through the address", || {
                     cluster.server.answers(cluster.lab.host("c1"), vip)
                 })?;
             }
@@ -131,13 +131,13 @@ fn with_the_rights_of_old_manifests_the_api_server_is_reached_through_any_node()
             let owner = cluster.owner()?;
             for from in cluster.lab.hosts() {
                 // Until the owner has seen which nodes have an API server.
-                eventually(PATIENCE, "twenty answers through the address", || {
+                eventually(TIMEOUT, "twenty answers through the address", || {
                     (0..20).try_for_each(|_| cluster.server.answers(from, VIPS[0]))
                 })?;
             }
             let status = cluster.agent(&owner).cli(&["status"])?;
             println!("{owner} owns:\n{status}");
-            ensure!(status.contains("nftables balances"), "{status}");
+            ensure!(status.contains("nftables NAT"), "{status}");
             ensure!(status.contains("BPF and PERFMON"), "{status}");
             owners.push(owner);
             if owners.len() < nodes.len() {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Host, Lab, Questions, VIPS, arp_reply, eventually, expect_one_answer,
-    managing, outage, who_has,
+    Admin, Agent, ApiServer, Host, Lab, OwnerPoller, VIPS, arp_reply, eventually,
+    expect_one_answer, managing, outage, who_has,
 };
 use nix::sys::signal::Signal;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const LEASE: &str = "plndr-cp-lock";
 const HAS_IP: &str = "kube-vip.io/has-ip";
 
@@ -35,7 +35,7 @@ impl Cluster {
 
     /// Waits until one node owns both VIPs; the IPv6 VIP comes up slightly later.
     fn owner(&self) -> Result<String> {
-        eventually(PATIENCE, "an owner", || {
+        eventually(TIMEOUT, "an owner", || {
             let [v4, v6] = VIPS.map(|vip| self.lab.owner_of(vip));
             let (v4, v6) = (v4?, v6?);
             ensure!(v4 == v6, "{v4} and {v6}");
@@ -84,7 +84,7 @@ fn a_node_that_is_told_no_name_goes_by_its_hosts() -> Result<()> {
     node.run(&["hostname", "Rack-7"])?;
     let launch = managing(node, &server.kubeconfig(), &[("vip_nodename", "")]);
     let agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "a name in the Lease", || {
+    eventually(TIMEOUT, "a name in the Lease", || {
         let holder = server.holder(LEASE)?;
         ensure!(holder.as_deref() == Some("rack-7"), "{holder:?}\n{}", agent.log());
         Ok(())
@@ -97,7 +97,7 @@ fn each_node_reaches_the_address_wherever_it_is() -> Result<()> {
         cluster.owner()?;
         for node in cluster.lab.nodes() {
             for vip in VIPS {
-                eventually(PATIENCE, "an answer", || ping(node, vip))
+                eventually(TIMEOUT, "an answer", || ping(node, vip))
                     .with_context(|| format!("{vip} from {}", node.name()))?;
             }
         }
@@ -167,7 +167,7 @@ fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()>
             Ok(nodes.iter().filter_map(name).collect())
         };
         let only = |cluster: &Cluster, owner: &str| {
-            eventually(PATIENCE, "one label", || {
+            eventually(TIMEOUT, "one label", || {
                 let labelled = labelled(cluster)?;
                 ensure!(labelled == [owner], "{owner} owns, {labelled:?} are labelled");
                 Ok(())
@@ -186,7 +186,7 @@ fn the_owners_node_has_a_label_and_events_tell_what_has_happened() -> Result<()>
         let node = cluster.lab.host(&second).clone();
         let claim = arp_reply(stranger.mac(), vip, (node.mac(), node.v4()));
         stranger.send_frame("eth0", &claim)?;
-        eventually(PATIENCE, "events", || {
+        eventually(TIMEOUT, "events", || {
             let path = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
             // `kubectl describe node` uses this selector.
             let about = format!("{path},involvedObject.uid%3D{second}");
@@ -222,9 +222,9 @@ fn a_link_that_stays_down_costs_ownership_at_once_or_after_a_time() -> Result<()
         let more = [&lease[..], &[("k8s_config_file", &kubeconfig)], more].concat();
         let start = |node| Agent::start_as(node, "", &managing(node, &server.kubeconfig(), &more));
         let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
-        let owner = eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]));
+        let owner = eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]));
         let owner = owner.with_context(|| agents[0].log())?;
-        let questions = Questions::start(lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(200));
         let from = Instant::now();
         lab.unplug(&owner)?;
@@ -250,10 +250,10 @@ fn a_node_on_its_own_reaches_its_address_without_any_link() -> Result<()> {
         let node = cluster.lab.host("n1").clone();
         // A node without a link first yields to other candidates.
         std::thread::sleep(Duration::from_secs(5));
-        eventually(PATIENCE, "its own address", || cluster.server.answers(&node, VIPS[0]))?;
+        eventually(TIMEOUT, "its own address", || cluster.server.answers(&node, VIPS[0]))?;
         cluster.agent("n1").restart()?;
         std::thread::sleep(Duration::from_secs(1));
-        eventually(PATIENCE, "the same from the start", || {
+        eventually(TIMEOUT, "the same from the start", || {
             ensure!(holds(&node, VIPS[0])?, "it is not there");
             cluster.server.answers(&node, VIPS[0])
         })?;
@@ -268,9 +268,9 @@ fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
     Cluster::start(2, &keeps)?.explain(|cluster| {
         let owner = cluster.owner()?;
         let node = cluster.lab.host(&owner).clone();
-        let questions = Questions::start(cluster.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.lab.host("c1"), VIPS[0])?;
         cluster.server.process().kill()?;
-        eventually(PATIENCE, "the lease's end", || {
+        eventually(TIMEOUT, "the lease's end", || {
             ensure!(who_has(cluster.lab.host("c1"), VIPS[0])?.is_empty(), "unexpected reply");
             Ok(())
         })?;
@@ -285,7 +285,7 @@ fn an_address_that_is_kept_without_a_lease_is_kept_in_silence() -> Result<()> {
         let next = cluster.owner()?;
         ensure!(next != owner, "frozen node {owner} is still the owner");
         cluster.agent(&owner).process().thaw()?;
-        eventually(PATIENCE, "one node with the address", || {
+        eventually(TIMEOUT, "one node with the address", || {
             ensure!(!holds(&node, VIPS[0])?, "{owner} has it still, and {next} owns it");
             ping(&node, VIPS[0])
         })?;
@@ -299,7 +299,7 @@ fn sigusr1_has_everything_printed_and_ends_nothing() -> Result<()> {
         cluster.owner()?;
         for number in 1..=2 {
             cluster.agent("n1").process().signal(Signal::SIGUSR1)?;
-            eventually(PATIENCE, "a dump", || {
+            eventually(TIMEOUT, "a dump", || {
                 let text = cluster.agents[0].output();
                 ensure!(text.matches("END OF CONFIGURATION DUMP").count() == number, "{text}");
                 ensure!(text.contains("\nVIP: 10.77.0.100,fd77::100\n"), "{text}");

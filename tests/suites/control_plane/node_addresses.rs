@@ -10,7 +10,7 @@ use lab::{
 };
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const LEASE: &str = "plndr-cp-lock";
 
@@ -37,13 +37,13 @@ impl Nodes {
     }
 
     fn owner(&self) -> Result<String> {
-        eventually(PATIENCE, "an owner", || self.server.holder(LEASE)?.context("no holder"))
+        eventually(TIMEOUT, "an owner", || self.server.holder(LEASE)?.context("no holder"))
     }
 
     /// Waits until 20 consecutive requests through `vip` reach the API server.
     fn expect_answers(&self, from: &str, vip: IpAddr) -> Result<()> {
         let from = self.lab.host(from);
-        eventually(PATIENCE, "twenty answers through the address", || {
+        eventually(TIMEOUT, "twenty answers through the address", || {
             (0..20).try_for_each(|_| self.server.answers(from, vip))
         })
     }
@@ -74,14 +74,17 @@ fn clients_on_another_link_than_the_nodes_own_are_served_by_each_owner() -> Resu
         let first = nodes.owner()?;
         nodes.expect_answers("c2", SIDE_VIP)?;
         ensure!(nodes.agent(&first).stop()?.success(), "{first} exited with an error");
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             ensure!(nodes.owner()? != first, "still {first}");
             Ok(())
         })?;
         nodes.expect_answers("c2", SIDE_VIP)?;
         for agent in &nodes.agents {
             let log = agent.log();
-            ensure!(!log.contains("address conflict"), "a peer was reported as an address conflict");
+            ensure!(
+                !log.contains("address conflict"),
+                "a peer was reported as an address conflict"
+            );
         }
         Ok(())
     })
@@ -107,7 +110,7 @@ fn a_node_that_gets_another_address_goes_on_as_that_and_may_own() -> Result<()> 
             status["peers"].is_array() && status.to_string().contains("10.77.0.99")
         })?;
         ensure!(nodes.agent("n1").stop()?.success(), "n1 exited with an error");
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             ensure!(nodes.owner()? == "n2", "still n1");
             Ok(())
         })?;
@@ -127,7 +130,7 @@ fn an_address_that_another_program_has_left_is_taken_over() -> Result<()> {
         nodes.agent(other).wait_ready()?;
         let held =
             |node: &Host| node.run(&["ip", "address", "show", "dev", "eth0", "to", "10.77.0.100"]);
-        eventually(PATIENCE, "the address on one node alone", || {
+        eventually(TIMEOUT, "the address on one node alone", || {
             ensure!(held(nodes.lab.host(other))?.is_empty(), "{other} has it too");
             ensure!(!held(nodes.lab.host(&owner))?.is_empty(), "{owner} has not got it");
             Ok(())
@@ -156,7 +159,7 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
         Agent::start_as(&node, "", &launch.instance("control-plane"))
     };
     let mut wrong = start("eth9")?;
-    let ended = eventually(PATIENCE, "the end of an agent with a wrong name", || {
+    let ended = eventually(TIMEOUT, "the end of an agent with a wrong name", || {
         wrong.process().ended()?.context("it runs")
     })?;
     ensure!(!ended.success(), "it ended well");
@@ -166,14 +169,14 @@ fn an_interface_may_have_another_name_and_get_its_address_late() -> Result<()> {
         "{log}"
     );
     let mut agent = start("lan-of-the-second-floor")?;
-    eventually(PATIENCE, "the missing address in the log", || {
+    eventually(TIMEOUT, "the missing address in the log", || {
         let log = agent.log();
         ensure!(log.contains("waiting for eth0 (vip_interface)"), "{log}");
         Ok(())
     })?;
     node.shell("ip addr add 10.77.0.11/24 dev eth0; ip addr add fd77::11/64 dev eth0 nodad")?;
     agent.wait_ready()?;
-    eventually(PATIENCE, "an answer", || match who_has(lab.host("c1"), VIPS[0])?.len() {
+    eventually(TIMEOUT, "an answer", || match who_has(lab.host("c1"), VIPS[0])?.len() {
         1 => Ok(()),
         number => bail!("{number} answer"),
     })
@@ -193,7 +196,7 @@ fn hosts_that_are_known_by_ipv4_serve_over_ipv6_too() -> Result<()> {
     let setup = Setup { adapt, ..Setup::default() };
     Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         for vip in VIPS {
-            eventually(PATIENCE, "all hosts behind the address", || {
+            eventually(TIMEOUT, "all hosts behind the address", || {
                 let report = cluster.client.connect(Burst::new((vip, 80), 300))?;
                 report.expect_all(300)?;
                 report.expect_even(&["n1", "n2", "n3"], 0.5)?;
@@ -212,8 +215,8 @@ fn an_address_that_somebody_has_is_left_to_him_until_he_goes() -> Result<()> {
     stranger.run(&["ip", "addr", "add", "10.77.0.100/32", "dev", "eth0"])?;
     Nodes::start(lab, &[("lb_enable", "true")])?.explain(|nodes| {
         let owner = nodes.owner()?;
-        let taken = format!("10.77.0.100 is taken: {} answers for it", stranger.mac());
-        eventually(PATIENCE, "the conflict in the status", || {
+        let taken = format!("10.77.0.100 is already in use by {}", stranger.mac());
+        eventually(TIMEOUT, "the conflict in the status", || {
             let status = nodes.agent(&owner).cli(&["status", "-o", "wide"])?;
             ensure!(status.contains(&taken), "{status}");
             Ok(())
@@ -241,7 +244,7 @@ fn a_proxy_that_the_environment_names_is_asked_for_no_api_server_that_is_near() 
         .environment("NO_PROXY", "*");
     let mut agent = Agent::start_as(node, "", &launch.instance("control-plane"))?;
     agent.wait_ready()?;
-    eventually(PATIENCE, "an owner", || server.holder(LEASE)?.context("no holder"))?;
+    eventually(TIMEOUT, "an owner", || server.holder(LEASE)?.context("no holder"))?;
     Ok(())
 }
 
@@ -254,9 +257,9 @@ fn an_agent_that_waits_for_the_api_server_says_so() -> Result<()> {
     server.process().kill()?;
     let launch = managing(node, &server.kubeconfig(), &[("cp_enable", "false")]);
     let agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "the startup status", || {
+    eventually(TIMEOUT, "the startup status", || {
         let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
-        ensure!(said.contains("waits for the API server"), "{said}");
+        ensure!(said.contains("waiting for the API server"), "{said}");
         Ok(())
     })?;
     agent.cli(&["status", "--alive"])?;
@@ -274,13 +277,10 @@ fn an_agent_that_may_not_list_endpoint_slices_says_what_it_waits_for() -> Result
     admin.apply(&print("rbac")?.replace("endpointslices", "nothing"))?;
     let manifest = print("daemonset --services --inCluster --arp --interface eth0")?;
     let agent = Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?)?;
-    eventually(PATIENCE, "the startup status", || {
+    eventually(TIMEOUT, "the startup status", || {
         let said = agent.cli(&["status"]).err().context("it answers")?.to_string();
-        ensure!(said.contains("waits for the API server: its log says"), "{said}");
-        ensure!(
-            agent.log().contains("cannot list resource \"endpointslices\""),
-            "not in the log"
-        );
+        ensure!(said.contains("waiting for the API server; see its log"), "{said}");
+        ensure!(agent.log().contains("cannot list resource \"endpointslices\""), "not in the log");
         Ok(())
     })
     .with_context(|| agent.log())
@@ -293,8 +293,8 @@ fn lo_as_the_interface_for_arp_stands_for_the_link_with_the_address() -> Result<
     Nodes::start(Lab::bridge(2, 1)?, &settings)?.explain(|nodes| {
         nodes.expect_answers("c1", VIPS[0])?;
         let log = nodes.agent("n1").log();
-        ensure!(log.matches("held and announced on eth0").count() == 1, "it is not said once");
-        ensure!(log.contains("Services are on eth0"), "nothing is said of Services");
+        ensure!(log.matches("using eth0 for VIPs").count() == 1, "it is not said once");
+        ensure!(log.contains("using eth0 for Services"), "nothing is said of Services");
         Ok(())
     })
 }
@@ -309,7 +309,7 @@ fn nodes_without_ipv6_hold_an_ipv4_address() -> Result<()> {
     let start = |node| Agent::start_as(node, "", &managing(node, &kubeconfig, &settings));
     let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
     Nodes { agents, server, lab }.explain(|nodes| {
-        eventually(PATIENCE, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
+        eventually(TIMEOUT, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
         for name in ["n1", "n2"] {
             nodes.agent(name).wait_ready()?;
             ensure!(!nodes.agent(name).log().contains("ERROR"), "{name} logs an error");
@@ -324,7 +324,7 @@ fn a_nodes_address_that_comes_back_is_the_first_again() -> Result<()> {
     Cluster::run(1, web, |cluster| {
         let node = cluster.host("n1");
         let expect = |wanted: [&str; 2]| {
-            eventually(PATIENCE, "the addresses in their order", || {
+            eventually(TIMEOUT, "the addresses in their order", || {
                 let shown = node.shell("ip -4 -o addr show dev eth0")?;
                 let found = shown.lines().filter_map(|line| line.split_whitespace().nth(3));
                 ensure!(found.eq(wanted), "{shown}");
@@ -352,7 +352,7 @@ fn a_node_with_a_long_name_has_events_and_a_plain_status_finds_its_agent() -> Re
     agent.wait_ready()?;
     let status = agent.cli(&["status"])?;
     ensure!(status.contains("10.77.0.100"), "{status}");
-    eventually(PATIENCE, "an event", || {
+    eventually(TIMEOUT, "an event", || {
         let events = admin.get("/api/v1/events?fieldSelector=reason%3DVirtualIPTaken")?;
         ensure!(events["items"][0]["involvedObject"]["name"] == *name, "{events}");
         Ok(())

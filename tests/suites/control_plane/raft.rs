@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, ApiServer, Host, Intervals, Lab, Launch, Questions, SECRET, STATE_DIR, VIPS, eventually,
-    expect_one_answer, expect_one_owner, outage,
+    Agent, ApiServer, Host, Intervals, Lab, Launch, OwnerPoller, SECRET, STATE_DIR, VIPS,
+    eventually, expect_one_answer, expect_one_owner, outage,
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longer than Go kube-vip's default lease duration.
 const LONG_OUTAGE: Duration = Duration::from_secs(20);
@@ -88,7 +88,7 @@ impl Nodes {
 
     /// Waits until every node reports `count` voters.
     fn expect_voters(&self, count: usize) -> Result<()> {
-        eventually(PATIENCE, "all nodes to vote", || {
+        eventually(TIMEOUT, "all nodes to vote", || {
             for agent in &self.agents {
                 let quorum: Value =
                     serde_json::from_str(&agent.cli(&["peers", "list", "-o", "json"])?)?;
@@ -103,7 +103,7 @@ impl Nodes {
     /// Kills and later restarts the owner. Returns the outage duration.
     fn lose_owner(&mut self) -> Result<Duration> {
         let old = self.lab.owner_of(VIPS[0])?;
-        let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(300));
         let from = Instant::now();
         self.agent(&old).process().kill()?;
@@ -133,12 +133,12 @@ impl Nodes {
 fn the_first_node_owns_before_there_is_an_api_server_and_others_join_it() -> Result<()> {
     let began = Instant::now();
     Nodes::first()?.explain(|nodes| {
-        eventually(PATIENCE, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
+        eventually(TIMEOUT, "an owner", || nodes.lab.owner_of(VIPS[0]))?;
         println!("the first node answers {:?} after its start", began.elapsed());
-        let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(nodes.lab.host("c1"), VIPS[0])?;
         nodes.join()?;
         expect_one_answer(&questions.finish()?)?;
-        eventually(PATIENCE, "an answer through the address", || {
+        eventually(TIMEOUT, "an answer through the address", || {
             nodes.server.as_ref().context("a server")?.answers(nodes.lab.host("c1"), VIPS[0])
         })
     })
@@ -149,7 +149,7 @@ fn the_address_is_held_and_moves_while_the_api_server_is_away() -> Result<()> {
     Nodes::all()?.explain(|nodes| {
         println!("owner killed: outage of {:?}", nodes.lose_owner()?);
         nodes.server()?.process().kill()?;
-        let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(nodes.lab.host("c1"), VIPS[0])?;
         let from = Instant::now();
         std::thread::sleep(LONG_OUTAGE);
         let to = Instant::now();
@@ -188,7 +188,7 @@ fn a_first_node_that_is_made_again_begins_no_second_cluster() -> Result<()> {
         let agent = nodes.agent("n1");
         agent.process().kill()?;
         agent.host().run(&["rm", "-r", STATE_DIR])?;
-        let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(nodes.lab.host("c1"), VIPS[0])?;
         nodes.lab.owner_other_than("n1", VIPS[0])?;
         let agent = nodes.agent("n1");
         agent.restart()?;

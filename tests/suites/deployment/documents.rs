@@ -10,7 +10,7 @@ use lab::{
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const KUBERNETES: &str = "docs/kubernetes.md";
 const HOSTS: &str = "docs/hosts.md";
@@ -80,7 +80,7 @@ fn each_distribution_gets_its_control_planes_address() -> Result<()> {
         let runs = |text: &&str| text.contains("\nkind: DaemonSet") || text.contains("\nkind: Pod");
         let manifest = manifests.split("---\n").find(runs).context("nothing that runs")?;
         let mut agent = site.agent(manifest)?;
-        let reached = eventually(PATIENCE, "the API server, through the VIP", || {
+        let reached = eventually(TIMEOUT, "the API server, through the VIP", || {
             ensure!(site.server.holder(LEASE)?.as_deref() == Some("n1"), "wrong Lease holder");
             site.server.answers(site.lab.host("c1"), VIPS[0])
         });
@@ -138,7 +138,7 @@ fn services_keep_the_addresses_that_metallb_gave_them() -> Result<()> {
     }
     let path = "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-vip-ds";
     let agent = site.agent(&site.admin.get(path)?.to_string())?;
-    let answered = eventually(PATIENCE, "an answer for the address", || {
+    let answered = eventually(TIMEOUT, "an answer for the address", || {
         ensure!(owner(site.lab.host("c1"), given)? == site.lab.host("n1").mac(), "wrong owner");
         // With `loadBalancerIP` set, MetalLB would assign the same address after a rollback.
         let wanted = site.admin.get(SERVICE)?["spec"]["loadBalancerIP"].take();
@@ -181,7 +181,7 @@ fn three_plain_hosts_share_an_address() -> Result<()> {
     let agents = lab.nodes().map(|node| Agent::start_as(node, "", &launch));
     let mut agents = agents.collect::<Result<Vec<_>>>()?;
     agents.iter_mut().try_for_each(|agent| agent.wait_ready().map(drop))?;
-    eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]))?;
+    eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?;
     let report = Client::start(lab.host("c1"))?.connect(Burst::new((VIPS[0], 80), 300))?;
     report.expect_all(300)?;
     report.expect_even(&names, 0.5)?;

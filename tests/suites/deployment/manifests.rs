@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Admin, Agent, ApiServer, Host, Lab, Questions, VIPS, container, eventually, expect_one_answer,
-    program,
+    Admin, Agent, ApiServer, Host, Lab, OwnerPoller, VIPS, container, eventually,
+    expect_one_answer, program,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Output of Go kube-vip 1.2 for `manifest pod --interface eth0 --address 10.77.0.100 --controlplane --services --arp
 /// --leaderElection`.
@@ -292,9 +292,8 @@ fn a_static_pod_of_the_go_program_holds_the_address_of_a_clusters_first_node() -
     let admin = Admin::new(&server, node)?;
     // No Node object exists yet, as at the start of `kubeadm init`.
     let agent = Agent::start_as(node, "", &container(STATIC_POD, node, &server, &admin)?)?;
-    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
-        server.answers(client, VIPS[0])
-    });
+    let reached =
+        eventually(TIMEOUT, "the API server, through the VIP", || server.answers(client, VIPS[0]));
     reached.with_context(|| agent.log())?;
     ensure!(server.holder("plndr-cp-lock")?.as_deref() == Some("n1"), "{}", agent.log());
     ensure!(agent.log().contains("https://kubernetes:6443"), "{}", agent.log());
@@ -328,12 +327,12 @@ fn an_agent_that_may_not_watch_leases_holds_the_address_and_says_once_what_it_la
     let start = |node| Agent::start_as(node, "", &container(DAEMON_SET, node, &server, &admin)?);
     let agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
     // Either node may win, and only n1 has an API server.
-    eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]))?;
+    eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?;
     // Let the watch be retried several times.
     std::thread::sleep(Duration::from_secs(12));
     for agent in &agents {
         let log = agent.log();
-        let complaint = "changes of Lease kube-system/plndr-cp-lock may be heard late";
+        let complaint = "failed to watch Lease kube-system/plndr-cp-lock; updates may be delayed";
         let said = log.matches(complaint).count();
         ensure!(said == 1, "said {said} times:\n{log}");
     }
@@ -354,12 +353,12 @@ fn hand_over_twice(
         let words = |it: &serde_json::Value| format!("{} {}", it["reason"], it["note"]);
         Ok(events.iter().map(words).collect())
     };
-    let owner = eventually(PATIENCE, "an owner", || lab.owner_of(VIPS[0]))?;
-    let questions = Questions::start(lab.host("c1"), VIPS[0])?;
+    let owner = eventually(TIMEOUT, "an owner", || lab.owner_of(VIPS[0]))?;
+    let questions = OwnerPoller::start(lab.host("c1"), VIPS[0])?;
     let next = hand_over(lab, agents, &owner)?;
     let told = |agent: &Agent| agent.log().matches("manifest rbac --features events").count();
     let agent = agents.iter().find(|it| it.host().name() == next).context("no agent")?;
-    eventually(PATIENCE, "the warning about events", || {
+    eventually(TIMEOUT, "the warning about events", || {
         ensure!(told(agent) == 1, "{} times", told(agent));
         Ok(())
     })?;
@@ -369,7 +368,7 @@ fn hand_over_twice(
     admin.apply(&printed(lab.host("n1"), "manifest rbac --features events")?)?;
     let last = hand_over(lab, agents, &next)?;
     expect_one_answer(&questions.finish()?)?;
-    eventually(PATIENCE, "events", || {
+    eventually(TIMEOUT, "events", || {
         let notes = notes()?;
         let taken = notes.iter().any(|it| it.contains("VirtualIPTaken"));
         ensure!(taken, "{last} has taken over, and said {notes:?}");
@@ -383,7 +382,7 @@ fn hand_over_twice(
 fn hand_over(lab: &Lab, agents: &mut [Agent], owner: &str) -> Result<String> {
     let agent = agents.iter_mut().find(|it| it.host().name() == owner).context("no agent")?;
     ensure!(agent.stop()?.success(), "the agent exited with an error");
-    eventually(PATIENCE, "another owner", || {
+    eventually(TIMEOUT, "another owner", || {
         let next = lab.owner_of(VIPS[0])?;
         ensure!(next != owner, "still {owner}");
         Ok(next)

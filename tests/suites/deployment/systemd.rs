@@ -16,7 +16,7 @@ const MANAGER: &str = "mkdir -p /run/systemd/system /run/user; chmod 700 /run/us
 /// Directives that a user manager does not support.
 const FOR_SYSTEM: [&str; 4] = ["CapabilityBoundingSet=", "LimitMEMLOCK=", "Private", "Protect"];
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
@@ -46,17 +46,17 @@ fn it_keeps_trying_until_the_interface_comes() -> Result<()> {
     let mut manager = node.spawn("systemd", manager)?;
     let tries = || fs::read_to_string(&log).map_or(0, |log| log.matches("error: ").count());
     // systemd's default start limit is five attempts in ten seconds.
-    let tried = eventually(PATIENCE, "more tries than systemd allows by itself", || {
+    let tried = eventually(TIMEOUT, "more tries than systemd allows by itself", || {
         ensure!(tries() > 7, "{} tries", tries());
         Ok(())
     });
     tried.with_context(|| manager.log())?;
     node.shell("ip link set later name eth0; ip link set eth0 up")?;
-    let answered = eventually(PATIENCE, "an answer for the VIP", || {
+    let answered = eventually(TIMEOUT, "an answer for the VIP", || {
         ensure!(owner(client, VIPS[0])? == node.mac(), "wrong owner");
         Ok(())
     });
     answered.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
-    manager.terminate(PATIENCE)?;
+    manager.terminate(TIMEOUT)?;
     Ok(())
 }

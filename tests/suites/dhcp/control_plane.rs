@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, ApiServer, Connection, Host, Questions, SECRET, STATE_DIR, Server, eventually, managing,
+    Agent, ApiServer, Connection, Host, OwnerPoller, SECRET, STATE_DIR, Server, eventually,
+    managing,
 };
 
 use super::{TIMEOUT, dnsmasq, expect_leases, lab, resolve};
@@ -70,7 +71,7 @@ fn register(more: &[(&str, &str)]) -> Result<()> {
         for agent in &mut agents {
             agent.wait_until("both addresses", |it| it["vips"][1].is_object())?;
         }
-        let questions = Questions::start(client, vips[0])?;
+        let questions = OwnerPoller::start(client, vips[0])?;
         let first = lab.owner_other_than("", vips[0])?;
         server.process.freeze()?;
         agents

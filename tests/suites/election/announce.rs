@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Capture, Captured, Config, Entry, Host, Lab, Mac, VIPS, What, eventually, owner, web,
+    Agent, Capture, Captured, Config, Entry, FramePayload, Host, Lab, Mac, VIPS, eventually, owner,
+    web,
 };
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
@@ -37,12 +38,12 @@ const FORMS: [Form; 3] = [Form::Request, Form::Reply, Form::Advertisement];
 /// The type and sender of an announcement, or `None` for other frames.
 fn announced(frame: &Captured) -> Option<(Form, Mac)> {
     match frame.seen.what {
-        What::Arp { operation, sender, target, at } => {
+        FramePayload::Arp { operation, sender, target, at } => {
             let ours = IpAddr::V4(sender) == VIPS[0] && sender == target;
             let form = if operation == 1 { Form::Request } else { Form::Reply };
             (ours && frame.seen.to == Mac::BROADCAST).then_some((form, at))
         }
-        What::Neighbour { kind: 136, target, at, .. } => {
+        FramePayload::Neighbour { kind: 136, target, at, .. } => {
             let to_all = frame.seen.to == Mac([0x33, 0x33, 0, 0, 0, 1]);
             let at = at.filter(|_| IpAddr::V6(target) == VIPS[1] && to_all)?;
             Some((Form::Advertisement, at))
@@ -56,7 +57,7 @@ fn held(host: &Host) -> thread::JoinHandle<Result<Instant>> {
     let host = host.clone();
     thread::spawn(move || {
         host.in_net(|| {
-            let deadline = Instant::now() + lab::PATIENCE;
+            let deadline = Instant::now() + lab::TIMEOUT;
             while Instant::now() < deadline {
                 let addresses = getifaddrs()?.filter_map(|link| link.address);
                 let ip = |address: SockaddrStorage| {
@@ -143,7 +144,8 @@ fn a_client_that_believes_in_another_host_is_won_over_without_asking() -> Result
         println!("{vip}: won over {:?} after the address was held", held.elapsed());
     }
     let asked = capture.finish()?.into_iter().filter(|frame| {
-        frame.sent && matches!(frame.seen.what, What::Arp { .. } | What::Neighbour { .. })
+        frame.sent
+            && matches!(frame.seen.what, FramePayload::Arp { .. } | FramePayload::Neighbour { .. })
     });
     ensure!(asked.count() == 0, "the client asked by itself");
     Ok(())

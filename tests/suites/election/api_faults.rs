@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::{Answers, ControlPlane, LEASE, VIPS, eventually, who_has};
+use lab::{ApiProxyMode, ControlPlane, LEASE, VIPS, eventually, who_has};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The agents' `vip_leaseduration`.
 const LEASE_DURATION: Duration = Duration::from_secs(5);
@@ -14,16 +14,16 @@ const LEASE_DURATION: Duration = Duration::from_secs(5);
 const SHORT_OUTAGE: Duration = Duration::from_millis(2500);
 
 /// A response delay beyond every request timeout.
-const LATE: Answers = Answers::Late(Duration::from_secs(5));
+const LATE: ApiProxyMode = ApiProxyMode::Late(Duration::from_secs(5));
 
-const FAULTS: [Answers; 7] = [
+const FAULTS: [ApiProxyMode; 7] = [
     LATE,
-    Answers::Status(500),
-    Answers::Status(429),
-    Answers::Status(409),
-    Answers::Status(410),
-    Answers::Status(403),
-    Answers::None,
+    ApiProxyMode::Status(500),
+    ApiProxyMode::Status(429),
+    ApiProxyMode::Status(409),
+    ApiProxyMode::Status(410),
+    ApiProxyMode::Status(403),
+    ApiProxyMode::None,
 ];
 
 const BALANCED: [(&str, &str); 2] = [("lb_enable", "true"), ("lb_port", "6443")];
@@ -48,7 +48,7 @@ fn an_api_that_misbehaves_costs_the_address_no_more_than_it_must() -> Result<()>
             plane.set_gates(LATE);
             std::thread::sleep(3 * LEASE_DURATION);
             ensure!(plane.owner()? == owner, "the watch shows that it renews its Lease");
-            plane.set_gates(Answers::True);
+            plane.set_gates(ApiProxyMode::True);
             Ok(())
         })?;
         plane.stage("no answers for long, for all", no_answers_for_long)?;
@@ -57,22 +57,22 @@ fn an_api_that_misbehaves_costs_the_address_no_more_than_it_must() -> Result<()>
     })
 }
 
-fn for_a_moment(plane: &mut ControlPlane, answers: Answers) -> Result<()> {
+fn for_a_moment(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> {
     let owner = plane.owner()?;
     plane.set_gates(answers);
     std::thread::sleep(SHORT_OUTAGE);
-    plane.set_gates(Answers::True);
+    plane.set_gates(ApiProxyMode::True);
     // Wait long enough for a lost Lease to become visible.
     std::thread::sleep(LEASE_DURATION);
     ensure!(plane.owner()? == owner, "{owner} has lost it");
     Ok(())
 }
 
-fn for_the_owner(plane: &mut ControlPlane, answers: Answers) -> Result<()> {
+fn for_the_owner(plane: &mut ControlPlane, answers: ApiProxyMode) -> Result<()> {
     let old = plane.owner()?;
     plane.gate(&old).set(answers);
     plane.owner_other_than(&old)?;
-    plane.gate(&old).set(Answers::True);
+    plane.gate(&old).set(ApiProxyMode::True);
     plane.agent(&old).wait_until("it knows the owner", |status| {
         status["vips"][0]["owner"].as_str().is_some_and(|owner| owner != old)
     })?;
@@ -84,9 +84,9 @@ fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
     let away = std::env::var("KUBE_VIP_API_AWAY").ok().and_then(|text| text.parse().ok());
     let away = away.map_or(4 * LEASE_DURATION, Duration::from_secs);
     plane.owner()?;
-    plane.set_gates(Answers::None);
+    plane.set_gates(ApiProxyMode::None);
     let begun = Instant::now();
-    eventually(PATIENCE, "the end of the lease", || {
+    eventually(TIMEOUT, "the end of the lease", || {
         ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "there is an answer");
         Ok(())
     })?;
@@ -94,7 +94,7 @@ fn no_answers_for_long(plane: &mut ControlPlane) -> Result<()> {
     ensure!(kept > LEASE_DURATION / 2, "given up after {kept:?}");
     std::thread::sleep(away);
     ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "owned without a Lease");
-    plane.set_gates(Answers::True);
+    plane.set_gates(ApiProxyMode::True);
     let back = Instant::now();
     plane.owner()?;
     println!("kept for {kept:?}, and back {:?} after the API", back.elapsed());
@@ -105,15 +105,18 @@ fn ended_without_an_api(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     let other = plane.others(&owner).remove(0);
     for name in [&other, &owner] {
-        plane.gate(name).set(Answers::None);
+        plane.gate(name).set(ApiProxyMode::None);
         ensure!(plane.agent(name).stop()?.success(), "{name} exited with an error");
         plane.expect_as_found(name)?;
         // Stop the agent again before its first API response.
         plane.agent(name).restart()?;
         plane.agent(name).wait_ready()?;
-        ensure!(plane.agent(name).stop()?.success(), "{name} exited with an error before it had an answer");
+        ensure!(
+            plane.agent(name).stop()?.success(),
+            "{name} exited with an error before it had an answer"
+        );
         plane.expect_as_found(name)?;
-        plane.gate(name).set(Answers::True);
+        plane.gate(name).set(ApiProxyMode::True);
         plane.agent(name).restart()?;
     }
     plane.owner_other_than(&owner).map(drop)
@@ -154,7 +157,7 @@ fn a_stranger_takes_the_lease(plane: &mut ControlPlane) -> Result<()> {
     plane.owner()?;
     let begun = Instant::now();
     edit(plane, r#"{"holderIdentity":"stranger","leaseDurationSeconds":5}"#)?;
-    eventually(PATIENCE, "nobody answers beside the stranger", || {
+    eventually(TIMEOUT, "nobody answers beside the stranger", || {
         ensure!(who_has(plane.lab.host("c1"), VIPS[0])?.is_empty(), "there is an answer");
         Ok(())
     })?;
@@ -200,20 +203,20 @@ fn too_few_rights(plane: &mut ControlPlane) -> Result<()> {
     plane.agent(&owner).restart()?;
     plane.agent(&owner).wait_ready()?;
     let other = plane.owner()?;
-    eventually(PATIENCE, "the log names verb and resource", || {
+    eventually(TIMEOUT, "the log names verb and resource", || {
         let log = plane.agent(&owner).log();
         ensure!(log.contains(r#"cannot list resource "nodes""#), "not in the log");
         Ok(())
     })?;
     plane.grant(&rights)?;
-    eventually(PATIENCE, "all API servers are reached", || {
+    eventually(TIMEOUT, "all API servers are reached", || {
         let reached = plane.reached()?;
         ensure!(reached.len() == 3, "{reached:?}");
         Ok(())
     })?;
 
     plane.grant(&without("leases"))?;
-    eventually(PATIENCE, "the log names verb and resource", || {
+    eventually(TIMEOUT, "the log names verb and resource", || {
         let log = plane.agent(&other).log();
         ensure!(log.contains(r#"cannot update resource "leases""#), "not in the log");
         Ok(())
@@ -232,7 +235,7 @@ fn etcd_is_restored(plane: &mut ControlPlane) -> Result<()> {
     let owner = plane.owner()?;
     let tired = plane.others(&owner).remove(0);
     plane.ask(|server| server.set_ready(&tired, false))?;
-    eventually(PATIENCE, "agents hear of nodes again", || {
+    eventually(TIMEOUT, "agents hear of nodes again", || {
         let reached = plane.reached()?;
         ensure!(!reached.contains(&tired), "{reached:?}");
         Ok(())

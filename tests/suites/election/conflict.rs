@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
-    Agent, Burst, Capture, Captured, Client, Cluster, Entry, Host, Lab, Mac, Setup, VIPS, What,
-    advertisement, arp_reply, arp_request, eventually, web,
+    Agent, Burst, Capture, Captured, Client, Cluster, Entry, FramePayload, Host, Lab, Mac, Setup,
+    VIPS, advertisement, arp_reply, arp_request, eventually, web,
 };
 
 fn v4() -> Ipv4Addr {
@@ -180,10 +180,10 @@ fn a_stranger_that_does_not_stop_is_told_of_now_and_then_and_always_counted() ->
 fn announces(frame: &Captured, vip: IpAddr, place: Mac) -> bool {
     !frame.sent
         && match frame.seen.what {
-            What::Arp { sender, at, .. } => {
+            FramePayload::Arp { sender, at, .. } => {
                 IpAddr::V4(sender) == vip && at == place && frame.seen.to == Mac::BROADCAST
             }
-            What::Neighbour { kind: 136, target, at, .. } => {
+            FramePayload::Neighbour { kind: 136, target, at, .. } => {
                 IpAddr::V6(target) == vip && at == Some(place)
             }
             _ => false,
@@ -257,7 +257,7 @@ fn a_stranger_that_checks_for_duplicates_finds_one() -> Result<()> {
         stranger.send_frame("eth0", &probe)?;
         std::thread::sleep(Duration::from_millis(300));
         let answers = capture.finish()?.into_iter().filter(|frame| {
-            let told = matches!(frame.seen.what, What::Arp { operation: 2, sender, at, .. }
+            let told = matches!(frame.seen.what, FramePayload::Arp { operation: 2, sender, at, .. }
                 if sender == v4() && at == node.mac());
             told && !frame.sent && frame.seen.to == stranger.mac()
         });

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, Etcd, Host, Intervals, Lab, Launch, Questions, VIPS, eventually, expect_one_answer,
+    Agent, Etcd, Host, Intervals, Lab, Launch, OwnerPoller, VIPS, eventually, expect_one_answer,
     expect_one_owner, outage,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// TTL of the etcd lease.
 const LEASE: Duration = Duration::from_secs(5);
@@ -46,13 +46,13 @@ impl Nodes {
     }
 
     fn owner(&self) -> Result<String> {
-        eventually(PATIENCE, "an owner", || self.lab.owner_of(VIPS[0]))
+        eventually(TIMEOUT, "an owner", || self.lab.owner_of(VIPS[0]))
     }
 
     /// Disrupts and later restores the owner. Returns the outage duration.
     fn lose_owner(&mut self, lose: impl FnOnce(&mut Agent) -> Result<()>) -> Result<Duration> {
         let old = self.owner()?;
-        let questions = Questions::start(self.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(self.lab.host("c1"), VIPS[0])?;
         std::thread::sleep(Duration::from_millis(300));
         let from = Instant::now();
         let agent = self.agents.iter_mut().find(|agent| agent.host().name() == old);
@@ -101,7 +101,7 @@ fn an_owner_is_replaced_when_it_ends_hangs_or_is_killed() -> Result<()> {
 fn the_address_comes_back_with_etcd() -> Result<()> {
     Nodes::start()?.explain(|nodes| {
         nodes.owner()?;
-        let questions = Questions::start(nodes.lab.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(nodes.lab.host("c1"), VIPS[0])?;
         nodes.etcd.process().kill()?;
         std::thread::sleep(2 * LEASE);
         ensure!(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Capture, Captured, Config, Host, Lab, Launch, PATIENCE, Questions, VIPS, What,
+    Agent, Capture, Captured, Config, FramePayload, Host, Lab, Launch, OwnerPoller, TIMEOUT, VIPS,
     by_quorum, eventually, expect_one_answer, outage, owner, responders, web,
 };
 
@@ -40,7 +40,7 @@ impl Hosts {
         }
         let hosts = Self { agents, lab };
         for vip in VIPS {
-            eventually(4 * PATIENCE, "an owner", || hosts.lab.owner_of(vip))
+            eventually(4 * TIMEOUT, "an owner", || hosts.lab.owner_of(vip))
                 .with_context(|| hosts.logs())?;
         }
         Ok(hosts)
@@ -80,7 +80,7 @@ impl Hosts {
 
     /// Runs `what` while a client probes both VIPs. Returns the outage duration.
     fn ask(&mut self, what: impl FnOnce(&mut Self) -> Result<()>) -> Result<Duration> {
-        let start = |vip| Questions::start(self.client(), vip);
+        let start = |vip| OwnerPoller::start(self.client(), vip);
         let questions = VIPS.into_iter().map(start).collect::<Result<Vec<_>>>()?;
         std::thread::sleep(Duration::from_millis(200));
         let from = Instant::now();
@@ -102,8 +102,8 @@ impl Hosts {
 fn claims(frame: &Captured, host: &Host, vip: IpAddr) -> bool {
     frame.seen.from == host.mac()
         && match frame.seen.what {
-            What::Arp { sender, .. } => IpAddr::V4(sender) == vip,
-            What::Neighbour { kind: 136, target, .. } => IpAddr::V6(target) == vip,
+            FramePayload::Arp { sender, .. } => IpAddr::V4(sender) == vip,
+            FramePayload::Neighbour { kind: 136, target, .. } => IpAddr::V6(target) == vip,
             _ => false,
         }
 }

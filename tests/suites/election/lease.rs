@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kube_vip_kubernetes::lease::{LeaseName, Standing, Timing};
 use lab::{
-    Agent, ApiServer, ClientGo, Contender, Contest, Dice, Host, Interval, LEASE, Lab, brief_or,
-    eventually, expect_one_owner, managing,
+    Agent, ApiServer, ClientGo, Contender, ElectionSettings, Host, Interval, LEASE, Lab, SeededRng,
+    brief_or, eventually, expect_one_owner, managing,
 };
 
 /// The shortest timing that a Lease can express and a loaded machine can meet.
@@ -18,11 +18,11 @@ const SHORT: Timing = Timing {
     retry: Duration::from_millis(400),
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn contest(server: &ApiServer, name: &str, timing: Timing) -> Result<Contest> {
+fn contest(server: &ApiServer, name: &str, timing: Timing) -> Result<ElectionSettings> {
     let lease = LeaseName::new(name, None, "kube-system")?;
-    Ok(Contest { kubeconfig: server.kubeconfig(), lease, timing })
+    Ok(ElectionSettings { kubeconfig: server.kubeconfig(), lease, timing })
 }
 
 /// The interval of the current holder.
@@ -47,7 +47,7 @@ impl Electors {
     /// Releases the Lease or kills its holder, and waits for a successor. Our electors are faster, so `aside` holds
     /// them back to let client-go win.
     fn hand_over(&mut self, dies: bool, aside: bool) -> Result<(String, Duration)> {
-        let old = eventually(PATIENCE, "a holder", || {
+        let old = eventually(TIMEOUT, "a holder", || {
             holder(&self.intervals()?).map(|interval| interval.host.clone())
         })?;
         let begun = Instant::now();
@@ -62,7 +62,7 @@ impl Electors {
             (None, false) => self.client_go.release()?,
         }
         let mut asked = begun;
-        let next = eventually(PATIENCE, "another holder", || {
+        let next = eventually(TIMEOUT, "another holder", || {
             // Retry the release: client-go may have lost the Lease just before the request and reacquired it since.
             if ours.is_none() && !dies && asked.elapsed() > SHORT.lease {
                 asked = Instant::now();
@@ -94,7 +94,7 @@ fn the_lease_changes_hands_and_never_has_two() -> Result<()> {
     let client_go = ClientGo::start(lab.host("n4"), &contest)?;
     let ours = ["n2", "n3"].map(|name| Contender::start(lab.host(name), &contest));
     let mut field = Electors { ours: ours.into_iter().collect::<Result<_>>()?, client_go };
-    let mut dice = Dice::new(wanted as u64);
+    let mut dice = SeededRng::new(wanted as u64);
     let (mut released, mut died, mut by_client_go) = (Vec::new(), Vec::new(), 0);
     for _ in 0..wanted {
         let dies = dice.below(3) == 0;
@@ -124,7 +124,7 @@ fn an_owner_keeps_the_lease_while_the_api_server_is_away_and_gets_it_back() -> R
     let mut server = ApiServer::start(lab.host("n1"))?;
     let owner = Contender::start(lab.host("n2"), &contest(&server, "lan/vip", timing)?)?;
     let owns = |wanted: bool| {
-        eventually(PATIENCE, "an election state change", || match owner.standing() {
+        eventually(TIMEOUT, "an election state change", || match owner.standing() {
             Some(Standing::Owner { epoch }) if wanted => Ok(epoch),
             Some(Standing::Follower { .. }) if !wanted => Ok(0),
             other => bail!("unexpected state {other:?}"),
@@ -161,9 +161,7 @@ fn a_lease_is_free_at_whatever_moment_its_agents_are_told_to_end() -> Result<()>
     let launch = |node: &&Host| managing(node, &server.kubeconfig(), &[]);
     let start = |node| Agent::start_as(node, "", &launch(&node));
     let mut agents = nodes.into_iter().map(start).collect::<Result<Vec<_>>>()?;
-    eventually(PATIENCE, "its first term", || {
-        server.holder(LEASE)?.context("no holder").map(drop)
-    })?;
+    eventually(TIMEOUT, "its first term", || server.holder(LEASE)?.context("no holder").map(drop))?;
     let mut held = 0;
     for round in (0..12).step_by(brief_or(2, 1)) {
         let moment = Duration::from_millis(150 * round);

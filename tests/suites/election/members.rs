@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::{
-    Agent, Cluster, Config, Lab, Questions, STATE_DIR, Setup, VIPS, by_quorum, electing,
+    Agent, Cluster, Config, Lab, OwnerPoller, STATE_DIR, Setup, VIPS, by_quorum, electing,
     electing_in, eventually, expect_one_answer, web,
 };
 use serde_json::Value;
@@ -70,7 +70,7 @@ fn all_at(cluster: &Cluster, host: &str) -> Result<()> {
 #[test]
 fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
     three_of_four()?.explain(|cluster| {
-        let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         let mut fourth = fourth(cluster)?;
         fourth.wait_until("n4 is told how to join", |status| {
             let trouble = status["quorum"]["trouble"].as_str().unwrap_or_default();
@@ -115,7 +115,10 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
         println!("n4 votes {:?} after the files named it", began.elapsed());
         // n2 must load the file that lists n4 before it is replaced again.
         eventually(SETTLE_TIMEOUT, "n2 to read its file", || {
-            ensure!(cluster.agents.on("n2").log().contains("has changed: taken up"), "not in the log");
+            ensure!(
+                cluster.agents.on("n2").log().contains("reloaded configuration"),
+                "not in the log"
+            );
             Ok(())
         })?;
         let mut config = Config::of(&cluster.lab, cluster.host("n2"), &web(&cluster.lab));
@@ -137,7 +140,7 @@ fn a_host_joins_by_command_and_by_file_and_goes_again() -> Result<()> {
 #[test]
 fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
     electing(3)?.explain(|cluster| {
-        let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         // n1 is allowed to bootstrap, but must join the existing cluster instead.
         let agent = cluster.agents.on("n1");
         agent.process().kill()?;
@@ -161,7 +164,7 @@ fn a_replaced_host_with_an_empty_disk_comes_back_and_votes() -> Result<()> {
 fn vips_move_when_asked_and_a_drained_host_has_none() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let vip = VIPS[0];
-        let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         let mut moved = Vec::new();
         for round in 0..12 {
             let to = format!("n{}", 1 + round % 3);
@@ -185,10 +188,10 @@ fn vips_move_when_asked_and_a_drained_host_has_none() -> Result<()> {
         ensure!(list.matches("drained").count() == 2, "{list}");
         for (arguments, named) in [
             (vec!["move", "10.77.0.100", "n1"], "cannot hold a VIP now: it is drained"),
-            (vec!["move", "10.77.0.100", "n9"], "no host is called \"n9\""),
-            (vec!["move", "10.9.9.9", "n1"], "10.9.9.9 is none of the virtual addresses here"),
-            (vec!["drain", "n9"], "no host is called \"n9\"; there are n1, n2, n3"),
-            (vec!["peers", "remove", "n9"], "no host is called \"n9\"; there are n1, n2, n3"),
+            (vec!["move", "10.77.0.100", "n9"], "unknown host \"n9\""),
+            (vec!["move", "10.9.9.9", "n1"], "unknown VIP 10.9.9.9"),
+            (vec!["drain", "n9"], "unknown host \"n9\"; the members are n1, n2, n3"),
+            (vec!["peers", "remove", "n9"], "unknown host \"n9\"; the members are n1, n2, n3"),
         ] {
             let said = refused(agent, &arguments)?;
             ensure!(said.contains(named), "{arguments:?}: {said}");

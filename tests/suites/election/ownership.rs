@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Burst, Cluster, Config, Heard, Lab, Launch, VIPS, Watch, eventually, owner, web, who_has,
+    Agent, Burst, Cluster, Config, Lab, Launch, ProbeResult, VIPS, Watch, eventually, owner, web,
+    who_has,
 };
 
 /// How long the data plane keeps answering without its agent.
@@ -13,7 +14,7 @@ const LEASE: Duration = Duration::from_secs(3);
 /// Timeout with margin for a loaded machine.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn expect_one_at_most(heard: &[Heard]) -> Result<()> {
+fn expect_one_at_most(heard: &[ProbeResult]) -> Result<()> {
     for heard in heard {
         ensure!(heard.answered.len() <= 1, "two hosts answered one request: {heard:?}");
         ensure!(heard.announced.len() <= 1, "two hosts announced within 50 ms: {heard:?}");
@@ -220,7 +221,7 @@ fn cleanup_takes_away_what_a_killed_agent_left_and_touches_no_running_one() -> R
         let mut agent = Agent::start_as(node, &config, &launch)?;
         agent.wait_ready()?;
         let refused = agent.cli(&["cleanup"]).expect_err("the agent is running").to_string();
-        ensure!(refused.contains("running on this host already"), "{refused}");
+        ensure!(refused.contains("already running on this host"), "{refused}");
         answered_by(&lab, "n1")?;
         agent.process().kill()?;
         let done = agent.cli(&["cleanup", "--all", "-o", "json"])?;
@@ -230,7 +231,7 @@ fn cleanup_takes_away_what_a_killed_agent_left_and_touches_no_running_one() -> R
         }
         before.expect_same(&node.snapshot()?)?;
         let again = agent.cli(&["cleanup"])?;
-        ensure!(again == "nothing was left\n", "{again}");
+        ensure!(again == "nothing to clean up\n", "{again}");
         before.expect_same(&node.snapshot()?)?;
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Agent, Burst, Cluster, Config, Connection, Lab, Launch, Questions, Refusal, SECRET, VIPS,
+    Agent, Burst, Cluster, Config, Connection, Lab, Launch, OwnerPoller, Refusal, SECRET, VIPS,
     by_quorum, electing, eventually, expect_one_answer, outage, owner, web,
 };
 
@@ -18,7 +18,7 @@ fn lose_owner(
 ) -> Result<Duration> {
     let vip = VIPS[0];
     let name = cluster.lab.owner_of(vip)?;
-    let questions = Questions::start(cluster.host("c1"), vip)?;
+    let questions = OwnerPoller::start(cluster.host("c1"), vip)?;
     std::thread::sleep(Duration::from_millis(300));
     let from = Instant::now();
     lose(cluster, &name)?;
@@ -70,7 +70,7 @@ fn a_frozen_owner_is_silent_and_replaced_and_comes_back_as_nobody() -> Result<()
             lose_owner(cluster, |cluster, name| cluster.agents.on(name).process().freeze())?;
         println!("frozen, outage of {outage:?}");
         ensure!(outage < SETTLE_TIMEOUT, "outage of {outage:?}");
-        let questions = Questions::start(cluster.host("c1"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.host("c1"), VIPS[0])?;
         cluster.agents.on(&frozen).process().thaw()?;
         std::thread::sleep(Duration::from_secs(2));
         expect_one_answer(&questions.finish()?)?;
@@ -210,7 +210,7 @@ fn a_host_that_nothing_would_silence_votes_and_owns_nothing() -> Result<()> {
         let mut third = Agent::start_as(cluster.lab.host("n3"), &config.to_string(), &launch)?;
         third.wait_until("n3 votes", |status| status["quorum"]["role"] == "voter")?;
         let notices = third.status()?["notices"].to_string();
-        ensure!(notices.contains("this host votes and owns nothing"), "{notices}");
+        ensure!(notices.contains("this host votes but cannot own VIPs"), "{notices}");
         // n2 and n3 still form a majority, and only n2 can own VIPs.
         cluster.agents.on("n1").process().kill()?;
         for vip in VIPS {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, ApiServer, Etcd, Gate, Host, Lab, Questions, Relay, Services, Topology, User, VIPS,
-    eventually, go_account, managing, who_has,
+    Agent, ApiProxy, ApiServer, Etcd, Host, Lab, OwnerPoller, Relay, Services, Topology, User,
+    VIPS, eventually, go_account, managing, who_has,
 };
 
 /// Far below the 295 s after which kube-runtime gives up on a watch.
@@ -31,12 +31,12 @@ fn watches_and_requests_recover_from_a_silent_api_server() -> Result<()> {
             Relay::start(server.host(), proxied, direct)?,
             Relay::start(lab.host("n3"), loopback(6444), direct)?,
         ];
-        let _gate = Gate::start(lab.host("n3"), server.credentials(), 6444)?;
-        for (node, address) in NODES.into_iter().zip([direct, proxied, Gate::address()]) {
+        let _gate = ApiProxy::start(lab.host("n3"), server.credentials(), 6444)?;
+        for (node, address) in NODES.into_iter().zip([direct, proxied, ApiProxy::address()]) {
             let path = cluster.server.credentials().kubeconfig(node, address, &user)?;
             cluster.start_agent(node, &[("k8s_config_file", &path.to_string_lossy())])?;
         }
-        let questions = Questions::start(cluster.lab.host("c1"), WEB.parse()?)?;
+        let questions = OwnerPoller::start(cluster.lab.host("c1"), WEB.parse()?)?;
         let pod = cluster.run_pod("n1", "web")?;
         let annotations = |ip| format!("annotations: {{kube-vip.io/loadbalancerIPs: {ip}}}");
         cluster.serve("web", "web", &annotations(WEB))?;

@@ -24,7 +24,11 @@ fn a_new_address_is_not_taken_from_another_host() -> Result<()> {
             let holder = eventually(TIMEOUT, "a holder", || {
                 cluster.server.holder("plndr-cp-lock")?.context("none")
             })?;
-            expect_warning(cluster, &holder, &format!("{address} is taken: {}", foreign.mac()))?;
+            expect_warning(
+                cluster,
+                &holder,
+                &format!("{address} is already in use by {}", foreign.mac()),
+            )?;
             ensure!(who_has(cluster.lab.host("c1"), addresses()[0])? == [foreign.mac()].into());
             cluster.agent(&holder).stop()?;
         }

@@ -75,7 +75,10 @@ fn the_fence_holds_at_clsact() -> Result<()> {
     let [std::net::IpAddr::V4(vip), _] = VIPS else { unreachable!("the first VIP is IPv4") };
     // Send the stale announcements that a thawed agent might send.
     for _ in 0..20 {
-        ensure!(node.send_frame("eth0", &arp_request(node.mac(), vip, vip)).is_err(), "the frame was not fenced");
+        ensure!(
+            node.send_frame("eth0", &arp_request(node.mac(), vip, vip)).is_err(),
+            "the frame was not fenced"
+        );
     }
     std::thread::sleep(Duration::from_millis(300));
     let heard = watch.finish()?;
@@ -149,7 +152,7 @@ fn a_start_after_a_kill_leaves_one_filter_and_its_end_none() -> Result<()> {
     }
     for vip in VIPS {
         ensure!(owner(lab.host("c1"), vip)? == node.mac());
-        let closed = Attempt::to(lab.host("c1"), (vip, 9999).into(), lab::PATIENCE)?;
+        let closed = Attempt::to(lab.host("c1"), (vip, 9999).into(), lab::TIMEOUT)?;
         ensure!(closed == Attempt::Refused, "{closed:?}");
     }
     ensure!(agent.stop()?.success());

@@ -179,7 +179,8 @@ fn a_frontend_on_the_hosts_own_addresses_works_on_every_host() -> Result<()> {
                 // Other ports pass to the kernel unchanged.
                 let report = cluster.client.connect(Burst::new((address, BACKEND_PORT), 50))?;
                 report.expect_even(&[name], 0.0)?;
-                let other = Attempt::to(cluster.host("c1"), (address, 6444).into(), CONNECT_TIMEOUT)?;
+                let other =
+                    Attempt::to(cluster.host("c1"), (address, 6444).into(), CONNECT_TIMEOUT)?;
                 ensure!(other == Attempt::Refused, "{address}:6444: {other:?}");
                 cluster.host("c1").run(&["ping", "-c1", "-W1", &address.to_string()])?;
             }

@@ -17,7 +17,7 @@ fn a_read_only_root_is_enough() -> Result<()> {
     let launch = Launch::default().through(&["unshare", "--mount", "sh", "-ec", READ_ONLY]);
     let config = Config::of(&lab, node, &web(&lab)).to_string();
     let mut agent = Agent::start_as(node, &config, &launch)?;
-    let answered = eventually(lab::PATIENCE, "an answer for the VIP", || {
+    let answered = eventually(lab::TIMEOUT, "an answer for the VIP", || {
         ensure!(owner(client, VIPS[0])? == node.mac(), "wrong owner");
         Ok(())
     });
@@ -41,7 +41,7 @@ fn an_agent_that_hangs_fails_its_liveness_probe() -> Result<()> {
     ensure!(agent.cli(&probe)?.is_empty(), "the probe should print nothing");
     agent.process().freeze()?;
     let hangs = agent.cli(&probe).expect_err("the agent is frozen");
-    ensure!(format!("{hangs:#}").contains("nothing came for"), "{hangs:#}");
+    ensure!(format!("{hangs:#}").contains("failed: timed out after"), "{hangs:#}");
     agent.process().thaw()?;
     agent.cli(&probe)?;
     ensure!(agent.stop()?.success(), "{}", agent.log());

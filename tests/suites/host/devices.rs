@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Burst, Cluster, Config, Connection, Host, Lab, Launch, Mac, PATIENCE, SIDE_VIP, Setup,
-    Stacked, VIPS, by_quorum, electing, electing_in, eventually, owner, web, who_has,
+    Agent, Burst, Cluster, Config, Connection, Host, Lab, Launch, Mac, SIDE_VIP, Setup, Stacked,
+    TIMEOUT, VIPS, by_quorum, electing, electing_in, eventually, owner, web, who_has,
 };
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ pub(crate) fn expect_served(cluster: &Cluster) -> Result<()> {
     const COUNT: usize = 90;
     let nodes = || cluster.lab.nodes().map(Host::name);
     VIPS.into_iter().try_for_each(|vip| {
-        eventually(2 * PATIENCE, &format!("all backends behind {vip}"), || {
+        eventually(2 * TIMEOUT, &format!("all backends behind {vip}"), || {
             owner(cluster.host("c1"), vip)?;
             let burst = Burst::new((vip, 80), COUNT).patience(Duration::from_secs(2));
             let report = cluster.client.connect(burst)?;
@@ -30,7 +30,7 @@ pub(crate) fn expect_served(cluster: &Cluster) -> Result<()> {
 /// Moves both VIPs to a node.
 fn move_vips(cluster: &mut Cluster, node: &str) -> Result<()> {
     VIPS.into_iter().try_for_each(|vip| {
-        eventually(PATIENCE, &format!("{vip} on {node}"), || {
+        eventually(TIMEOUT, &format!("{vip} on {node}"), || {
             cluster.agents.on(node).cli(&["move", &vip.to_string(), node])?;
             let owner = cluster.lab.owner_of(vip)?;
             ensure!(owner == node, "it is on {owner}");
@@ -103,7 +103,7 @@ fn a_changed_mac_address_is_answered_with_and_announced() -> Result<()> {
 
 /// Waits until a host has this entry, without sending anything that would renew it.
 fn expect_neighbour(host: &Host, address: IpAddr, macs: &[Mac]) -> Result<()> {
-    eventually(PATIENCE, "an announcement", || {
+    eventually(TIMEOUT, "an announcement", || {
         let entry = host.run(&["ip", "neigh", "show", "to", &address.to_string()])?;
         ensure!(macs.iter().any(|mac| entry.contains(&mac.to_string())), "not {macs:?}: {entry}");
         Ok(())
@@ -158,7 +158,7 @@ fn a_vip_and_its_interface_change_in_one_edit() -> Result<()> {
     agent.wait_until("held", |status| status["vips"][1]["held"] == true)?;
     (config.interface, config.vips) = ("eth1", vec![SIDE_VIP]);
     agent.rewrite(&config)?;
-    eventually(PATIENCE, "only the new address", || {
+    eventually(TIMEOUT, "only the new address", || {
         client.run(&["ping", "-c1", "-W1", &SIDE_VIP.to_string()])?;
         let addresses = node.run(&["ip", "-o", "address"])?;
         for vip in VIPS {

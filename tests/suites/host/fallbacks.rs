@@ -93,7 +93,7 @@ fn a_veth_is_served_at_tc_with_a_reason_and_everything_works() -> Result<()> {
             for backend in sent_to_peers(&cluster.agents.on("n1").status()?, vip) {
                 ensure!(backend["packets"].as_u64() > Some(500), "not forwarded: {backend}");
             }
-            let refused = lab::Attempt::to(&client, (vip, 9999).into(), lab::PATIENCE)?;
+            let refused = lab::Attempt::to(&client, (vip, 9999).into(), lab::TIMEOUT)?;
             ensure!(refused == lab::Attempt::Refused, "{refused:?}");
         }
         Ok(())
@@ -188,7 +188,7 @@ fn without_bpffs_everything_works_and_ends_with_the_agent() -> Result<()> {
 
         agent.process().kill()?;
         // The kernel unloads the programs shortly after their last descriptor is closed.
-        eventually(lab::PATIENCE, "the programs gone", || {
+        eventually(lab::TIMEOUT, "the programs gone", || {
             ensure!(!node.has_balancer("eth0")?);
             for id in &programs {
                 let found = node.run(&["bpftool", "prog", "show", "id", &id.to_string()]);
@@ -227,7 +227,7 @@ fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent
     let mut agent = Agent::start_as(node, &config, &without(&BPF_CAPABILITIES))?;
     agent.wait_until("held", held)?;
     for vip in VIPS {
-        eventually(lab::PATIENCE, "the announcement at the client", || {
+        eventually(lab::TIMEOUT, "the announcement at the client", || {
             let line = ["ip", "neigh", "show", "to", &vip.to_string()];
             let found = lab.host("c1").run(&line)?;
             ensure!(found.contains(&node.mac().to_string()), "{vip}: {found:?}");
@@ -237,7 +237,7 @@ fn without_the_right_to_load_programs_the_vip_is_held_and_announced_by_the_agent
     held_by_the_kernel(&lab, &agent, "capability BPF", "nftables")?;
     ensure!(agent.status()?["fence"]["strength"] == "nftables", "{}", agent.status()?["fence"]);
     let log = agent.log();
-    let warnings = log.lines().filter(|line| line.contains("no kernel programs")).count();
+    let warnings = log.lines().filter(|line| line.contains("eBPF is unavailable: ")).count();
     ensure!(warnings == 1, "{warnings} warnings: {log}");
     ensure!(log.contains("capability BPF"), "what is missing is not named: {log}");
     let notices = agent.status()?["notices"].to_string();
@@ -282,7 +282,7 @@ fn programs_of_a_killed_agent_do_not_outlive_a_start_without_the_right_to_load_a
     let mut second = Agent::start_as(node, &config, &without(&BPF_CAPABILITIES))?;
     second.wait_until("held", held)?;
     // The old programs would block the VIP once their lease expired.
-    eventually(lab::PATIENCE, "the old programs gone", || {
+    eventually(lab::TIMEOUT, "the old programs gone", || {
         ensure!(!node.has_balancer("eth0")?);
         Ok(())
     })?;

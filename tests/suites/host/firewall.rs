@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Agent, Burst, Client, Cluster, Host, Lab, PATIENCE, VIPS, eventually, web};
+use lab::{Agent, Burst, Client, Cluster, Host, Lab, TIMEOUT, VIPS, eventually, web};
 
 /// Replaces a host's firewall by one that admits only the agents and what `rules` accept.
 pub(crate) fn default_deny(host: &Host, rules: &str) -> Result<()> {
@@ -86,6 +86,6 @@ fn deny_rule(cluster: &mut Cluster) -> Result<()> {
     let ranges = format!("sourceRanges: [{}/32]", cluster.host("c2").v4());
     let balancers: Vec<_> = web(&cluster.lab).into_iter().map(|it| it.with(&ranges)).collect();
     cluster.agents.rewrite(&cluster.lab, &balancers)?;
-    eventually(PATIENCE, "the client to be refused", || expect_none_served(&cluster.client))?;
+    eventually(TIMEOUT, "the client to be refused", || expect_none_served(&cluster.client))?;
     Client::start(cluster.host("c2"))?.connect(Burst::new((vip, 80), 30))?.expect_all(30)
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lab::{
     Agent, Attempt, BACKEND_PORT, Balancer, Burst, Cluster, Config, Connection, Entry, Foreign,
-    Host, Lab, Launch, Mac, PATIENCE as TIMEOUT, Server, Services, Setup, Topology, Transport,
-    VIPS, arp_request, backends, eventually, owner, web,
+    Host, Lab, Launch, Mac, Server, Services, Setup, TIMEOUT, Topology, Transport, VIPS,
+    arp_request, backends, eventually, owner, web,
 };
 
 /// Repeats `step` in another thread for as long as `test` runs.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, BACKEND_PORT, Balancer, Burst, Client, Config, Connection, Host, Lab, Launch, PATIENCE,
-    Server, Transport, VIPS, Who, backends, brief_or, eventually,
+    Agent, BACKEND_PORT, BackendReply, Balancer, Burst, Client, Config, Connection, Host, Lab,
+    Launch, Server, TIMEOUT, Transport, VIPS, backends, brief_or, eventually,
 };
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -16,7 +16,7 @@ struct Instance {
     name: &'static str,
     vips: [IpAddr; 2],
     agents: Vec<Agent>,
-    held: Vec<(Who, Connection)>,
+    held: Vec<(BackendReply, Connection)>,
 }
 
 impl Instance {
@@ -48,7 +48,7 @@ impl Instance {
     /// Waits until connections to the instance's VIPs are spread over all hosts.
     fn serves(&self, client: &Client) -> Result<()> {
         for vip in self.vips {
-            eventually(PATIENCE, "connections to all backends", || {
+            eventually(TIMEOUT, "connections to all backends", || {
                 let report = client.connect(Burst::new((vip, 80), 600))?;
                 report.expect_all(600)?;
                 report.expect_even(&NODES, 0.3)
@@ -62,10 +62,10 @@ impl Instance {
     fn hold(&mut self, client: &Client, at: &Host) -> Result<()> {
         self.held.clear();
         for vip in self.vips {
-            self.held.extend(eventually(PATIENCE, "connections through agents alone", || {
+            self.held.extend(eventually(TIMEOUT, "connections through agents alone", || {
                 let report = client.connect(Burst::new((vip, 80), 300).hold())?;
                 report.expect_all(300)?;
-                let direct = |(who, _): &(Who, _)| who.client.ip() == at.address_like(vip);
+                let direct = |(who, _): &(BackendReply, _)| who.client.ip() == at.address_like(vip);
                 ensure!(report.held.iter().all(direct), "some are translated");
                 Ok(report.held)
             })?);

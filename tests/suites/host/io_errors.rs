@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::{Result, ensure};
-use lab::{Agent, Config, Lab, Launch, PATIENCE, VIPS, eventually, owner};
+use lab::{Agent, Config, Lab, Launch, TIMEOUT, VIPS, eventually, owner};
 
 const METRICS_ADDRESS: &str = "127.0.0.1:2112";
 
@@ -19,7 +19,7 @@ fn with_owner(launch: &Launch, test: impl FnOnce(&mut Agent) -> Result<()>) -> R
     agent.wait_ready()?;
     test(&mut agent)?;
     ensure!(node.page(METRICS_ADDRESS.parse()?, "/healthz")?.0 == 200, "it is not healthy");
-    eventually(PATIENCE, "an owner", || owner(lab.host("c1"), VIPS[0]))?;
+    eventually(TIMEOUT, "an owner", || owner(lab.host("c1"), VIPS[0]))?;
     ensure!(agent.stop()?.success(), "the agent exited with an error");
     before.expect_same(&node.snapshot()?)
 }
@@ -40,7 +40,7 @@ fn idle_watchers_keep_no_other_out() -> Result<()> {
     with_owner(&Launch::default(), |agent| {
         let pages: SocketAddr = METRICS_ADDRESS.parse()?;
         let open = |sent: &str| {
-            let mut stream = TcpStream::connect_timeout(&pages, PATIENCE)?;
+            let mut stream = TcpStream::connect_timeout(&pages, TIMEOUT)?;
             stream.write_all(sent.as_bytes())?;
             Ok(stream)
         };

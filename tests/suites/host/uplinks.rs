@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agents, BACKEND_PORT, Balancer, Burst, Client, Cluster, Lab, PATIENCE, Questions, Server,
-    Setup, Stacked, Transport, VIPS, backends, by_quorum, eventually, expect_one_answer, outage,
+    Agents, BACKEND_PORT, Balancer, Burst, Client, Cluster, Lab, OwnerPoller, Server, Setup,
+    Stacked, TIMEOUT, Transport, VIPS, backends, by_quorum, eventually, expect_one_answer, outage,
     owner, web,
 };
 use serde_json::Value;
@@ -40,7 +40,7 @@ fn everything_works(cluster: &mut Cluster) -> Result<()> {
             connection.download(10_000_000).with_context(|| format!("{vip} from {name}"))?;
         }
         cluster.client.send(Burst::new((vip, 53), 600))?.expect_all(600)?;
-        let refused = lab::Attempt::to(&client, (vip, 9999).into(), PATIENCE)?;
+        let refused = lab::Attempt::to(&client, (vip, 9999).into(), TIMEOUT)?;
         ensure!(refused == lab::Attempt::Refused, "{refused:?}");
     }
     Ok(())
@@ -271,8 +271,8 @@ fn a_vip_leaves_a_host_whose_uplink_is_lost_while_the_others_still_hear_it() -> 
     };
     Cluster::start_as(lab, &balancers, setup(adapt))?.explain(|cluster| {
         for vip in VIPS {
-            let lost = eventually(PATIENCE, "an owner", || cluster.lab.owner_of(vip))?;
-            let questions = Questions::start(cluster.host("c1"), vip)?;
+            let lost = eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(vip))?;
+            let questions = OwnerPoller::start(cluster.host("c1"), vip)?;
             std::thread::sleep(Duration::from_millis(200));
             let from = Instant::now();
             cluster.lab.unplug(&lost)?;

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Attempt, Capture, Connection, Entry, Foreign, Lab, Server, VIPS, What, eventually, experiment,
+    Attempt, Capture, Connection, Entry, Foreign, FramePayload, Lab, Server, VIPS, eventually,
+    experiment,
 };
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -86,14 +87,14 @@ fn what_passes_is_captured_and_counted() -> Result<()> {
     let of_ours = |flags: u8, to_host: bool| {
         frames.iter().any(|frame| {
             frame.sent == to_host
-                && matches!(frame.seen.what, What::Ip { flags: found, protocol: 6, .. }
+                && matches!(frame.seen.what, FramePayload::Ip { flags: found, protocol: 6, .. }
                     if found & 0x12 == flags)
         })
     };
     ensure!(of_ours(0x02, true) && of_ours(0x12, false), "no handshake in the capture");
     let solicited = |kind| {
         frames.iter().any(
-            |frame| matches!(frame.seen.what, What::Neighbour { kind: found, .. } if found == kind),
+            |frame| matches!(frame.seen.what, FramePayload::Neighbour { kind: found, .. } if found == kind),
         )
     };
     ensure!(solicited(135) && solicited(136), "no neighbour discovery in the capture");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use lab::{
-    Host, Lab, Questions, VIPS, WINDOW, Watch, eventually, owner, responders, sweep, who_has,
+    Host, Lab, OwnerPoller, VIPS, WINDOW, Watch, eventually, owner, responders, sweep, who_has,
 };
 
 /// Set in the child process, which is expected to fail.
@@ -57,7 +57,7 @@ fn ignore_overlap(observer: &str) -> Result<()> {
         "eventually" => drop(eventually(time, "a reply", || who_has(client, vip))),
         "sweep" => drop(sweep(client, &[vip.to_string().parse()?])),
         "watch" => drop(Watch::start(client, vip).inspect(|_| sleep(time))),
-        "questions" => drop(Questions::start(client, vip).inspect(|_| sleep(time))),
+        "questions" => drop(OwnerPoller::start(client, vip).inspect(|_| sleep(time))),
         _ => bail!("unknown observer {observer}"),
     }
     Ok(())

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Burst, Client, Cluster, Config, Connection, Host, Lab, Launch, Questions, Server, Setup,
-    VIPS, Who, advertisement, arp_request, by_quorum, eventually, expect_one_answer, owner, web,
+    Agent, BackendReply, Burst, Client, Cluster, Config, Connection, Host, Lab, Launch,
+    OwnerPoller, Server, Setup, VIPS, advertisement, arp_request, by_quorum, eventually,
+    expect_one_answer, owner, web,
 };
 use nix::sys::signal::Signal;
 
@@ -89,7 +90,9 @@ fn sockets_of_a_host_without_agent_are_not_led_to_backends_that_have_died_since(
         cluster.servers.remove(1);
         let here = Client::start(cluster.host("n3"))?;
         for vip in VIPS {
-            eventually(2 * SETTLE_TIMEOUT, "only backends that live", || connects(&here, vip, 100))?;
+            eventually(2 * SETTLE_TIMEOUT, "only backends that live", || {
+                connects(&here, vip, 100)
+            })?;
         }
         Ok(())
     })
@@ -110,7 +113,7 @@ fn an_agent_that_is_killed_while_it_gives_up_a_vip_makes_no_second_owner() -> Re
         cluster.agents.on(&from).cli(&["move", &VIPS[0].to_string(), to])?;
         cluster.lab.owner_other_than(&from, VIPS[0])?;
         let client = cluster.host("c1");
-        let questions = VIPS.map(|vip| Questions::start(client, vip));
+        let questions = VIPS.map(|vip| OwnerPoller::start(client, vip));
         cluster.agents.on(&from).process().kill()?;
         // Simulate a kill after the agent released the VIP in its maps, but before it removed the address.
         for vip in VIPS {
@@ -253,7 +256,8 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
                 Err(error) => error.to_string(),
             };
             println!("{said}");
-            let named = said.contains(&format!("kill -INT {pid}")) || said == "nothing was left\n";
+            let named =
+                said.contains(&format!("kill -INT {pid}")) || said == "nothing to clean up\n";
             ensure!(named, "{line:?} does not say how to end it: {said}");
             answers().with_context(|| format!("after {line:?}"))?;
         }
@@ -262,7 +266,7 @@ fn cleanup_leaves_an_agent_in_a_container_alone_and_names_others() -> Result<()>
             ensure!(said.contains("kube-vip cleanup --instance control-plane"), "{said}");
         }
         agent.process().signal(Signal::SIGINT)?;
-        agent.process().wait(lab::PATIENCE)?.context("it did not end")?;
+        agent.process().wait(lab::TIMEOUT)?.context("it did not end")?;
     }
     Ok(())
 }
@@ -308,7 +312,7 @@ fn a_new_address_is_reached_while_only_some_hosts_have_it() -> Result<()> {
                 Ok(())
             })
         })?;
-        let mut held: Vec<(Who, Connection)> = Vec::new();
+        let mut held: Vec<(BackendReply, Connection)> = Vec::new();
         for vip in new {
             let report = cluster.client.connect(Burst::new((vip, 80), 200).hold())?;
             report.expect_all(200).with_context(|| format!("to {vip}, which only n1 has"))?;

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use lab::{
-    Burst, Cluster, Connection, Intervals, Lab, Questions, Setup, VIPS, brief_or, by_quorum,
+    Burst, Cluster, Connection, Intervals, Lab, OwnerPoller, Setup, VIPS, brief_or, by_quorum,
     eventually, expect_one_answer, expect_one_owner, web,
 };
 
 /// Connections that are open all the time, at each VIP.
 const HELD: usize = 4000;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn cluster() -> Result<Cluster> {
     let lab = Lab::bridge(3, 2)?;
@@ -21,7 +21,7 @@ fn cluster() -> Result<Cluster> {
     };
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     for vip in VIPS {
-        eventually(PATIENCE, "an owner", || cluster.lab.owner_of(vip))?;
+        eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(vip))?;
     }
     Ok(cluster)
 }
@@ -37,7 +37,7 @@ fn restarts_break_no_connection_and_vips_are_handed_over() -> Result<()> {
         }
         let mut transfer = Connection::open(cluster.host("c1"), (VIPS[0], 80).into())?;
         let intervals = Intervals::start(&cluster.lab)?;
-        let questions = Questions::start(cluster.host("c2"), VIPS[0])?;
+        let questions = OwnerPoller::start(cluster.host("c2"), VIPS[0])?;
         let began = Instant::now();
         let restarts: usize = brief_or(6, 20);
         for round in 0..restarts {
@@ -85,7 +85,7 @@ fn an_agent_that_has_only_begun_to_start_ends_soon_too() -> Result<()> {
             agent.restart()?;
             std::thread::sleep(moment);
             let told = Instant::now();
-            agent.process().terminate(PATIENCE / 2)?;
+            agent.process().terminate(TIMEOUT / 2)?;
             slowest = slowest.max(told.elapsed());
         }
         println!("ended within {slowest:?}");

@@ -199,7 +199,7 @@ fn an_agent_that_keeps_its_data_plane_is_restarted_and_nothing_breaks() -> Resul
         // SIGINT removes the data plane despite `keepOnExit`.
         let agent = cluster.agents.on("n3");
         agent.process().signal(Signal::SIGINT)?;
-        let status = agent.process().wait(lab::PATIENCE)?.context("n3 did not end")?;
+        let status = agent.process().wait(lab::TIMEOUT)?.context("n3 did not end")?;
         ensure!(status.success(), "n3 ended with {status}:\n{}", agent.log());
         ensure!(agent.host().pins()?.is_empty(), "{:?}", agent.host().pins()?);
         ensure!(!agent.host().has_balancer("eth0")?);
@@ -318,7 +318,7 @@ fn vips_that_are_added_and_removed_by_a_change_of_the_file_follow() -> Result<()
         take_up(cluster, &more)?;
         serves(cluster, &more)?;
         for vip in VIPS {
-            eventually(lab::PATIENCE, "the address gone", || {
+            eventually(lab::TIMEOUT, "the address gone", || {
                 ensure!(!has(cluster.host("n1"), vip)? && !lock_of(cluster.host("n1"), vip)?);
                 let answers = who_has(cluster.host("c1"), vip)?;
                 ensure!(answers.is_empty(), "{answers:?} still answers for {vip}");

@@ -11,7 +11,7 @@ use lab::{
     Worker, backends, by_quorum, eventually, other_program, program,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// UDP client sockets per VIP.
 const SOCKETS: usize = 100;
 
@@ -65,7 +65,7 @@ fn cluster() -> Result<(Vec<Worker>, Cluster)> {
     };
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     for vip in VIPS {
-        eventually(PATIENCE, "an owner", || cluster.lab.owner_of(vip))?;
+        eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(vip))?;
     }
     Ok((servers, cluster))
 }
@@ -124,7 +124,7 @@ fn upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet() -> Res
                         agent.replace_program(&programs[builds[at]]);
                     }
                     agent.restart()?;
-                    eventually(PATIENCE, "a vote", || {
+                    eventually(TIMEOUT, "a vote", || {
                         let status = agent.status()?;
                         let role = status["quorum"]["role"].as_str();
                         ensure!(
@@ -137,8 +137,10 @@ fn upgrades_to_another_layout_and_back_lose_no_connection_and_no_packet() -> Res
                     thread::sleep(next.saturating_duration_since(Instant::now()));
                 }
                 let logs = cluster.agents.logs();
-                let found: Vec<_> =
-                    logs.lines().filter(|line| line.contains("took over")).collect();
+                let found: Vec<_> = logs
+                    .lines()
+                    .filter(|line| line.contains("took over the flow tables"))
+                    .collect();
                 found.iter().for_each(|line| println!("{line}"));
                 ensure!(found.len() == upgrades, "{} of {upgrades} took over", found.len());
                 Ok(upgrades)

@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use lab::{Questions, eventually, expect_one_answer, outage};
+use lab::{OwnerPoller, eventually, expect_one_answer, outage};
 
 use super::cluster::{BGP, Cluster, LEASE_PER_SERVICE, ONE_LEASE, TIMEOUT, Variant};
 use super::traffic::measure;
@@ -44,7 +44,7 @@ fn step(cluster: &mut Cluster, node: &str, variant: Variant) -> Result<()> {
     let (client, vips) = (cluster.services.lab.host("c1").clone(), cluster.vips.clone());
     let on_link = vips.iter().filter(|_| !cluster.is_routed());
     let requests =
-        on_link.map(|vip| Questions::start(&client, *vip)).collect::<Result<Vec<_>>>()?;
+        on_link.map(|vip| OwnerPoller::start(&client, *vip)).collect::<Result<Vec<_>>>()?;
     let start = Instant::now();
     sleep(Duration::from_millis(200));
     let agent_outage = measure(&client, &vips, || {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Burst, Client, Host, Lab, Launch, Questions, Server, Setup, VIPS, by_quorum, eventually,
+    Burst, Client, Host, Lab, Launch, OwnerPoller, Server, Setup, VIPS, by_quorum, eventually,
     expect_one_answer, web,
 };
 use nix::sys::signal::Signal;
@@ -112,7 +112,7 @@ fn nftables_rules_fence_until_the_address_expires_and_then_admit_a_successor() -
     let setup = Setup { adapt: by_quorum, launch, ..Setup::default() };
     lab::Cluster::start_as(lab, &balancers, setup)?.explain(|cluster| {
         let frozen = eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
-        let requests = VIPS.map(|vip| Questions::start(cluster.host("c1"), vip));
+        let requests = VIPS.map(|vip| OwnerPoller::start(cluster.host("c1"), vip));
         cluster.agents.on(&frozen).process().freeze()?;
         sleep(RULE_LIFETIME);
         // The thawed agent restores its addresses before it learns that it has lost them.

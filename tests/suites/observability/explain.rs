@@ -110,13 +110,10 @@ fn what_is_no_connection_is_explained_in_words() -> Result<()> {
                 ["tcp", "10.77.0.201:41000", "10.77.0.100:80"],
                 "frontend  web: 4 backends, 4093 slots",
             ),
-            (
-                ["tcp", "10.77.0.201:41000", "10.77.0.100:22"],
-                "to whatever listens there, or to kube-proxy",
-            ),
+            (["tcp", "10.77.0.201:41000", "10.77.0.100:22"], "for a local listener or kube-proxy"),
             (["icmp", "10.77.0.201", "10.77.0.100"], "answered here (echo_answered"),
             (["icmp", "fd77::201", "fd77::100"], "answered here (echo_answered"),
-            (["udp", "10.77.0.201:41000", "10.77.0.50:53"], "is no virtual address of this agent"),
+            (["udp", "10.77.0.201:41000", "10.77.0.50:53"], "is not a VIP of this agent"),
         ] {
             let text = agent.cli(&[&["explain"], &arguments[..]].concat())?;
             println!("{text}");
@@ -124,7 +121,7 @@ fn what_is_no_connection_is_explained_in_words() -> Result<()> {
         }
         for (arguments, expected) in [
             (["tcp", "10.77.0.11:41000", "10.77.0.100:80"], "is this host itself"),
-            (["tcp", "10.77.0.201", "10.77.0.100:80"], "as in 10.77.0.201:40000"),
+            (["tcp", "10.77.0.201", "10.77.0.100:80"], "e.g. 10.77.0.201:40000"),
         ] {
             let error = agent.cli(&[&["explain"], &arguments[..]].concat());
             let error = format!("{:#}", error.expect_err("it cannot be explained"));

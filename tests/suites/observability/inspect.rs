@@ -181,7 +181,7 @@ fn status_can_be_read_in_every_form() -> Result<()> {
         }
         let agent = cluster.agents.on("n1");
         // The last packets of the connections may still be on their way.
-        eventually(lab::PATIENCE, "JSON and YAML that say the same", || {
+        eventually(lab::TIMEOUT, "JSON and YAML that say the same", || {
             let json: Value = serde_json::from_str(&agent.cli(&["status", "-o", "json"])?)?;
             let yaml = agent.cli(&["status", "-o", "yaml"])?;
             let mut yaml: Value = serde_saphyr::from_str(&yaml).with_context(|| yaml.clone())?;
@@ -244,7 +244,7 @@ fn the_kernel_programs_write_log_lines_where_that_is_switched_on() -> Result<()>
             let agent = cluster.agents.on("n2");
             agent.rewrite(&config)?;
             let flags = u64::from(on);
-            eventually(lab::PATIENCE, "the setting in the kernel", || {
+            eventually(lab::TIMEOUT, "the setting in the kernel", || {
                 let path = format!("{PINS}v1/SETTINGS");
                 let settings = dump(agent.host(), &["pinned", &path])?;
                 let found = settings[0]["formatted"]["value"]["flags"].as_u64();
@@ -282,7 +282,7 @@ fn verdicts_are_traced_only_on_request() -> Result<()> {
         agent.restart_with("RUST_LOG", "info,kube_vip_ebpf=trace")?;
         agent.wait_for(&balancers)?;
         VIPS.into_iter().try_for_each(|vip| {
-            eventually(lab::PATIENCE, "the echo reply in the log", || {
+            eventually(lab::TIMEOUT, "the echo reply in the log", || {
                 client.shell(&format!("ping -c1 -W1 {vip}"))?;
                 let line = format!("{vip} > {} ifindex=", client.address_like(vip));
                 ensure!(agent.log().contains(&line));

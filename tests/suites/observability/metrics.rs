@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    Agent, Burst, Cluster, Config, Host, Lab, PATIENCE, Setup, VIPS, by_quorum, eventually, web,
+    Agent, Burst, Cluster, Config, Host, Lab, Setup, TIMEOUT, VIPS, by_quorum, eventually, web,
 };
 
 const METRICS: u16 = 2112;
@@ -41,7 +41,7 @@ fn metrics_tell_what_has_happened() -> Result<()> {
     let cluster = Cluster::start_as(lab, &balancers, Setup { adapt, ..Setup::default() })?;
     cluster.explain(|cluster| {
         let client = cluster.host("c1").clone();
-        let first = eventually(PATIENCE, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
+        let first = eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(VIPS[0]))?;
         let owner = cluster.host(&first).clone();
         cluster.client.connect(Burst::new((VIPS[0], 80), 200))?.expect_all(200)?;
         let page = metrics(&client, &owner)?;
@@ -68,7 +68,7 @@ fn metrics_tell_what_has_happened() -> Result<()> {
             format!("kube_vip_leader_election_transitions_total{{lease_name=\"{vip}\"}}");
         let before = value(&page, &transitions)?;
         cluster.agents.on(next).cli(&["move", &vip.to_string(), next])?;
-        eventually(PATIENCE, "the move to be reported", || {
+        eventually(TIMEOUT, "the move to be reported", || {
             let (old, new) = (metrics(&client, &owner)?, metrics(&client, cluster.host(next))?);
             ensure!(value(&old, &lease("kube_vip_is_leader"))? == 0.0);
             ensure!(value(&old, &transitions)? == before + 1.0);
@@ -105,16 +105,16 @@ fn detach(lab: Lab, links: &[(&str, &str)]) -> Result<()> {
         for (pin, what) in links {
             let detach = format!("bpftool link detach pinned {directory}/{pin}-*");
             // Retry, since the agent may reattach the program before `/healthz` is read.
-            let said = eventually(PATIENCE, "/healthz to say so", || {
+            let said = eventually(TIMEOUT, "/healthz to say so", || {
                 node.shell(&detach)?;
                 let (status, said) = health(&node, "/healthz")?;
                 ensure!(status == 503, "{status} {said}");
                 Ok(said)
             })?;
-            ensure!(said == format!("eth0: somebody has detached the {what}\n"), "{said:?}");
+            ensure!(said == format!("eth0: another process has detached the {what}\n"), "{said:?}");
             ensure!(health(&node, "/readyz")?.0 == 503 || health(&node, "/healthz")?.0 == 200);
             let detached = Instant::now();
-            eventually(2 * PATIENCE, "the agent to repair it", || {
+            eventually(2 * TIMEOUT, "the agent to repair it", || {
                 let (status, said) = health(&node, "/healthz")?;
                 ensure!(status == 200, "{status} {said}");
                 Ok(())
@@ -138,15 +138,15 @@ fn a_port_that_is_taken_is_told_and_changes_nothing_else() -> Result<()> {
     let status = agent.wait_ready()?;
     let notices = status["notices"].to_string();
     ensure!(
-        notices.contains(&format!("prometheusServer: cannot listen at [::]:{METRICS}")),
+        notices.contains(&format!("prometheusServer: failed to listen on [::]:{METRICS}")),
         "{notices}"
     );
     ensure!(health(&node, "/healthz")?.0 == 200);
     drop(taken);
-    eventually(2 * PATIENCE, "metrics once the port is free", || metrics(&node, &node))?;
+    eventually(2 * TIMEOUT, "metrics once the port is free", || metrics(&node, &node))?;
     // Removing the settings closes the listeners.
     agent.rewrite(&Config::of(&lab, &node, &web(&lab)))?;
-    eventually(PATIENCE, "the listeners to close", || {
+    eventually(TIMEOUT, "the listeners to close", || {
         for port in [METRICS, HEALTH] {
             let server: SocketAddr = (node.v4(), port).into();
             ensure!(node.page(server, "/").is_err(), "unexpected reply at {server}");

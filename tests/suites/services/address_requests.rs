@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use lab::{Services, eventually};
 use serde_json::json;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 #[test]
 fn changed_and_misspelt_wishes_are_heard() -> Result<()> {
@@ -57,7 +57,7 @@ fn annotations(cluster: &mut Services) -> Result<()> {
         "did you mean kube-vip.io/loadbalancerIPs?",
     )?;
     cluster.expect_told("served", &["10.77.0.171"])?;
-    let status = eventually(PATIENCE, "a status", || cluster.status_of("n1"))?.to_string();
+    let status = eventually(TIMEOUT, "a status", || cluster.status_of("n1"))?.to_string();
     ensure!(status.contains("10.77.0.171") && !status.contains("10.77.0.170"), "{status}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Services, eventually};
 use serde_json::Value;
 
-use super::{NODES, PATIENCE, WEB, addresses, annotated};
+use super::{NODES, TIMEOUT, WEB, addresses, annotated};
 
 const CLIENTS: u8 = 40;
 
@@ -43,7 +43,7 @@ fn moved(before: &PodByClient, now: &PodByClient, gone: Option<&str>) -> usize {
 
 /// Waits until all nodes balance over `count` Pods.
 fn expect_shares(cluster: &Services, count: usize) -> Result<()> {
-    eventually(PATIENCE, &format!("{count} Pods in all tables"), || {
+    eventually(TIMEOUT, &format!("{count} Pods in all tables"), || {
         for node in NODES {
             let status = cluster.status_of(node)?;
             let frontends = status["frontends"].as_array().context("no frontends")?;
@@ -84,7 +84,7 @@ fn a_client_keeps_its_pod_while_pods_come_and_go_and_the_owner_changes() -> Resu
 
         let owner = cluster.lab.owner_of(addresses()[0])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             let now = cluster.lab.owner_of(addresses()[0])?;
             ensure!(now != owner, "still {owner}");
             Ok(())

@@ -9,11 +9,11 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Burst, Connection, Dice, Services, Who, brief_or, eventually, who_has};
+use lab::{BackendReply, Burst, Connection, SeededRng, Services, brief_or, eventually, who_has};
 use nix::sys::signal::Signal;
 
 /// Covers a lease and an agent's startup. Keep it below 15 s, the length of a stall that this test once found.
-const PATIENCE: Duration = Duration::from_secs(12);
+const TIMEOUT: Duration = Duration::from_secs(12);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const APPS: [&str; 3] = ["a", "b", "c"];
@@ -45,11 +45,11 @@ struct Pod {
 
 struct Churn<'a> {
     cluster: &'a mut Services,
-    dice: Dice,
+    dice: SeededRng,
     services: BTreeMap<String, ServiceSpec>,
     pods: BTreeMap<String, Pod>,
     /// Open connections, each with its Service.
-    held: Vec<(String, ServiceSpec, Who, Connection)>,
+    held: Vec<(String, ServiceSpec, BackendReply, Connection)>,
     numbers: usize,
 }
 
@@ -61,7 +61,7 @@ fn services_are_where_the_api_says_whatever_happens() -> Result<()> {
     println!("KUBE_VIP_SEED={seed} repeats this");
     Services::start(&[("per_service_election_on_demand", "true")])?.explain(|cluster| {
         let (services, pods) = (BTreeMap::new(), BTreeMap::new());
-        let dice = Dice::new(seed);
+        let dice = SeededRng::new(seed);
         let mut churn = Churn { cluster, dice, services, pods, held: Vec::new(), numbers: 0 };
         let end = Instant::now() + Duration::from_secs(seconds);
         let (mut rounds, mut outlived) = (0, 0);
@@ -183,7 +183,7 @@ impl Churn<'_> {
     fn expect_all(&self) -> Result<()> {
         for (name, wanted) in &self.services {
             let pods = self.ready_pods(wanted.app);
-            eventually(PATIENCE, &format!("{name}, {wanted:?} with {pods:?}"), || {
+            eventually(TIMEOUT, &format!("{name}, {wanted:?} with {pods:?}"), || {
                 let client = &self.cluster.client;
                 let owners = who_has(client.host(), wanted.address)?;
                 ensure!(owners.len() == usize::from(!pods.is_empty()), "{owners:?} own it");
@@ -191,7 +191,7 @@ impl Churn<'_> {
                     return Ok(());
                 }
                 let target = SocketAddr::new(wanted.address, 80);
-                let burst = Burst::new(target, 30 * pods.len()).patience(PATIENCE / 6).reset();
+                let burst = Burst::new(target, 30 * pods.len()).patience(TIMEOUT / 6).reset();
                 let report = client.connect(burst)?;
                 report.expect_all(30 * pods.len())?;
                 let reached: BTreeSet<String> = report.by_host.into_keys().collect();
@@ -199,7 +199,7 @@ impl Churn<'_> {
                 Ok(())
             })?;
         }
-        eventually(PATIENCE, "agents that agree", || self.expect_agreement())
+        eventually(TIMEOUT, "agents that agree", || self.expect_agreement())
     }
 
     /// Asserts that all agents serve the same addresses.

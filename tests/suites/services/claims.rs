@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{Agent, Burst, Lab, Report, Services, Topology, eventually, managing, who_has};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -26,7 +26,7 @@ fn ip(text: &str) -> IpAddr {
 /// Opens `count` connections to `address`.
 fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
     let target = SocketAddr::new(ip(address), 80);
-    let report = cluster.client.connect(Burst::new(target, count).patience(PATIENCE / 30))?;
+    let report = cluster.client.connect(Burst::new(target, count).patience(TIMEOUT / 30))?;
     report.expect_all(count)?;
     Ok(report)
 }
@@ -44,7 +44,7 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
         ];
         let launch = managing(&node, &cluster.server.kubeconfig(), &settings);
         let plane = Agent::start_as(&node, "", &launch.instance("control-plane"))?;
-        eventually(PATIENCE, "an owner of the control plane's address", || {
+        eventually(TIMEOUT, "an owner of the control plane's address", || {
             let owner = cluster.lab.owner_of(ip(CONTROL_PLANE_VIP))?;
             ensure!(owner == "n2", "{owner}");
             Ok(())
@@ -57,10 +57,10 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
         for (name, wish, note) in [
             ("node", "10.77.0.12", "is the address of node n2"),
             ("mapped", "::ffff:10.77.0.12", "10.77.0.12 is the address of node n2"),
-            ("dns", "10.96.0.10", "the network of Services within the cluster"),
-            ("pod", "10.244.12.9", "the network of Pods on node n2"),
+            ("dns", "10.96.0.10", "the cluster's Service CIDR"),
+            ("pod", "10.244.12.9", "the Pod CIDR of node n2"),
             ("ends", "10.77.0.255", "is the broadcast address"),
-            ("begins", "10.77.0.0", "is the address of its network"),
+            ("begins", "10.77.0.0", "is the network address"),
             ("all", "255.255.255.255", "is a broadcast address"),
             ("plane", CONTROL_PLANE_VIP, "is the control plane's virtual IP"),
             ("router", &*address, &*mac),
@@ -73,7 +73,9 @@ fn a_service_gets_no_address_that_somebody_has() -> Result<()> {
         cluster.serve("web", "web", &annotated(WEB))?;
         cluster.expect_told("web", &[WEB])?;
         visit(cluster, WEB, 50)?;
-        for (address, owner) in [(CONTROL_PLANE_VIP, &node), ("10.77.0.12", &node), (&*address, &router)] {
+        for (address, owner) in
+            [(CONTROL_PLANE_VIP, &node), ("10.77.0.12", &node), (&*address, &router)]
+        {
             let answers = who_has(cluster.lab.host("c1"), ip(address))?;
             ensure!(answers == [owner.mac()].into(), "{address}: {answers:?}");
         }
@@ -108,7 +110,7 @@ fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()>
         held.expect_all(100)?;
 
         cluster.serve("a-older", "older", &annotated(WEB))?;
-        let note = format!("TCP port 80 of {WEB} is default/b-younger's");
+        let note = format!("TCP port 80 of {WEB} is used by default/b-younger");
         cluster.expect_event("a-older", "PortTaken", &note)?;
         let is_kept = |cluster: &Services| {
             let report = visit(cluster, WEB, 100)?;
@@ -121,7 +123,7 @@ fn who_serves_a_port_keeps_it_whatever_an_older_service_asks_for() -> Result<()>
             ensure!(cluster.agent(node).stop()?.success(), "{node} exited with an error");
             cluster.agent(node).restart()?;
             cluster.agent(node).wait_until("ready", |status| status["ready"] == true)?;
-            eventually(PATIENCE, "an owner", || cluster.lab.owner_of(ip(WEB)))?;
+            eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(ip(WEB)))?;
             is_kept(cluster).with_context(|| format!("after {node} has started again"))?;
         }
         for (who, connection) in &mut held.held {
@@ -147,7 +149,7 @@ fn pods_that_are_to_see_their_clients_see_them_or_get_none() -> Result<()> {
         cluster.expect_all_pods(ip(WEB))?;
         ensure!(cluster.agent("n3").stop()?.success(), "n3 exited with an error");
         let client = cluster.lab.host("c1").address_like(ip(WEB));
-        eventually(PATIENCE, "only Pods that see clients", || {
+        eventually(TIMEOUT, "only Pods that see clients", || {
             let report = visit(cluster, WEB, 200)?;
             report.expect_client(client)?;
             ensure!(report.by_host.keys().eq(&seen), "{:?}, and {lost} is without", report.by_host);
@@ -155,7 +157,7 @@ fn pods_that_are_to_see_their_clients_see_them_or_get_none() -> Result<()> {
         })?;
         // With policy Cluster the third Pod is reached through NAT.
         cluster.serve_with("web", "web", &annotated(WEB), "externalTrafficPolicy: Cluster")?;
-        eventually(PATIENCE, "all Pods", || {
+        eventually(TIMEOUT, "all Pods", || {
             let report = visit(cluster, WEB, 200)?;
             ensure!(report.by_host.len() == 3, "{:?}", report.by_host);
             Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lab::{Burst, Services, eventually, has_bpf, who_has};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a state must last to count as stable.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
@@ -82,8 +82,8 @@ fn delete(cluster: &Services, name: &str) -> Result<()> {
 
 /// Waits until connections to `address` succeed, and returns its owner.
 fn served(cluster: &Services, address: IpAddr) -> Result<String> {
-    eventually(PATIENCE, &format!("answers at {address}"), || {
-        let burst = Burst::new(SocketAddr::new(address, 80), 20).patience(PATIENCE / 60);
+    eventually(TIMEOUT, &format!("answers at {address}"), || {
+        let burst = Burst::new(SocketAddr::new(address, 80), 20).patience(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)?;
         cluster.lab.owner_of(address)
     })
@@ -95,7 +95,7 @@ fn all_answered(cluster: &Services, address: IpAddr) -> Result<()> {
 }
 
 fn nobody(cluster: &Services, address: IpAddr) -> Result<()> {
-    eventually(PATIENCE, &format!("no owner of {address}"), || {
+    eventually(TIMEOUT, &format!("no owner of {address}"), || {
         let owners = who_has(cluster.lab.host("c1"), address)?;
         ensure!(owners.is_empty(), "{owners:?}");
         Ok(())
@@ -119,12 +119,12 @@ fn shared_address(cluster: &mut Services) -> Result<()> {
         ))?;
     }
     let at_port = |port| {
-        let burst = Burst::new(SocketAddr::new(address, port), 20).patience(PATIENCE / 60);
+        let burst = Burst::new(SocketAddr::new(address, port), 20).patience(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)
     };
-    eventually(PATIENCE, "both ports", || at_port(80).and_then(|()| at_port(81)))?;
+    eventually(TIMEOUT, "both ports", || at_port(80).and_then(|()| at_port(81)))?;
     delete(cluster, "first")?;
-    eventually(PATIENCE, "one port", || {
+    eventually(TIMEOUT, "one port", || {
         ensure!(at_port(80).is_err(), "port 80 is served still");
         at_port(81)
     })?;
@@ -353,7 +353,7 @@ spec: {policyName: no-statuses, validationActions: [Deny]}
     ensure!(!told(cluster)?, "the API server has taken the status");
     let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
     cluster.admin.delete(&format!("{policies}/no-statuses"))?;
-    eventually(PATIENCE, "the status", || {
+    eventually(TIMEOUT, "the status", || {
         ensure!(told(cluster)?, "none yet");
         Ok(())
     })?;

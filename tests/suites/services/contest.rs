@@ -31,7 +31,7 @@ fn a_status_that_somebody_changes_back_is_written_seldom_and_he_is_named() -> Re
         }
         println!("undone {undone} times in 20 s");
         ensure!((5..=14).contains(&undone), "{undone} times in 20 s");
-        cluster.expect_event("web", "ChangedByOthers", "has been written by gitops")?;
+        cluster.expect_event("web", "ChangedByOthers", "other field managers: gitops")?;
         // The status is restored once the other controller stops.
         cluster.expect_told("web", &[ADDRESS])
     })

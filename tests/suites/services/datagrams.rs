@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Services, ask_by_datagram, eventually, kube_proxy, kube_proxy_with};
 
 use super::workloads::{By, at, expect_hosts};
-use super::{NODES, PATIENCE, VISITOR, annotated};
+use super::{NODES, TIMEOUT, VISITOR, annotated};
 
 #[test]
 fn flows_follow_their_pods_and_outlive_their_owner() -> Result<()> {
@@ -29,7 +29,7 @@ fn flows(cluster: &Services, target: SocketAddr) -> Result<Vec<String>> {
 }
 
 fn expect_flows_at(cluster: &Services, target: SocketAddr, pods: &[&str]) -> Result<()> {
-    eventually(PATIENCE / 4, &format!("all flows at {pods:?}"), || {
+    eventually(TIMEOUT / 4, &format!("all flows at {pods:?}"), || {
         let hosts: BTreeSet<String> = flows(cluster, target)?.into_iter().collect();
         ensure!(hosts.iter().eq(pods), "{hosts:?}");
         Ok(())
@@ -96,8 +96,8 @@ fn beside_another_proxy(cluster: &mut Services) -> Result<()> {
 /// Mimics tracing and metrics clients, which never reconnect their UDP socket.
 fn connected_socket(cluster: &mut Services, node: &str, proxy: &str, vip: &str) -> Result<()> {
     let target = at(vip, 80);
-    eventually(PATIENCE, "detection of the service proxy", || {
-        let word = format!("a service proxy answers at {proxy}");
+    eventually(TIMEOUT, "detection of the service proxy", || {
+        let word = format!("cannot reach directly address={proxy}");
         ensure!(cluster.agent(node).log().contains(&word), "none in the log");
         Ok(())
     })?;
@@ -111,7 +111,7 @@ fn connected_socket(cluster: &mut Services, node: &str, proxy: &str, vip: &str) 
     let mut questions = client.stdin.take().context("no input")?;
     let mut answers = BufReader::new(client.stdout.take().context("no output")?).lines();
     let mut expect_answer = |pod: &str| {
-        eventually(PATIENCE / 3, &format!("an answer of {pod}"), || {
+        eventually(TIMEOUT / 3, &format!("an answer of {pod}"), || {
             questions.write_all(b"\n")?;
             let answer = answers.next().context("the client has ended")??;
             ensure!(answer == format!("ok {pod} {target}"), "{answer}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{Admin, Agent, ApiServer, Burst, Client, Lab, Services, Topology, eventually, managing};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -64,7 +64,7 @@ fn owner(cluster: &Services, vip: &str) -> Result<(String, String)> {
 
 /// Waits until all nodes know the VIP; earlier connections could reach a node that does not.
 fn expect_known(cluster: &Services, vip: &str) -> Result<()> {
-    eventually(PATIENCE, "an address that all nodes know", || {
+    eventually(TIMEOUT, "an address that all nodes know", || {
         NODES.iter().try_for_each(|node| {
             let status = cluster.status_of(node)?;
             let vips = status["vips"].as_array().context("no VIPs")?;
@@ -106,7 +106,10 @@ fn each_service_is_found_on_the_interface_that_it_names() -> Result<()> {
         cluster.expect_event("outside", "NotOnThisNode", "eth1 10.77.200.0/24")?;
         for node in NODES {
             let log = cluster.agent(node).log();
-            ensure!(!log.contains("address conflict"), "{node} reports a peer as an address conflict");
+            ensure!(
+                !log.contains("address conflict"),
+                "{node} reports a peer as an address conflict"
+            );
         }
 
         // Connections survive a failover, and changing the annotation moves an address to another interface.
@@ -115,7 +118,7 @@ fn each_service_is_found_on_the_interface_that_it_names() -> Result<()> {
         opened.expect_all(200)?;
         let (before, _) = owner(cluster, FAR[0])?;
         ensure!(cluster.agent(&before).stop()?.success(), "the owner exited with an error");
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             let (now, _) = owner(cluster, FAR[0])?;
             ensure!(now != before, "still {before}");
             Ok(())
@@ -127,7 +130,7 @@ fn each_service_is_found_on_the_interface_that_it_names() -> Result<()> {
         cluster.agent(&before).restart()?;
         cluster.agent(&before).wait_until("ready", |status| status["ready"] == true)?;
         cluster.serve("wrong", "web", &annotated(&[WRONG], ""))?;
-        eventually(PATIENCE, "an owner", || owner(cluster, WRONG))?;
+        eventually(TIMEOUT, "an owner", || owner(cluster, WRONG))?;
         cluster.serve("wrong", "web", &annotated(&[WRONG], "eth1"))?;
         expect_far(cluster, &client, WRONG)
     })
@@ -145,7 +148,7 @@ fn an_address_leaves_a_node_whose_link_there_is_lost() -> Result<()> {
         let ((far, _), near) = (owner(cluster, FAR[0])?, owner(cluster, NEAR)?);
         let port = format!("{far}side");
         cluster.lab.unplug(&port)?;
-        let next = eventually(PATIENCE, "another owner", || {
+        let next = eventually(TIMEOUT, "another owner", || {
             let (next, _) = owner(cluster, FAR[0])?;
             ensure!(next != far, "still {far}");
             Ok(next)
@@ -166,7 +169,7 @@ fn without_kernel_programs_the_address_is_on_that_interface_too() -> Result<()> 
     let server = ApiServer::start(lab.host("x1"))?;
     server.register(node, true)?;
     let admin = Admin::new(&server, server.host())?;
-    eventually(PATIENCE, "the namespace", || admin.get("/api/v1/namespaces/default"))?;
+    eventually(TIMEOUT, "the namespace", || admin.get("/api/v1/namespaces/default"))?;
     let service = format!(
         "{{apiVersion: v1, kind: Service, metadata: {{name: web, namespace: default, annotations: \
          {{kube-vip.io/loadbalancerIPs: {AUTO}, \
@@ -174,14 +177,14 @@ fn without_kernel_programs_the_address_is_on_that_interface_too() -> Result<()> 
          spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}}}"
     );
     // A new API server cannot allocate cluster IPs immediately.
-    eventually(PATIENCE, "a Service", || admin.apply(&service))?;
+    eventually(TIMEOUT, "a Service", || admin.apply(&service))?;
     // Capabilities that Go kube-vip's manifests do not grant.
     const DROPPED: &str = "-sys_admin,-bpf,-perfmon";
     let through = ["setpriv", "--inh-caps", DROPPED, "--bounding-set", DROPPED];
     let settings = [("cp_enable", "false"), ("vip_servicesinterface", "auto")];
     let launch = managing(node, &server.kubeconfig(), &settings).through(&through);
     let mut agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "an answer on the second network", || {
+    eventually(TIMEOUT, "an answer on the second network", || {
         client.run(&["ping", "-c1", "-W1", AUTO])
     })?;
     let entry = client.run(&["ip", "neigh", "show", "to", AUTO, "dev", "eth1"])?;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Report, Services, eventually, who_has};
 use serde_json::json;
 
-use super::{NODES, PATIENCE, annotated};
+use super::{NODES, TIMEOUT, annotated};
 
 const FIRST: &str = "10.77.0.110";
 const SECOND: &str = "10.77.0.111";
@@ -23,7 +23,7 @@ fn visit(cluster: &Services, address: &str, count: usize) -> Result<Report> {
 
 /// Waits until only `pod` answers.
 fn expect_pod(cluster: &Services, address: &str, pod: &str) -> Result<()> {
-    eventually(PATIENCE, pod, || {
+    eventually(TIMEOUT, pod, || {
         let report = visit(cluster, address, 20)?;
         ensure!(report.by_host.keys().eq([pod]), "{:?} instead of {pod}", report.by_host);
         Ok(())
@@ -32,7 +32,7 @@ fn expect_pod(cluster: &Services, address: &str, pod: &str) -> Result<()> {
 
 /// Waits until no node has or answers for `address`.
 fn expect_gone(cluster: &Services, address: &str) -> Result<()> {
-    eventually(PATIENCE, &format!("nothing of {address}"), || {
+    eventually(TIMEOUT, &format!("nothing of {address}"), || {
         let answers = who_has(cluster.lab.host("c1"), ip(address))?;
         ensure!(answers.is_empty(), "{answers:?} answer");
         for node in NODES {

@@ -28,7 +28,7 @@ fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
         }
         let count = |list: &serde_json::Value| list.as_array().map_or(0, Vec::len);
         for node in NODES {
-            eventually(PATIENCE, "all Services in the status", || {
+            eventually(TIMEOUT, "all Services in the status", || {
                 let status = cluster.status_of(node)?;
                 let counts = ["services", "frontends"].map(|list| count(&status[list]));
                 ensure!(counts == [OTHERS; 2] && count(&status["vips"]) >= OTHERS, "{counts:?}");
@@ -42,7 +42,7 @@ fn one_of_many_services_comes_moves_and_goes() -> Result<()> {
         let name = cluster.lab.owner_of(first.parse()?)?;
         let owner = cluster.lab.host(&name).clone();
         let expect_held = |address: &str, wanted: bool| {
-            eventually(PATIENCE, "the owner's addresses", || {
+            eventually(TIMEOUT, "the owner's addresses", || {
                 ensure!(has(&owner, address)? == wanted, "{address} held: {}", !wanted);
                 Ok(())
             })

@@ -33,7 +33,7 @@ use lab::{
 };
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const WEB: [&str; 2] = ["10.77.0.110", "fd77::110"];
 
@@ -81,7 +81,7 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
             cluster.expect_all_pods(address).with_context(|| format!("at {address}"))?;
         }
         let owner = cluster.lab.owner_of(addresses()[0])?;
-        eventually(PATIENCE, "the Service's status", || {
+        eventually(TIMEOUT, "the Service's status", || {
             let service = cluster.service("web")?;
             let told = &service["status"]["loadBalancer"]["ingress"];
             let places: Vec<_> =
@@ -106,7 +106,7 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
         opened.expect_all(200)?;
         let mut held = opened.held;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             let now = cluster.lab.owner_of(addresses()[0])?;
             ensure!(now != owner, "still {owner}");
             Ok(())
@@ -125,7 +125,7 @@ fn a_service_leads_to_its_pods_on_all_nodes_which_see_the_client() -> Result<()>
         for node in NODES {
             cluster.end_pods(node)?;
         }
-        eventually(PATIENCE, "no owner of the address", || {
+        eventually(TIMEOUT, "no owner of the address", || {
             let owners = lab::who_has(cluster.lab.host("c1"), addresses()[0])?;
             ensure!(owners.is_empty(), "{owners:?}");
             Ok(())
@@ -153,7 +153,7 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
         let owners = |cluster: &Services| -> Result<Vec<String>> {
             (0..NAMES.len()).map(|number| cluster.lab.owner_of(address(number)?)).collect()
         };
-        let before = eventually(PATIENCE, "an owner of each", || owners(cluster))?;
+        let before = eventually(TIMEOUT, "an owner of each", || owners(cluster))?;
         for (lease, owner) in
             [("kubevip-a", &before[0]), ("kubevip-b", &before[1]), ("pair", &before[2])]
         {
@@ -175,7 +175,7 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
             "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: kubevip-a, \
              namespace: default}, spec: {holderIdentity: stranger, leaseDurationSeconds: 5}}",
         )?;
-        eventually(PATIENCE, "no owner of the address", || {
+        eventually(TIMEOUT, "no owner of the address", || {
             let owners = lab::who_has(cluster.lab.host("c1"), address(0)?)?;
             ensure!(owners.is_empty(), "{owners:?}");
             Ok(())
@@ -184,7 +184,7 @@ fn a_service_with_a_lease_of_its_own_is_lost_alone() -> Result<()> {
             let now = cluster.lab.owner_of(address(number)?)?;
             ensure!(now == *owner, "{now} instead of {owner}");
         }
-        let after = eventually(PATIENCE, "an owner again", || owners(cluster))?;
+        let after = eventually(TIMEOUT, "an owner again", || owners(cluster))?;
         ensure!(after[1..] == before[1..], "{after:?} after {before:?}");
         let client = &cluster.client;
         (0..NAMES.len()).try_for_each(|number| {
@@ -209,7 +209,7 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.serve("web", "web", &annotated(&WEB[..1]))?;
         cluster.expect_told("web", &WEB[..1])?;
         let owner = cluster.lab.owner_of(address)?;
-        let taken = format!("node {owner} answers for {address}");
+        let taken = format!("node {owner} now owns {address}");
         cluster.expect_event("web", "VirtualIPTaken", &taken)?;
         let [stranger, node] = ["c1", &owner].map(|name| cluster.lab.host(name).clone());
         let IpAddr::V4(vip) = address else { unreachable!("the first address is IPv4") };
@@ -227,14 +227,18 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.serve("held", "web", &annotated(&[HELD]))?;
         cluster.serve("late", "web", &annotated(&WEB[..1]))?;
         cluster.expect_event("held", "NotOnThisNode", "\"other\"")?;
-        cluster.expect_event("late", "PortTaken", "TCP port 80 of 10.77.0.110 is default/web's")?;
+        cluster.expect_event(
+            "late",
+            "PortTaken",
+            "TCP port 80 of 10.77.0.110 is used by default/web",
+        )?;
         let status = cluster.agent(&owner).cli(&["status"])?;
         println!("{status}");
-        ensure!(status.contains("is default/web's"), "the conflict is not reported");
+        ensure!(status.contains("is used by default/web"), "the conflict is not reported");
         ensure!(other.stop()?.success(), "the other instance exited with an error");
         let target = SocketAddr::new(HELD.parse()?, 80);
-        eventually(PATIENCE, "an answer at the address that is free again", || {
-            cluster.client.connect(Burst::new(target, 20).patience(PATIENCE / 60))?.expect_all(20)
+        eventually(TIMEOUT, "an answer at the address that is free again", || {
+            cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
         })?;
 
         // An address that appears only in the status is retained.
@@ -242,8 +246,8 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         let ingress = json!({ "loadBalancer": { "ingress": [{ "ip": OWN }] } });
         cluster.admin.set_status("/api/v1/namespaces/default/services/own", &ingress)?;
         let target = SocketAddr::new(OWN.parse()?, 80);
-        eventually(PATIENCE, "an answer at an address out of a status", || {
-            cluster.client.connect(Burst::new(target, 20).patience(PATIENCE / 60))?.expect_all(20)
+        eventually(TIMEOUT, "an answer at an address out of a status", || {
+            cluster.client.connect(Burst::new(target, 20).patience(TIMEOUT / 60))?.expect_all(20)
         })?;
         cluster.end_pods("n2")?;
         cluster.expect_told("web", &[])?;
@@ -257,7 +261,7 @@ fn a_service_says_what_becomes_of_it() -> Result<()> {
         cluster.expect_told("web", &WEB[..1])?;
         ensure!(cluster.agent(&owner).stop()?.success(), "the owner exited with an error");
         let mut told = BTreeSet::new();
-        eventually(PATIENCE, "another owner's name", || {
+        eventually(TIMEOUT, "another owner's name", || {
             told.insert(cluster.told("web")?);
             let service = cluster.service("web")?;
             let host = &service["metadata"]["annotations"]["kube-vip.io/vipHost"];
@@ -282,7 +286,7 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
             cluster.serve_with("web", "web", &annotated(&WEB[..1]), &spec)
         };
         let silent = |port| {
-            let attempt = Attempt::to(&client, SocketAddr::new(address, port), PATIENCE / 30)?;
+            let attempt = Attempt::to(&client, SocketAddr::new(address, port), TIMEOUT / 30)?;
             ensure!(attempt == Attempt::Silence, "{attempt:?} at port {port}");
             Ok(())
         };
@@ -297,9 +301,9 @@ fn a_service_is_for_its_source_ranges_and_its_address_for_its_ports() -> Result<
 
         // Allow nodes and Pods, but no longer the client.
         allow(cluster, "10.77.0.0/28, 10.244.0.0/16")?;
-        eventually(PATIENCE, "no answer", || silent(80))?;
+        eventually(TIMEOUT, "no answer", || silent(80))?;
         for from in cluster.pods().iter().map(Pod::host).chain(cluster.lab.nodes()) {
-            eventually(PATIENCE, "answers inside", || visit(from, "tcp", address, 20))?;
+            eventually(TIMEOUT, "answers inside", || visit(from, "tcp", address, 20))?;
         }
         for (who, connection) in &mut open.held {
             let again = connection.who()?;

@@ -1,7 +1,7 @@
 //! Services with a Lease each, in several namespaces.
 
 use anyhow::{Context, Result, ensure};
-use lab::{Questions, Services, expect_one_answer};
+use lab::{OwnerPoller, Services, expect_one_answer};
 
 use super::workloads::{By, at, expect_hosts};
 use super::{NODES, annotated};
@@ -60,7 +60,7 @@ fn same_address(cluster: &mut Services) -> Result<()> {
     let metadata = format!(
         "annotations: {{kube-vip.io/loadbalancerIPs: {SHARED}, kube-vip.io/leaseName: shared}}"
     );
-    let questions = Questions::start(cluster.lab.host("c1"), SHARED.parse()?)?;
+    let questions = OwnerPoller::start(cluster.lab.host("c1"), SHARED.parse()?)?;
     let mut served = Vec::new();
     for (namespace, node, port) in [("a", "n1", 80), ("b", "n2", 81)] {
         served.push((cluster.run_pod(node, "web")?, at(SHARED, port)));

@@ -5,7 +5,7 @@ use lab::{Burst, Client, Lab, Server, Services, Topology, eventually, who_has};
 use serde_json::json;
 
 use super::workloads::{By, apply, at, expect_hosts};
-use super::{NODES, PATIENCE, annotated};
+use super::{NODES, TIMEOUT, annotated};
 
 #[test]
 fn services_are_served_in_unusual_networks() -> Result<()> {
@@ -41,8 +41,8 @@ fn on_interface(address: &str, interface: &str) -> String {
 /// Waits until c2, on the second network, is answered by this Pod.
 fn expect_from_side(cluster: &Services, address: &str, pod: &str) -> Result<()> {
     let client = Client::start(cluster.lab.host("c2"))?;
-    eventually(PATIENCE / 2, "answers on the second network", || {
-        let report = client.connect(Burst::new(at(address, 80), 20).patience(PATIENCE / 60))?;
+    eventually(TIMEOUT / 2, "answers on the second network", || {
+        let report = client.connect(Burst::new(at(address, 80), 20).patience(TIMEOUT / 60))?;
         report.expect_all(20)?;
         ensure!(report.by_host.keys().eq([pod]), "{:?}", report.by_host);
         Ok(())

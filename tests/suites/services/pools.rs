@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Lease that elects the allocator.
 const LEASE: &str = "kube-vip-cloud-controller";
@@ -41,7 +41,7 @@ impl Cluster {
         let manifest = printed(node, line)?;
         let start = |node| Agent::start_as(node, "", &container(&manifest, node, &server, &admin)?);
         let agents: Vec<Agent> = lab.nodes().map(start).collect::<Result<_>>()?;
-        eventually(PATIENCE, "agents that are ready", || {
+        eventually(TIMEOUT, "agents that are ready", || {
             agents.iter().try_for_each(|agent| {
                 ensure!(agent.status()?["ready"] == true, "{} is not", agent.host().name());
                 Ok(())
@@ -66,7 +66,7 @@ impl Cluster {
 
     /// Waits for an allocator on a node other than `but`.
     fn allocator(&mut self, but: &str) -> Result<&mut Agent> {
-        let holder = eventually(PATIENCE, "an allocator", || {
+        let holder = eventually(TIMEOUT, "an allocator", || {
             let holder = self.server.holder(LEASE)?.context("no holder")?;
             ensure!(but.is_empty() || !holder.starts_with(but), "still {holder}");
             Ok(holder)
@@ -93,7 +93,7 @@ impl Cluster {
 
     /// Waits until `count` Services have distinct addresses.
     fn wait_given(&self, count: usize) -> Result<BTreeMap<String, Ipv4Addr>> {
-        let given = eventually(PATIENCE, "an address for each", || {
+        let given = eventually(TIMEOUT, "an address for each", || {
             let given = self.given()?;
             ensure!(given.len() == count, "{} of {count}", given.len());
             Ok(given)
@@ -106,7 +106,7 @@ impl Cluster {
     /// Waits for a Service event with this reason whose note contains `words`.
     fn expect_event(&self, namespace: &str, reason: &str, words: &str) -> Result<()> {
         let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
-        eventually(PATIENCE, "an event", || {
+        eventually(TIMEOUT, "an event", || {
             let events = self.admin.get(&path)?;
             let mut all = events["items"].as_array().into_iter().flatten();
             let found = all.any(|event| {
@@ -156,7 +156,7 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
                 scope.spawn(move || own.try_for_each(make))
             });
             let hands: Vec<_> = hands.collect();
-            eventually(PATIENCE, "the first addresses", || {
+            eventually(TIMEOUT, "the first addresses", || {
                 ensure!(cluster.given()?.len() >= SERVICES / 10, "too few");
                 Ok(())
             })?;
@@ -179,12 +179,12 @@ fn each_service_has_an_address_of_its_own_whoever_gives_them_out() -> Result<()>
         cluster.expect_event(
             "kube-public",
             "AddressPoolUnreadable",
-            "\"10.77.8/24\" is neither",
+            "invalid entry \"10.77.8/24\"",
         )?;
 
         // A deleted Service's address is reused.
         cluster.admin.delete("/api/v1/namespaces/default/services/s0")?;
-        let next = eventually(PATIENCE, "its address at another", || {
+        let next = eventually(TIMEOUT, "its address at another", || {
             let now = cluster.wait_given(FREE)?;
             ensure!(!now.contains_key("s0"), "it is there still");
             Ok(now)

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Admin, Agent, ApiServer, Host, Lab, container, eventually, program};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "/api/v1/namespaces/default/services/web";
 
@@ -67,7 +67,7 @@ fn asked(server: &ApiServer) -> Result<(BTreeSet<String>, BTreeSet<String>)> {
 /// Waits until the agents have used every granted permission and no other.
 fn expect_used(server: &ApiServer, rights: &str) -> Result<()> {
     let granted = granted(rights)?;
-    eventually(PATIENCE, "requests of each kind that is granted", || {
+    eventually(TIMEOUT, "requests of each kind that is granted", || {
         let (asked, refused) = asked(server)?;
         ensure!(refused.is_empty(), "refused: {refused:#?}");
         let unused: Vec<_> = granted.difference(&asked).collect();
@@ -104,7 +104,7 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
         ))
     };
     let told = |there: bool| {
-        eventually(PATIENCE, "the Service's status", || {
+        eventually(TIMEOUT, "the Service's status", || {
             let service = admin.get(SERVICE)?;
             let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
             ensure!(told.is_string() == there, "{service:#}");
@@ -112,7 +112,7 @@ fn an_agent_for_services_uses_all_its_rights_and_needs_no_others() -> Result<()>
         })
     };
     let result = (|| {
-        eventually(PATIENCE, "a Service", || {
+        eventually(TIMEOUT, "a Service", || {
             admin.apply(
                 "{apiVersion: v1, kind: Service, metadata: {name: web, namespace: default}, \
                  spec: {type: LoadBalancer, ports: [{port: 80}]}}",
@@ -144,7 +144,7 @@ fn an_agent_for_the_control_plane_uses_all_its_rights_and_needs_no_others() -> R
     let line = format!("manifest daemonset {flags} --inCluster --interface eth0");
     let launch = container(&printed(node, &line)?, node, &server, &admin)?;
     let agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "an owner", || lab.owner_of([10, 77, 0, 100].into()))
+    eventually(TIMEOUT, "an owner", || lab.owner_of([10, 77, 0, 100].into()))
         .and_then(|_| expect_used(&server, &rights))
         .with_context(|| agent.log())
 }
@@ -173,7 +173,7 @@ fn with_rights_for_one_namespace_its_services_are_served() -> Result<()> {
          kube-vip.io/allow-reconcile-without-endpoints: \"true\"}}, \
          spec: {type: LoadBalancer, ports: [{port: 80}]}}",
     )?;
-    let owner = eventually(PATIENCE, "an owner", || lab.owner_of([10, 77, 0, 110].into()));
+    let owner = eventually(TIMEOUT, "an owner", || lab.owner_of([10, 77, 0, 110].into()));
     owner.map(drop).with_context(|| agent.log())
 }
 
@@ -197,12 +197,12 @@ fn without_access_to_the_registry_services_are_served_with_a_warning() -> Result
              {{kube-vip.io/allow-reconcile-without-endpoints: 'true'}}}}, \
              spec: {{type: LoadBalancer, loadBalancerIP: 10.77.0.{host}, ports: [{{port: 80}}]}}}}"
         ))?;
-        eventually(PATIENCE, "an owner", || lab.owner_of([10, 77, 0, host].into()))
+        eventually(TIMEOUT, "an owner", || lab.owner_of([10, 77, 0, host].into()))
             .with_context(|| agent.log())?;
     }
     agent.wait_until("a warning", |status| status.to_string().contains(WARNING))?;
     admin.apply(&rights)?;
-    eventually(PATIENCE, "both claims, and no warning", || {
+    eventually(TIMEOUT, "both claims, and no warning", || {
         let registry = admin
             .get("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-vip-addresses")?;
         ensure!(registry.to_string().contains("10.77.0.110-10.77.0.111 n1/"), "{registry}");

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Intervals, Services, ask_by_datagram, eventually, expect_one_owner, who_has};
 use serde_json::{Value, json};
 
-use super::{NODES, PATIENCE};
+use super::{NODES, TIMEOUT};
 
 /// The control-plane VIP.
 const CONTROL_PLANE_VIP: &str = "10.77.0.100";
@@ -23,14 +23,14 @@ fn at(address: &str, port: u16) -> SocketAddr {
 
 /// Waits until connections to the address and port succeed.
 fn expect_served(cluster: &Services, address: &str, port: u16) -> Result<()> {
-    eventually(PATIENCE, &format!("answers at {address}:{port}"), || {
-        let burst = Burst::new(at(address, port), 20).patience(PATIENCE / 60);
+    eventually(TIMEOUT, &format!("answers at {address}:{port}"), || {
+        let burst = Burst::new(at(address, port), 20).patience(TIMEOUT / 60);
         cluster.client.connect(burst)?.expect_all(20)
     })
 }
 
 fn expect_gone(cluster: &Services, address: &str) -> Result<()> {
-    eventually(PATIENCE, &format!("nothing of {address}"), || {
+    eventually(TIMEOUT, &format!("nothing of {address}"), || {
         let answers = who_has(cluster.lab.host("c1"), address.parse()?)?;
         ensure!(answers.is_empty(), "{answers:?} answer");
         for node in NODES {
@@ -71,19 +71,23 @@ fn whoever_takes_a_services_place_is_served_there() -> Result<()> {
         while_nobody_looks(cluster).context("changes while no agent runs")?;
         cluster.admin.delete(&format!("{SERVICES}/web"))?;
         expect_gone(cluster, SECOND)?;
-        expect_answered(cluster, CONTROL_PLANE_VIP).context("the control plane's, after the last Service")
+        expect_answered(cluster, CONTROL_PLANE_VIP)
+            .context("the control plane's, after the last Service")
     })
 }
 
 fn expect_answered(cluster: &Services, address: &str) -> Result<()> {
-    eventually(PATIENCE, "an owner", || cluster.lab.owner_of(address.parse()?).map(drop))
+    eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(address.parse()?).map(drop))
 }
 
 fn retyped(cluster: &mut Services) -> Result<()> {
     let of_type = |kind| service("web", kind, FIRST, &port("TCP", 80)).to_string();
     cluster.admin.apply(&of_type("ClusterIP"))?;
     std::thread::sleep(Duration::from_secs(1));
-    ensure!(who_has(cluster.lab.host("c1"), FIRST.parse()?)?.is_empty(), "a ClusterIP Service is announced");
+    ensure!(
+        who_has(cluster.lab.host("c1"), FIRST.parse()?)?.is_empty(),
+        "a ClusterIP Service is announced"
+    );
     cluster.admin.apply(&of_type("LoadBalancer"))?;
     cluster.expect_told("web", &[FIRST])?;
     expect_served(cluster, FIRST, 80)
@@ -93,7 +97,7 @@ fn retyped(cluster: &mut Services) -> Result<()> {
 fn renamed(cluster: &mut Services) -> Result<()> {
     let new = service("web-new", "LoadBalancer", FIRST, &port("TCP", 80));
     cluster.admin.apply(&new.to_string())?;
-    cluster.expect_event("web-new", "PortTaken", "default/web's")?;
+    cluster.expect_event("web-new", "PortTaken", "is used by default/web")?;
     cluster.admin.delete(&format!("{SERVICES}/web"))?;
     cluster.expect_told("web-new", &[FIRST])?;
     expect_served(cluster, FIRST, 80)?;
@@ -116,7 +120,7 @@ fn deployed_anew(cluster: &mut Services) -> Result<()> {
             let next = cluster.run_pod(node, "web")?;
             expect_served(cluster, FIRST, 80).with_context(|| format!("round {round}"))?;
             // The client keeps its source port, as SIP phones do.
-            eventually(PATIENCE, "an answer by UDP", || {
+            eventually(TIMEOUT, "an answer by UDP", || {
                 let who = ask_by_datagram(&client, at(FIRST, 80), 5060)?;
                 ensure!(who.host == next, "{who:?} instead of {next}");
                 Ok(())
@@ -182,7 +186,7 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
 
         let owner = cluster.lab.owner_of(FIRST.parse()?)?;
         cluster.agent(&owner).process().kill()?;
-        eventually(PATIENCE, "another owner", || {
+        eventually(TIMEOUT, "another owner", || {
             let now = cluster.lab.owner_of(FIRST.parse()?)?;
             ensure!(now != owner, "still {owner}");
             Ok(())
@@ -192,8 +196,8 @@ fn services_that_share_an_address_have_one_owner_whichever_of_them_goes() -> Res
 
         // Delete the oldest Service, whose Lease has decided the address's owner so far.
         cluster.admin.delete(&format!("{OTHERS}/theirs"))?;
-        eventually(PATIENCE, "one port less", || {
-            let burst = Burst::new(at(FIRST, 81), 1).patience(PATIENCE / 60);
+        eventually(TIMEOUT, "one port less", || {
+            let burst = Burst::new(at(FIRST, 81), 1).patience(TIMEOUT / 60);
             ensure!(cluster.client.connect(burst)?.expect_all(1).is_err(), "port 81 is served");
             Ok(())
         })?;

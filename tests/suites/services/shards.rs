@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Intervals, Services, brief_or, eventually, expect_one_owner, who_has};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a state must last to count as stable; longer than the rebalancing delay.
 const STABLE_PERIOD: Duration = Duration::from_secs(6);
@@ -48,7 +48,7 @@ fn owners(cluster: &Services, leases: u32) -> Result<BTreeMap<String, usize>> {
 
 fn expect_shares(cluster: &Services, leases: u32, shares: &[(&str, usize)]) -> Result<()> {
     let expected = shares.iter().map(|(node, share)| ((*node).to_owned(), *share)).collect();
-    eventually(PATIENCE, "a share for each node", || {
+    eventually(TIMEOUT, "a share for each node", || {
         let owners = owners(cluster, leases)?;
         ensure!(owners == expected, "{owners:?} instead of {expected:?}");
         Ok(())
@@ -142,13 +142,13 @@ fn the_one_owner_of_all_addresses_is_no_node_that_is_to_be_spared() -> Result<()
     Services::start(&[])?.explain(|cluster| {
         cluster.run_pod("n1", "web")?;
         serve(cluster)?;
-        let first = eventually(PATIENCE, "an owner", || cluster.lab.owner_of(address(0)))?;
+        let first = eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(address(0)))?;
         cluster.admin.apply(&format!(
             "{{apiVersion: v1, kind: Node, metadata: {{name: {first}, labels: \
              {{node.kubernetes.io/exclude-from-external-load-balancers: ''}}}}}}"
         ))?;
         let other_than = |cluster: &Services, spared: &[&String]| {
-            eventually(PATIENCE, "another owner", || {
+            eventually(TIMEOUT, "another owner", || {
                 let owners = owners(cluster, 1)?;
                 let is_spared = spared.iter().any(|node| owners.contains_key(*node));
                 ensure!(owners.len() == 1 && !is_spared, "{owners:?}");
@@ -172,7 +172,7 @@ fn nodes_that_count_leases_differently_never_own_one_address_both() -> Result<()
         let intervals = Intervals::start(&cluster.lab)?;
         cluster.run_pod("n1", "web")?;
         serve(cluster)?;
-        eventually(PATIENCE, "an owner", || owners(cluster, 1))?;
+        eventually(TIMEOUT, "an owner", || owners(cluster, 1))?;
         for (leases, count) in [("6", 6), ("2", 2), ("1", 1)] {
             for node in NODES {
                 let agent = cluster.agent(node);
@@ -180,9 +180,9 @@ fn nodes_that_count_leases_differently_never_own_one_address_both() -> Result<()
                 agent.restart_with("svc_leases", leases)?;
                 agent.wait_ready()?;
                 let owned = || cluster.lab.owner_of(address(0)).map(drop);
-                eventually(PATIENCE, "an owner in between", owned)?;
+                eventually(TIMEOUT, "an owner in between", owned)?;
             }
-            let shares = eventually(PATIENCE, "an owner of each", || {
+            let shares = eventually(TIMEOUT, "an owner of each", || {
                 let owners = owners(cluster, count)?;
                 ensure!(owners.values().sum::<usize>() == count as usize, "{owners:?}");
                 ensure!(owners.len() == NODES.len().min(count as usize), "{owners:?}");
@@ -207,7 +207,7 @@ fn a_service_for_local_pods_is_owned_where_one_is() -> Result<()> {
         for node in ["n3", "n2", "n1"] {
             let next = cluster.run_pod(node, "web")?;
             cluster.end_pod(&std::mem::replace(&mut pod, next))?;
-            eventually(PATIENCE, "the owner where the Pod is", || {
+            eventually(TIMEOUT, "the owner where the Pod is", || {
                 let owner = cluster.lab.owner_of(address(0))?;
                 ensure!(owner == node, "{owner} instead of {node}");
                 Ok(())
@@ -230,20 +230,20 @@ fn an_agent_that_begins_again_goes_on_with_a_lease_that_it_needs_later() -> Resu
         );
         let pod = cluster.run_pod("n1", "web")?;
         cluster.serve_with("web", "web", &own, "externalTrafficPolicy: Local")?;
-        eventually(PATIENCE, "an owner", || cluster.lab.owner_of(address(0)))?;
+        eventually(TIMEOUT, "an owner", || cluster.lab.owner_of(address(0)))?;
         cluster.agent("n1").process().kill()?;
         cluster.end_pod(&pod)?;
         cluster.agent("n1").restart()?;
         cluster.agent("n1").wait_ready()?;
         let client = cluster.client.host().clone();
-        eventually(PATIENCE, "silence where no Pod serves", || {
+        eventually(TIMEOUT, "silence where no Pod serves", || {
             let owners = who_has(&client, address(0))?;
             ensure!(owners.is_empty(), "{owners:?} answer");
             Ok(())
         })?;
         cluster.run_pod("n1", "web")?;
         let began = Instant::now();
-        eventually(PATIENCE / 6, "an owner again", || cluster.lab.owner_of(address(0)))?;
+        eventually(TIMEOUT / 6, "an owner again", || cluster.lab.owner_of(address(0)))?;
         println!("owned again after {:?}", began.elapsed());
         Ok(())
     })

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use lab::{Burst, Server, Services, eventually};
 
-use super::{PATIENCE, annotated};
+use super::{TIMEOUT, annotated};
 
 const ADDRESS: &str = "10.77.0.110";
 
@@ -54,15 +54,15 @@ fn a_machine_outside(cluster: &Services) -> Result<()> {
          endpoints: [{{addresses: [{}]}}], ports: [{{name: web, port: 8080}}]}}",
         machine.v4()
     ))?;
-    eventually(PATIENCE, "the reason in the status", || {
+    eventually(TIMEOUT, "the reason in the status", || {
         let status = cluster.status_of("n1")?.to_string();
-        ensure!(status.contains("externalTrafficPolicy: Local promises it to see"), "{status}");
+        ensure!(status.contains("NAT would hide the client IP"), "{status}");
         Ok(())
     })?;
     with_policy("Cluster")?;
-    eventually(PATIENCE, "its answers", || {
+    eventually(TIMEOUT, "its answers", || {
         let burst = Burst::new((OUTSIDE.parse::<std::net::IpAddr>()?, 80), 20);
-        let report = cluster.client.connect(burst.patience(PATIENCE / 60))?;
+        let report = cluster.client.connect(burst.patience(TIMEOUT / 60))?;
         report.expect_all(20)?;
         ensure!(report.by_host.keys().eq([machine.name()]), "{:?}", report.by_host);
         Ok(())

@@ -6,12 +6,12 @@ use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Services, Topology, eventually};
 use serde_json::Value;
 
-use super::{NODES, PATIENCE, WEB, addresses, annotated};
+use super::{NODES, TIMEOUT, WEB, addresses, annotated};
 
 /// One node answers for both addresses, and has them; all Pods are reached.
 pub(super) fn expect_served(cluster: &Services) -> Result<()> {
     addresses().into_iter().try_for_each(|address| cluster.expect_all_pods(address))?;
-    eventually(PATIENCE, "one owner that has both addresses", || {
+    eventually(TIMEOUT, "one owner that has both addresses", || {
         let owner = cluster.lab.owner_of(addresses()[0])?;
         ensure!(cluster.lab.owner_of(addresses()[1])? == owner, "{owner} has but one of them");
         for node in NODES {
@@ -44,7 +44,7 @@ fn expect_confirmed(client: &Host, address: IpAddr) -> Result<()> {
     let known = entry()?;
     let mac = known["lladdr"].as_str().with_context(|| format!("{text} is not known: {known}"))?;
     client.shell(&format!("ip neigh replace {text} lladdr {mac} nud probe dev eth0"))?;
-    eventually(PATIENCE / 10, "an answer to the owner's neighbour", || {
+    eventually(TIMEOUT / 10, "an answer to the owner's neighbour", || {
         let now = entry()?;
         ensure!(now["state"] == serde_json::json!(["REACHABLE"]), "{now}");
         Ok(())
@@ -68,7 +68,7 @@ fn an_address_is_found_behind_a_switch_that_sends_a_group_only_where_somebody_li
         expect_served(cluster)?;
         let first = cluster.lab.owner_of(addresses()[1])?;
         let group = "ff02::1:ff00:110";
-        eventually(PATIENCE, "a switch that knows who listens", || {
+        eventually(TIMEOUT, "a switch that knows who listens", || {
             let listening = listening(&cluster.lab, group)?;
             ensure!(listening == [&*first], "{listening:?} listen to {group}, {first} answers");
             Ok(())
@@ -78,7 +78,7 @@ fn an_address_is_found_behind_a_switch_that_sends_a_group_only_where_somebody_li
             expect_confirmed(&client, address).with_context(|| format!("{address}"))?;
         }
         ensure!(cluster.agent(&first).stop()?.success(), "{first} exited with an error");
-        eventually(PATIENCE, "another owner that is found", || {
+        eventually(TIMEOUT, "another owner that is found", || {
             let now = cluster.lab.owner_of(addresses()[1])?;
             ensure!(now != first, "still {first}");
             let listening = listening(&cluster.lab, group)?;

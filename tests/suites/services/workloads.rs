@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Services, eventually};
 use serde_json::json;
 
-use super::{NODES, PATIENCE, annotated, visit};
+use super::{NODES, TIMEOUT, annotated, visit};
 
 /// Applies a Service for the Pods of an app.
 pub(super) fn apply(cluster: &Services, name: &str, address: &str, spec: &str) -> Result<()> {
@@ -36,7 +36,7 @@ pub(super) fn expect_hosts(
     hosts: &[&str],
 ) -> Result<()> {
     const COUNT: usize = 48;
-    eventually(PATIENCE / 2, &format!("{hosts:?} at {target} by {by:?}"), || {
+    eventually(TIMEOUT / 2, &format!("{hosts:?} at {target} by {by:?}"), || {
         let burst = Burst::new(target, COUNT).patience(Duration::from_secs(1));
         let report = match by {
             By::Tcp => cluster.client.connect(burst)?,

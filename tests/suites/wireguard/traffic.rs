@@ -88,7 +88,7 @@ pub(super) fn policy_local(site: &mut Site) -> Result<()> {
     site.cluster.run_pod(other, "web")?;
     expect_all_pods(site, true)?;
     let hub = ([10, 77, 0, 1], 9000).into();
-    let _server = lab::Server::start(&site.hub.host, &[hub])?;
+    let _server = Server::start(&site.hub.host, &[hub])?;
     site.serve("Local", "kube-vip.io/egress: 'true'")?;
     site.cluster.pods()[0].host().expect_source(hub, VIPS[0])?.download(200_000)?;
     site.serve("Cluster", "")

@@ -70,7 +70,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     };
     let step = Step::start(&format!("packing {name}"), "the agent, and certificates");
-    let agent = fs::read(&program).with_context(|| format!("failed to read {}", program.display()))?;
+    let agent =
+        fs::read(&program).with_context(|| format!("failed to read {}", program.display()))?;
     let architecture = program::architecture(&agent)
         .with_context(|| format!("{} cannot run in an empty image", program.display()))?;
     let layer = layer::pack(&agent, origin.created)?;

@@ -7,8 +7,7 @@ use object::read::elf::{FileHeader as _, ProgramHeader as _};
 
 /// The OCI architecture of a binary. Fails unless it is statically linked.
 pub(super) fn architecture(program: &[u8]) -> Result<&'static str> {
-    let header =
-        FileHeader64::<Endianness>::parse(program).context("not a 64-bit ELF binary")?;
+    let header = FileHeader64::<Endianness>::parse(program).context("not a 64-bit ELF binary")?;
     let endian = header.endian()?;
     for part in header.program_headers(endian, program)? {
         ensure!(

@@ -83,8 +83,7 @@ pub(crate) fn ensure_for(
         return Ok(None);
     }
     let kernels = ensure(toolchain);
-    let instead =
-        "to skip the kernel tests, run\n  cargo xtask test -- --skip kernels::";
+    let instead = "to skip the kernel tests, run\n  cargo xtask test -- --skip kernels::";
     kernels.map(Some).map_err(|error| error.context(instead))
 }
 

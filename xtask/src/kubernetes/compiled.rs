@@ -93,7 +93,8 @@ fn version(source: &Path) -> Result<String> {
     let version = version.and_then(|rest| rest.split_whitespace().next());
     let Some(version) = version else { return Ok(String::new()) };
     let mut numbers = version.trim_start_matches('v').split('.');
-    let (major, minor) = numbers.next().zip(numbers.next()).context("invalid Kubernetes version in go.mod")?;
+    let (major, minor) =
+        numbers.next().zip(numbers.next()).context("invalid Kubernetes version in go.mod")?;
     let packages = ["k8s.io/component-base/version", "k8s.io/client-go/pkg/version"];
     let values = [("gitVersion", version), ("gitMajor", major), ("gitMinor", minor)];
     let flags = packages.iter().flat_map(|package| {

@@ -54,7 +54,8 @@ impl Programs {
     /// Provides the control plane binaries, preferring those in `KUBEBUILDER_ASSETS` or `PATH`.
     pub(crate) fn ensure(release: Release) -> Result<Self> {
         let links = paths::target().join("kubernetes");
-        fs::create_dir_all(&links).with_context(|| format!("failed to create {}", links.display()))?;
+        fs::create_dir_all(&links)
+            .with_context(|| format!("failed to create {}", links.display()))?;
         let packaged = if release == Release::Quickest { packaged::directory()? } else { None };
         let programs = Self { links, packaged };
         for name in CONTROL_PLANE {

@@ -30,7 +30,8 @@ pub(super) fn pack(time: i64) -> Result<[(String, Vec<u8>); 3]> {
 fn archive(root: &Path, directories: &[&str], time: i64) -> Result<Vec<u8>> {
     let mut files = BTreeMap::new();
     for directory in directories {
-        collect(root, directory, &mut files).with_context(|| format!("failed to read {directory}"))?;
+        collect(root, directory, &mut files)
+            .with_context(|| format!("failed to read {directory}"))?;
     }
     let entries: Vec<_> = files.iter().map(|(name, content)| Entry::file(name, content)).collect();
     zipped(&tar(&entries, time)?)

@@ -69,7 +69,8 @@ pub(crate) fn make(targets: &[Target], directory: &Path, toolchain: ToolchainArg
     let mut agents = Vec::new();
     for &target in targets {
         let path = target.build()?;
-        let agent = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+        let agent =
+            fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
         program::check(&agent, target).with_context(|| format!("the program for {target}"))?;
         let step = Step::start(&format!("packing for {target}"), "program, deb and rpm");
         let content = Content::new(&agent, &texts);

@@ -56,7 +56,10 @@ pub(super) fn pack(content: &Content, target: Target, time: i64) -> Result<Vec<u
         let options = FileOptions::new(format!("/{}", file.path)).permissions(mode);
         package.with_file_contents(file.content.clone(), options)?;
     }
-    package.post_install_script(POST_INSTALL).pre_uninstall_script(PRE_UNINSTALL).post_uninstall_script(POST_UNINSTALL);
+    package
+        .post_install_script(POST_INSTALL)
+        .pre_uninstall_script(PRE_UNINSTALL)
+        .post_uninstall_script(POST_UNINSTALL);
     let mut bytes = Vec::new();
     package.build()?.write(&mut bytes)?;
     Ok(bytes)

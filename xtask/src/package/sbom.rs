@@ -43,10 +43,12 @@ pub(super) fn generate(time: i64) -> Result<String> {
 
 /// Package ids of the agent's transitive dependencies, excluding build and dev dependencies.
 fn used(metadata: &Value) -> Result<BTreeSet<&str>> {
-    let nodes = metadata["resolve"]["nodes"].as_array().context("no dependency graph in cargo metadata")?;
+    let nodes =
+        metadata["resolve"]["nodes"].as_array().context("no dependency graph in cargo metadata")?;
     let packages = metadata["packages"].as_array().context("no packages in cargo metadata")?;
     let agent = packages.iter().find(|it| it["name"] == "kube-vip");
-    let agent = agent.and_then(|it| it["id"].as_str()).context("kube-vip not found in cargo metadata")?;
+    let agent =
+        agent.and_then(|it| it["id"].as_str()).context("kube-vip not found in cargo metadata")?;
     let (mut used, mut left) = (BTreeSet::new(), vec![agent]);
     while let Some(id) = left.pop() {
         if !used.insert(id) {

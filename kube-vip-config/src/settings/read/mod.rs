@@ -12,8 +12,8 @@ use kube_vip_kubernetes::etcd::Endpoints;
 use kube_vip_kubernetes::services::Name;
 
 use super::manager::{
-    Agreement, Balancer, Class, ControlPlane, DnsMode, HealthCheck, Kubernetes, Lease, Manager,
-    Mode, Raft, Services, Unlinked,
+    Balancer, Class, ControlPlane, DnsMode, ElectionBackend, HealthCheck, Kubernetes, Lease,
+    LinkDownPolicy, Manager, Mode, Raft, Services,
 };
 use super::peers::named_peers;
 use super::resolve::{Origin, Problem, Settings};
@@ -67,7 +67,8 @@ impl Reader<'_> {
         let mode = self.mode();
         let control_plane = s.is_on("cp_enable").then(|| self.control_plane(mode));
         // Services need Kubernetes Leases, so Raft and etcd elections disable them.
-        let by_lease = control_plane.as_ref().is_none_or(|it| it.agreement == Agreement::Lease);
+        let by_lease =
+            control_plane.as_ref().is_none_or(|it| it.agreement == ElectionBackend::Lease);
         let services = (s.is_on("svc_enable") && by_lease).then(|| self.services(mode));
         if control_plane.is_none() && services.is_none() {
             self.refuse("cp_enable", "no feature is enabled; set --controlplane or --services");
@@ -124,10 +125,10 @@ impl Reader<'_> {
         Duration::from_secs(self.settings.number(name))
     }
 
-    fn unlinked(&self) -> Unlinked {
+    fn unlinked(&self) -> LinkDownPolicy {
         let waits = self.settings.is_on("vip_loseleadership");
         let timeout = self.seconds("vip_loseleadership_timeout_seconds");
-        Unlinked {
+        LinkDownPolicy {
             patience: if waits { timeout } else { Duration::ZERO },
             alone: self.settings.is_on("vip_allow_interface_not_up"),
         }
@@ -223,11 +224,11 @@ impl Reader<'_> {
         let s = self.settings;
         let agreement = self.agreement();
         let balances = match &agreement {
-            Agreement::Lease => s.is_on("lb_enable") || mode == Mode::WireGuard,
+            ElectionBackend::Lease => s.is_on("lb_enable") || mode == Mode::WireGuard,
             // The Raft-elected owner's own API server may be down.
-            Agreement::Raft(_) => true,
+            ElectionBackend::Raft(_) => true,
             // etcd provides no node list to balance across.
-            Agreement::Etcd(_) => false,
+            ElectionBackend::Etcd(_) => false,
         };
         let (vips, names) = self.vips();
         ControlPlane {
@@ -307,11 +308,11 @@ impl Reader<'_> {
         lease
     }
 
-    fn agreement(&mut self) -> Agreement {
+    fn agreement(&mut self) -> ElectionBackend {
         match self.settings.text("vip_leaderelectiontype") {
-            "raft" => Agreement::Raft(self.raft()),
-            "etcd" => Agreement::Etcd(self.etcd()),
-            _ => Agreement::Lease,
+            "raft" => ElectionBackend::Raft(self.raft()),
+            "etcd" => ElectionBackend::Etcd(self.etcd()),
+            _ => ElectionBackend::Lease,
         }
     }
 
@@ -340,7 +341,8 @@ impl Reader<'_> {
         });
         let state_dir = PathBuf::from(s.text("vip_statedir"));
         if !state_dir.is_absolute() {
-            let message = format!("{} is invalid: expected an absolute path", quote(s.text("vip_statedir")));
+            let message =
+                format!("{} is invalid: expected an absolute path", quote(s.text("vip_statedir")));
             self.refuse("vip_statedir", message);
         }
         let secret = match s.text("vip_secret") {
@@ -392,8 +394,10 @@ impl Reader<'_> {
         let name = "control_plane_health_check_address";
         let url = self.some(name)?;
         if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
-            let message =
-                format!("{} is invalid: expected a URL starting with http:// or https://", quote(&url));
+            let message = format!(
+                "{} is invalid: expected a URL starting with http:// or https://",
+                quote(&url)
+            );
             self.refuse(name, message);
         }
         Some(HealthCheck {

@@ -133,8 +133,10 @@ pub(super) const ROUTES: Group = Group {
         number("vip_routingtablereassert", "0")
             .flag("tableReassert")
             .key("routingTableReassert")
-            .does("Interval in seconds for rewriting routes with a new realm, for FRR's \
-             table-direct; 0 disables it")
+            .does(
+                "Interval in seconds for rewriting routes with a new realm, for FRR's \
+             table-direct; 0 disables it",
+            )
             .history("Go: always 5 s for the control plane")
             .of(TABLE_ON),
     ],

@@ -18,10 +18,9 @@ pub(super) const CONTROL_PLANE: Group = Group {
             .flag("vip")
             .key("vip")
             .does("Older name of --address, which takes precedence"),
-        text("vip_subnet")
-            .flag("vipSubnet")
-            .key("vipSubnet")
-            .does("Prefix lengths of the subnets to route to serviceVLAN links, IPv4 first, like 24,64"),
+        text("vip_subnet").flag("vipSubnet").key("vipSubnet").does(
+            "Prefix lengths of the subnets to route to serviceVLAN links, IPv4 first, like 24,64",
+        ),
         setting("port", Kind::Number(1, 65535), "6443")
             .flag("port")
             .key("port")
@@ -52,13 +51,10 @@ pub(super) const CONTROL_PLANE: Group = Group {
         setting("dns_mode", Kind::Word(&["first", "ipv4", "ipv6", "dual"]), "first")
             .flag("dnsMode")
             .key("dnsMode")
-            .does(
-                "Addresses of a DNS name to use: first, ipv4, ipv6 or dual",
-            ),
-        switch("vip_ddns")
-            .flag("ddns")
-            .key("ddns")
-            .does("Lease the address of the DNS name in --address by DHCP, which registers the name"),
+            .does("Addresses of a DNS name to use: first, ipv4, ipv6 or dual"),
+        switch("vip_ddns").flag("ddns").key("ddns").does(
+            "Lease the address of the DNS name in --address by DHCP, which registers the name",
+        ),
         setting("dhcp_mode", Kind::Word(&["ipv4", "ipv6", "dual"]), "ipv4")
             .flag("dhcpMode")
             .key("dhcpMode")
@@ -66,6 +62,8 @@ pub(super) const CONTROL_PLANE: Group = Group {
         number("dhcp_backoff_attempts", "3")
             .flag("dhcpBackoffAttempts")
             .key("dhcpBackoffAttempts")
-            .does("Initial DHCP attempts (30 s each) before a 5-minute backoff; 0 disables backoff"),
+            .does(
+                "Initial DHCP attempts (30 s each) before a 5-minute backoff; 0 disables backoff",
+            ),
     ],
 };

@@ -11,7 +11,7 @@ mod modes;
 mod old;
 mod services;
 
-pub use old::{NameKind, OLD, Old};
+pub use old::{NameKind, OLD, ObsoleteSetting};
 
 use super::setting::{Group, Setting};
 

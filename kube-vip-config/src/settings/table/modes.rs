@@ -2,27 +2,25 @@
 
 use crate::settings::setting::{Group, number, switch};
 
-pub(super) const MODES: Group =
-    Group {
-        title: "VIP announcement",
-        about: "Enable exactly one of the first four.",
-        settings: &[
-            switch("vip_arp").flag("arp").key("enableARP").does(
-                "Announce each VIP from one node with ARP and NDP",
-            ),
-            switch("bgp_enable")
-                .flag("bgp")
-                .key("enableBGP")
-                .does("Announce VIPs with BGP"),
-            switch("vip_routingtable").flag("table").key("enableRoutingTable").does(
-                "Write VIP routes to a kernel table for a routing daemon",
-            ),
-            switch("vip_wireguard")
-                .flag("wireguard")
-                .key("enableWireguard")
-                .does("Publish VIPs through the tunnels in the Secret `wireguard`"),
-            number("vip_arpRate", "3000").key("arpBroadcastRate").does(
-                "Gratuitous ARP interval in milliseconds; below 500 means 3000",
-            ),
-        ],
-    };
+pub(super) const MODES: Group = Group {
+    title: "VIP announcement",
+    about: "Enable exactly one of the first four.",
+    settings: &[
+        switch("vip_arp")
+            .flag("arp")
+            .key("enableARP")
+            .does("Announce each VIP from one node with ARP and NDP"),
+        switch("bgp_enable").flag("bgp").key("enableBGP").does("Announce VIPs with BGP"),
+        switch("vip_routingtable")
+            .flag("table")
+            .key("enableRoutingTable")
+            .does("Write VIP routes to a kernel table for a routing daemon"),
+        switch("vip_wireguard")
+            .flag("wireguard")
+            .key("enableWireguard")
+            .does("Publish VIPs through the tunnels in the Secret `wireguard`"),
+        number("vip_arpRate", "3000")
+            .key("arpBroadcastRate")
+            .does("Gratuitous ARP interval in milliseconds; below 500 means 3000"),
+    ],
+};

@@ -2,7 +2,7 @@
 
 /// An obsolete flag, variable or file key.
 #[derive(Clone, Copy, Debug)]
-pub struct Old {
+pub struct ObsoleteSetting {
     /// The variable, the key in the configuration file, or the flag without dashes.
     pub name: &'static str,
     pub place: NameKind,
@@ -32,7 +32,7 @@ const UNUSED: &str = "has no effect";
 use NameKind::{Flag, Key, Switch, Variable};
 
 /// All obsolete settings.
-pub const OLD: &[Old] = &[
+pub const OLD: &[ObsoleteSetting] = &[
     old("vip_cidr", Variable, PREFIX),
     old("cidr", Flag, PREFIX),
     old("enable_endpointslices", Variable, SLICES),
@@ -77,6 +77,6 @@ pub const OLD: &[Old] = &[
     old("iptablesBackend", Key, UNUSED),
 ];
 
-const fn old(name: &'static str, place: NameKind, why: &'static str) -> Old {
-    Old { name, place, why }
+const fn old(name: &'static str, place: NameKind, why: &'static str) -> ObsoleteSetting {
+    ObsoleteSetting { name, place, why }
 }

@@ -89,7 +89,10 @@ pub(super) const SERVICES: Group = Group {
             .default("kubevip")
             .does("Name of the address pool ConfigMap")
             .of("pools_enable"),
-        text("KUBEVIP_NAMESPACE").default("kube-system").does("Namespace of the address pool ConfigMap").of("pools_enable"),
+        text("KUBEVIP_NAMESPACE")
+            .default("kube-system")
+            .does("Namespace of the address pool ConfigMap")
+            .of("pools_enable"),
         switch("enable_service_security")
             .flag("onlyAllowTrafficServicePorts")
             .key("enableServiceSecurity")

@@ -74,7 +74,8 @@ pub(super) fn allocate<'a>(
         }
     }
     // Services with an address in their status go first, so that they keep it if it is in their pool.
-    waiting.sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
+    waiting
+        .sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
     for (name, service) in waiting {
         match addresses.give(&name.namespace, service) {
             Ok(given) => {
@@ -83,7 +84,10 @@ pub(super) fn allocate<'a>(
             }
             Err(problem) => {
                 // The Service keeps using the addresses in its status.
-                service.ingress_ips.iter().for_each(|it| addresses.take(*it, &service.ports, false));
+                service
+                    .ingress_ips
+                    .iter()
+                    .for_each(|it| addresses.take(*it, &service.ports, false));
                 allocation.problems.insert(name.clone(), problem);
             }
         }

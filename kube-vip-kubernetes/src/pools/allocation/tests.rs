@@ -170,7 +170,8 @@ fn a_service_that_the_go_program_knew_can_be_deleted() {
     ];
     let Allocation { wanted, problems } = run(&[], &all);
     assert_eq!(problems, BTreeMap::new());
-    let left: Vec<_> = wanted.iter().map(|(name, assignment)| (&*name.name, &assignment.finalizers)).collect();
+    let left: Vec<_> =
+        wanted.iter().map(|(name, assignment)| (&*name.name, &assignment.finalizers)).collect();
     let other = vec!["other".to_owned()];
     assert_eq!(left, [("changed", &other), ("deleted", &other)]);
 }

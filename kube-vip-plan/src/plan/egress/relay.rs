@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::config::{Announce, Peer, Protocol, XdpMode};
 use crate::plan::vips::{self, Vips};
-use crate::plan::{Node, Through, nodes, paths};
+use crate::plan::{HopKind, Node, nodes, paths};
 use crate::view::{Blocks, Hop, PathState, PortClaim, View};
 
 /// What happens to packets for a VIP that belong to no connection of this node.
@@ -41,7 +41,7 @@ pub(in crate::plan) fn tunnels(
             claimed(view, vip).filter(|it| claim(view, it.0).is_some_and(|it| it.tunnels))
         {
             let hop = nodes.get(&peer.id).and_then(|it| it.hop(vip.is_ipv4()));
-            if hop.is_some_and(|it| it.through == Through::Tunnel) {
+            if hop.is_some_and(|it| it.through == HopKind::Tunnel) {
                 all.entry(*vip).or_default().push((peer.id.clone(), blocks));
             }
         }
@@ -61,7 +61,7 @@ pub(super) fn obstacle(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String>
                 .to_owned(),
         );
     }
-    let (owner, is_shared) = (vips.get(vip)?.owner, vips::is_everyones(view, vip));
+    let (owner, is_shared) = (vips.get(vip)?.owner, vips::is_anycast(view, vip));
     let receives = |peer: &&Peer| {
         owner.as_deref() == Some(&peer.id) || is_shared && claim(view, peer).is_some()
     };

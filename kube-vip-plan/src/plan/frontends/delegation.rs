@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::config::{Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
 use crate::plan::vips::Vips;
-use crate::plan::{Backend, Detour, Frontend, Way, nat, peers};
+use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers};
 use crate::view::{Hop, Probe, View};
 
 /// Whether a Service port has a frontend. A bypassed one needs it only where the eBPF programs would otherwise drop or
@@ -36,7 +36,8 @@ pub(super) fn apply(
     };
     if frontend.delegated.is_some() {
         frontend.backends.values_mut().for_each(|backend| backend.weight = 0);
-        let proxy = Backend::new(Some((&places.view.config.local_peer.id).into()), 1, Way::Here);
+        let proxy =
+            Backend::new(Some((&places.view.config.local_peer.id).into()), 1, ForwardingPath::Here);
         frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
     }
 }
@@ -45,7 +46,7 @@ pub(super) fn apply(
 /// may outlast a partition.
 pub(in crate::plan) fn stopped(
     view: &View,
-    detours: &BTreeMap<String, Detour>,
+    detours: &BTreeMap<String, AlternatePath>,
 ) -> BTreeSet<String> {
     let has_left = |address: &IpAddr| view.probes.get(address) == Some(&Probe::Left);
     let peers = view
@@ -67,19 +68,21 @@ pub(in crate::plan) fn stopped(
 fn reason(places: &Topology<'_>, balancer: &LoadBalancer, frontend: &Frontend) -> Option<String> {
     let backends = frontend.served_by();
     let ready = backends.iter().filter(|(at, it)| it.weight > 0 && !places.is_virtual(&at.ip()));
-    let has_path = |backend: &Backend| !matches!(backend.way, Way::Nat(_) | Way::None(_));
+    let has_path = |backend: &Backend| {
+        !matches!(backend.way, ForwardingPath::Nat(_) | ForwardingPath::None(_))
+    };
     let mut unreachable = ready.clone().filter(|(_, it)| !has_path(it));
     let (address, backend) = match ready.clone().any(|(_, it)| has_path(it)) {
         false => unreachable.next()?,
         // With policy Local the proxy would give outside clients only this node's Pods.
-        true if nat::shows_clients(balancer) => return None,
+        true if nat::preserves_client_ip(balancer) => return None,
         true => unreachable.find(|(at, it)| !is_offline(places.view, at.ip(), it))?,
     };
     let peer = node_of(places.view, backend);
     let obstacle = peer
         .and_then(|it| peers::obstacle(places.seed, &places.view.probes, it, address.is_ipv4()));
     let cause = obstacle.as_deref().unwrap_or(match &backend.way {
-        Way::None(cause) => cause,
+        ForwardingPath::None(cause) => cause,
         _ => "it is not on a node with an agent",
     });
     Some(format!("no direct path to endpoint {}: {cause}", address.ip()))

@@ -13,7 +13,9 @@ pub(super) use self::delegation::{needs_frontend, stopped};
 use super::backend_paths::Topology;
 use super::changes::Changes;
 use super::vips::{Vips, host_addresses, is_owned};
-use super::{Backend, DataPlane, Frontend, Last, NextHop, Pods, Way, checks, nat};
+use super::{
+    Backend, DataPlane, ForwardingPath, Frontend, NextHop, Pods, PreviousPlan, checks, nat,
+};
 use crate::config::{
     self, AllDown, Config, Forwarding, LoadBalancer, NoBackend, ServicePorts, TransportAddr,
 };
@@ -30,7 +32,7 @@ type Hops = BTreeMap<String, NextHop>;
 /// Plans all frontends and NAT next hops.
 pub(super) fn plan(
     places: &Topology<'_>,
-    last: Option<Last<'_>>,
+    last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = places.view;
@@ -74,7 +76,7 @@ pub(super) fn plan(
 /// Updates the last plan's frontends: inserts those in `now`, and removes the other `changed` ones.
 fn replan(
     places: &Topology<'_>,
-    last: &Last<'_>,
+    last: &PreviousPlan<'_>,
     mut changed: BTreeSet<TransportAddr>,
     now: &Part,
 ) -> (Frontends, Hops) {
@@ -114,7 +116,7 @@ pub(super) fn without_listener(
     });
     let has_listener = |port: &TransportAddr| {
         let backends = frontends.get(port).into_iter().flat_map(|it| &it.backends);
-        backends.into_iter().any(|(at, it)| it.way == Way::Here && at.port() == port.1)
+        backends.into_iter().any(|(at, it)| it.way == ForwardingPath::Here && at.port() == port.1)
     };
     ports.filter(|port| !has_listener(port)).collect()
 }
@@ -143,7 +145,7 @@ fn of_config(places: &Topology<'_>) -> Part {
             host_addresses(view).filter(|own| config.peers().all(|p| !p.addresses.contains(own)));
         frontends.extend(own.map(|address| {
             let mut frontend = frontend(places, balancer, address);
-            frontend.backends.retain(|_, backend| backend.way == Way::Here);
+            frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
             exclude(&mut frontend, balancer.all_down, true);
             (key(address), Arc::new(frontend))
         }));
@@ -190,7 +192,8 @@ fn with_pods(places: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -
         // VIPs as backends could form a forwarding loop.
         for (place, backend) in &mut frontend.backends {
             if places.is_virtual(&place.ip()) {
-                backend.way = Way::None(format!("{} is a virtual IP itself", place.ip()));
+                backend.way =
+                    ForwardingPath::None(format!("{} is a virtual IP itself", place.ip()));
             }
         }
         return frontend;

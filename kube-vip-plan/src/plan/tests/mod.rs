@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kube_vip_base::Symbol;
 use kube_vip_common::hash::HASH_VERSION;
 use kube_vip_kubernetes::services::{Name, Wanted as _};
-use kube_vip_quorum::readiness::Sight;
+use kube_vip_quorum::readiness::CheckResult;
 use proptest::prelude::*;
 
 use super::*;
@@ -16,7 +16,9 @@ use crate::config::{
     self, AllDown, Config, Election, Forwarding, LoadBalancer, PortRange, TransportAddr,
     VipInterface,
 };
-use crate::view::{Answer, Health, Hop, Link, Mac, Probe, Served, Standing, Target, Targets, View};
+use crate::view::{
+    Health, Hop, Link, Mac, Probe, ProbeReply, Served, Target, Targets, View, VipRole,
+};
 
 fn address(host: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, host).into()
@@ -47,9 +49,9 @@ fn view(own: u8, hosts: &[u8], backends: &[(u8, u16)], leader: bool) -> View {
     let mut addresses = vec![net];
     let standing = if leader {
         addresses.push(ipnet::IpNet::from(address(100)));
-        Standing::Owner { epoch: 1 }
+        VipRole::Owner { epoch: 1 }
     } else {
-        Standing::Follower { owner: None }
+        VipRole::Follower { owner: None }
     };
     let link = Link {
         index: 2,
@@ -93,7 +95,7 @@ fn recipe(desired: &Desired) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
     let frontends = desired.dataplane.frontends.iter();
     frontends
         .map(|(key, frontend)| {
-            let usable = |backend: &&Backend| !matches!(backend.way, Way::None(_));
+            let usable = |backend: &&Backend| !matches!(backend.way, ForwardingPath::None(_));
             let backends: Vec<_> = frontend
                 .backends
                 .iter()
@@ -141,7 +143,7 @@ proptest! {
     }
 }
 
-fn way_of(view: &View, backend: &str) -> Way {
+fn way_of(view: &View, backend: &str) -> ForwardingPath {
     let desired = plan(view);
     let frontend = desired.dataplane.frontends.values().next().expect("a frontend");
     frontend.backends[&backend.parse().expect("an address")].way.clone()
@@ -150,16 +152,19 @@ fn way_of(view: &View, backend: &str) -> Way {
 #[test]
 fn a_peer_without_an_answer_is_left_out_and_says_why() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
-    assert_eq!(way_of(&view, "10.0.0.1:80"), Way::Here);
-    assert_eq!(way_of(&view, "10.0.0.2:80"), Way::Peer);
+    assert_eq!(way_of(&view, "10.0.0.1:80"), ForwardingPath::Here);
+    assert_eq!(way_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
     view.hops.insert(address(2), Hop::Unresolved { interface: 2 });
-    assert_eq!(way_of(&view, "10.0.0.2:80"), Way::None("no ARP/NDP reply from 10.0.0.2".into()));
+    assert_eq!(
+        way_of(&view, "10.0.0.2:80"),
+        ForwardingPath::None("no ARP/NDP reply from 10.0.0.2".into())
+    );
     view.hops.insert(
         address(2),
         Hop::Routed { gateway: address(254), interface: 2, mac: None, mtu: None },
     );
     assert!(
-        matches!(way_of(&view, "10.0.0.2:80"), Way::None(reason) if reason.contains("10.0.0.254"))
+        matches!(way_of(&view, "10.0.0.2:80"), ForwardingPath::None(reason) if reason.contains("10.0.0.254"))
     );
 }
 
@@ -171,16 +176,16 @@ fn a_peer_behind_a_router_is_reached_through_a_tunnel() {
         let (gateway, mac) = (address(254), Some(router));
         let routed = Hop::Routed { gateway, interface: 2, mac, mtu: learnt };
         view.hops.insert(address(2), routed);
-        assert_eq!(way_of(&view, "10.0.0.2:80"), Way::Peer);
+        assert_eq!(way_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
         let node = plan(&view).dataplane.nodes["n2"].clone();
-        let hop = NextHop { mac: router, interface: 2, through: Through::Tunnel, mtu, full: mtu };
+        let hop = NextHop { mac: router, interface: 2, through: HopKind::Tunnel, mtu, full: mtu };
         // The peer has no IPv6 tunnel endpoint.
         assert_eq!((node.hop4, node.hop6), (Some(hop), None));
     }
 }
 
-fn answer(view: &View) -> Answer {
-    Answer {
+fn answer(view: &View) -> ProbeReply {
+    ProbeReply {
         at: tokio::time::Instant::now(),
         version: [0, 1, 0],
         hash: HASH_VERSION,
@@ -211,32 +216,36 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
     for (probe, expected) in [
         (Probe::Pending, None),
         (answered(good), None),
-        (answered(Answer { age: 30, version: [9, 9, 9], ..good }), None),
+        (answered(ProbeReply { age: 30, version: [9, 9, 9], ..good }), None),
         (Probe::Silent, Some("no probe reply from n2 at 10.0.0.2, UDP port 10000")),
         (Probe::Left, Some("stopped")),
-        (answered(Answer { hash: HASH_VERSION + 1, ..good }), Some("uses hash version")),
+        (answered(ProbeReply { hash: HASH_VERSION + 1, ..good }), Some("uses hash version")),
         (
-            answered(Answer { digest: good.digest ^ 1, ..good }),
+            answered(ProbeReply { digest: good.digest ^ 1, ..good }),
             Some("different peer list or secret"),
         ),
-        (answered(Answer { age: 31, ..good }), Some("has not been running for 31 s")),
+        (answered(ProbeReply { age: 31, ..good }), Some("has not been running for 31 s")),
     ] {
         view.probes = [(address(2), probe)].into();
         let [(_, _, reason)] = &standings(&view.config, good.digest, &view.probes)[..] else {
             panic!("one address of one host");
         };
         match (way_of(&view, "10.0.0.2:80"), expected, reason) {
-            (Way::Peer, None, None) => {}
+            (ForwardingPath::Peer, None, None) => {}
             // An unusable peer is reached by NAT.
-            (Way::Nat(_), Some(words), Some(reason)) => assert!(reason.contains(words), "{reason}"),
+            (ForwardingPath::Nat(_), Some(words), Some(reason)) => {
+                assert!(reason.contains(words), "{reason}")
+            }
             (way, ..) => panic!("{probe:?}: {way:?}"),
         }
         // `directroute` has no NAT fallback.
         let mut direct = view.clone();
         Arc::make_mut(&mut direct.config).load_balancers[0].forwarding = Forwarding::DirectRoute;
         match (way_of(&direct, "10.0.0.2:80"), expected) {
-            (Way::Peer, None) => {}
-            (Way::None(reason), Some(words)) => assert!(reason.contains(words), "{reason}"),
+            (ForwardingPath::Peer, None) => {}
+            (ForwardingPath::None(reason), Some(words)) => {
+                assert!(reason.contains(words), "{reason}")
+            }
             (way, _) => panic!("{probe:?}: {way:?}"),
         }
         // The node entry stays, so that packets it forwards are still recognised.
@@ -253,9 +262,9 @@ fn a_peer_that_does_not_have_a_vip_yet_is_a_host_without_agent_for_it() {
     for (served, is_peer) in
         [(None, true), (served(&[100]), true), (served(&[99, 100]), true), (served(&[99]), false)]
     {
-        view.probes = [(address(2), Probe::Answered(Answer { served, ..good }))].into();
+        view.probes = [(address(2), Probe::Answered(ProbeReply { served, ..good }))].into();
         match (way_of(&view, "10.0.0.2:80"), is_peer) {
-            (Way::Peer, true) | (Way::Nat(_), false) => {}
+            (ForwardingPath::Peer, true) | (ForwardingPath::Nat(_), false) => {}
             (way, _) => panic!("{served:?}: {way:?}"),
         }
     }
@@ -285,7 +294,7 @@ fn every_peer_is_asked_and_in_a_tunnel_with_full_size() {
     };
     assert_eq!(targets(&view, &plan(&view).dataplane), expected);
     // An MTU black hole lowers the MTU, but probes stay full-sized.
-    let narrow = Answer { narrow: true, ..answer(&view) };
+    let narrow = ProbeReply { narrow: true, ..answer(&view) };
     view.probes = [(address(3), Probe::Answered(narrow))].into();
     let desired = plan(&view).dataplane;
     assert_eq!(targets(&view, &desired), expected);
@@ -318,16 +327,19 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
     let (plain, router) = (Mac([2, 0, 0, 0, 0, 7]), Mac([2, 0, 0, 0, 0, 254]));
     let routed = |mac| Hop::Routed { gateway: address(254), interface: 2, mac, mtu: None };
     let mut view = view(1, &[1, 2], &[(7, 80), (8, 80), (9, 80)], true);
-    assert_eq!(way_of(&view, "10.0.0.7:80"), Way::None("no ARP/NDP reply from 10.0.0.7".into()));
+    assert_eq!(
+        way_of(&view, "10.0.0.7:80"),
+        ForwardingPath::None("no ARP/NDP reply from 10.0.0.7".into())
+    );
     view.hops.insert(address(7), Hop::Neighbour { mac: plain, interface: 2 });
     view.hops.insert(address(8), routed(Some(router)));
     view.hops.insert(address(9), routed(Some(router)));
     let desired = plan(&view).dataplane;
     let through = |backend| match way_of(&view, backend) {
-        Way::Nat(hop) => desired.hops[&hop].clone(),
+        ForwardingPath::Nat(hop) => desired.hops[&hop].clone(),
         other => panic!("{backend}: {other:?}"),
     };
-    let hop = |mac| NextHop { mac, interface: 2, through: Through::Nat, mtu: 1500, full: 1500 };
+    let hop = |mac| NextHop { mac, interface: 2, through: HopKind::Nat, mtu: 1500, full: 1500 };
     assert_eq!(through("10.0.0.7:80"), hop(plain));
     assert_eq!(through("10.0.0.8:80"), hop(router));
     assert_eq!(way_of(&view, "10.0.0.8:80"), way_of(&view, "10.0.0.9:80"));
@@ -339,7 +351,9 @@ fn a_backend_on_no_peer_is_reached_by_translation() {
         (Hop::Unresolved { interface: 2 }, "no ARP/NDP reply"),
     ] {
         view.hops.insert(address(7), hop);
-        assert!(matches!(way_of(&view, "10.0.0.7:80"), Way::None(reason) if reason.contains(word)));
+        assert!(
+            matches!(way_of(&view, "10.0.0.7:80"), ForwardingPath::None(reason) if reason.contains(word))
+        );
     }
 }
 
@@ -361,12 +375,12 @@ fn words_choose_the_ways() {
     ] {
         Arc::make_mut(&mut view.config).load_balancers[0].forwarding = word;
         let found = WAYS.map(|backend| match way_of(&view, backend) {
-            Way::Here => "here",
-            Way::Peer => "peer",
-            Way::Tunnel => "tunnel",
-            Way::Link(_) => "link",
-            Way::Nat(_) | Way::Kernel(_) => "nat",
-            Way::None(reason) => {
+            ForwardingPath::Here => "here",
+            ForwardingPath::Peer => "peer",
+            ForwardingPath::Tunnel => "tunnel",
+            ForwardingPath::Link(_) => "link",
+            ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => "nat",
+            ForwardingPath::None(reason) => {
                 assert!(reason.contains(word.word()), "{reason}");
                 "-"
             }
@@ -403,9 +417,9 @@ fn on_a_hosts_own_address_translation_needs_ports() {
     view.hops.insert(address(7), Hop::Neighbour { mac: Mac([2, 0, 0, 0, 0, 7]), interface: 2 });
     Arc::make_mut(&mut view.config).load_balancers[0].bind_to_vip = false;
     let without = way_of(&view, "10.0.0.7:80");
-    assert!(matches!(without, Way::None(reason) if reason.contains("natPorts")));
+    assert!(matches!(without, ForwardingPath::None(reason) if reason.contains("natPorts")));
     Arc::make_mut(&mut view.config).nat_ports = Some(PortRange { first: 28000, last: 28999 });
-    assert!(matches!(way_of(&view, "10.0.0.7:80"), Way::Nat(_)));
+    assert!(matches!(way_of(&view, "10.0.0.7:80"), ForwardingPath::Nat(_)));
     let desired = plan(&view).dataplane;
     assert!(desired.frontends.values().all(|frontend| frontend.from_node));
     assert_eq!(desired.nat_ports.len(), 1000);
@@ -504,9 +518,9 @@ fn hosts_are_told_what_is_sure_and_name_a_backend_alike() {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     let told = |view: &View| sights(&view.config, &view.health).into_iter().collect::<Vec<_>>();
     let all = |one, two| vec![("tcp://10.0.0.1:80".into(), one), ("tcp://10.0.0.2:80".into(), two)];
-    assert_eq!(told(&view), all(Sight::Unsure, Sight::Unsure));
+    assert_eq!(told(&view), all(CheckResult::Unsure, CheckResult::Unsure));
     down(&mut view, &[2]);
-    assert_eq!(told(&view), all(Sight::Up, Sight::Down));
+    assert_eq!(told(&view), all(CheckResult::Up, CheckResult::Down));
     // A second check with another threshold reports up; the merged result stays down.
     let config = Arc::make_mut(&mut view.config);
     let mut second = config.load_balancers[0].clone();
@@ -517,7 +531,7 @@ fn hosts_are_told_what_is_sure_and_name_a_backend_alike() {
     for check in checks(&view.config) {
         view.health.entry(check).or_insert(Health { sure: true, ..unknown.clone() });
     }
-    assert_eq!(told(&view), all(Sight::Up, Sight::Down));
+    assert_eq!(told(&view), all(CheckResult::Up, CheckResult::Down));
 }
 
 #[test]
@@ -577,8 +591,10 @@ fn a_peer_is_reached_through_any_uplink_but_nothing_else() {
         let hop = desired.dataplane.nodes["n2"].hop(v4).expect("a way");
         assert_eq!((hop.mac, hop.interface), (Mac([2, 0, 0, 0, 0, 2]), 3));
     }
-    assert_eq!(way_of(&at(3), "10.0.0.2:80"), Way::Peer);
-    let Way::None(reason) = way_of(&at(4), "10.0.0.2:80") else { panic!("through eth2") };
+    assert_eq!(way_of(&at(3), "10.0.0.2:80"), ForwardingPath::Peer);
+    let ForwardingPath::None(reason) = way_of(&at(4), "10.0.0.2:80") else {
+        panic!("through eth2")
+    };
     assert!(reason.contains("eth2") && reason.contains("`uplinks`"), "{reason}");
     // The MAC addresses of all local uplinks map to this host.
     let senders = &desired.dataplane.senders;
@@ -613,7 +629,7 @@ fn an_address_stays_with_its_last_owner_until_another_one_is_known() {
     let vip = address(100);
     let after = |owner: Option<&str>, keeps_address| {
         let mut view = view(1, &[1, 2], &[], true);
-        let standing = Standing::Follower { owner: owner.map(Symbol::from) };
+        let standing = VipRole::Follower { owner: owner.map(Symbol::from) };
         view.standings = [(vip, standing)].into();
         Arc::make_mut(&mut view.config).election = Election::Lease { keeps_address };
         let desired = plan(&view);
@@ -638,7 +654,7 @@ fn service(last_owner: Option<&str>, vips: &[IpAddr]) -> config::Service {
         ports: Vec::new(),
         last_owner: last_owner.map(str::to_owned),
         true_status: None,
-        troubles: vec![config::Trouble::new("PortTaken", String::new())],
+        troubles: vec![config::ServiceCondition::new("PortTaken", String::new())],
     }
 }
 
@@ -704,7 +720,7 @@ fn on_second_link(interface: VipInterface) -> (View, IpAddr) {
     };
     view.links.insert("eth1".to_owned(), second);
     view.hops.insert(far, Hop::Neighbour { mac: Mac([2, 0, 0, 0, 1, 2]), interface: 3 });
-    view.standings.insert(vip, Standing::Owner { epoch: 1 });
+    view.standings.insert(vip, VipRole::Owner { epoch: 1 });
     let config = Arc::make_mut(&mut view.config);
     config.uplinks.push("eth1".to_owned());
     config.vips.insert(vip, config::Vip { interface: Some(interface), ..Default::default() });
@@ -723,8 +739,10 @@ fn a_vip_on_another_link_is_held_and_announced_there_and_peers_are_reached_over_
     let over = |vip: IpAddr| {
         let frontend = &desired.dataplane.frontends[&(vip, 80, config::Protocol::Tcp)];
         match &frontend.backends[&(address(2), 80).into()].way {
-            Way::Peer => desired.dataplane.nodes["n2"].hop(true).unwrap().interface,
-            Way::Link(name) => desired.dataplane.detours[name].hop(true).unwrap().interface,
+            ForwardingPath::Peer => desired.dataplane.nodes["n2"].hop(true).unwrap().interface,
+            ForwardingPath::Link(name) => {
+                desired.dataplane.detours[name].hop(true).unwrap().interface
+            }
             other => panic!("{other:?}"),
         }
     };
@@ -740,7 +758,7 @@ fn a_vip_without_interface_here_is_delivered_and_not_owned() {
     assert!(desired.announcements.link.iter().all(|it| it.address != vip));
     assert_eq!(desired.dataplane.vips[&vip].grant, None);
     let frontend = &desired.dataplane.frontends[&(vip, 80, config::Protocol::Tcp)];
-    assert_eq!(frontend.backends[&(address(1), 80).into()].way, Way::Here);
+    assert_eq!(frontend.backends[&(address(1), 80).into()].way, ForwardingPath::Here);
 }
 
 #[test]

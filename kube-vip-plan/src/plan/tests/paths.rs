@@ -4,32 +4,32 @@ use crate::view::{PathReport, Paths};
 
 fn with_paths(paths: Paths) -> View {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
-    view.probes = [(address(2), Probe::Answered(Answer { paths, ..answer(&view) }))].into();
+    view.probes = [(address(2), Probe::Answered(ProbeReply { paths, ..answer(&view) }))].into();
     view
 }
 
 #[test]
 fn the_path_is_direct_then_tunnel_then_nat() {
     for (direct, tunnel, replies_blocked, expected) in [
-        (Unknown, Unknown, false, Through::Link),
-        (Open, Unknown, false, Through::Link),
-        (Blocked, Unknown, false, Through::Tunnel),
-        (Blocked, Open, false, Through::Tunnel),
-        (Blocked, Blocked, false, Through::Nat),
-        (Blocked, Open, true, Through::Nat),
-        (Open, Unknown, true, Through::Nat),
+        (Unknown, Unknown, false, HopKind::Link),
+        (Open, Unknown, false, HopKind::Link),
+        (Blocked, Unknown, false, HopKind::Tunnel),
+        (Blocked, Open, false, HopKind::Tunnel),
+        (Blocked, Blocked, false, HopKind::Nat),
+        (Blocked, Open, true, HopKind::Nat),
+        (Open, Unknown, true, HopKind::Nat),
     ] {
         let report = Some(PathReport { needs_tunnel: false, replies_blocked });
         let paths = Paths { direct, tunnel, report, ..Paths::default() };
         let view = with_paths(paths);
         let through = match way_of(&view, "10.0.0.2:80") {
-            Way::Peer => plan(&view).dataplane.nodes["n2"].hop(true).unwrap().through,
-            Way::Nat(_) => Through::Nat,
+            ForwardingPath::Peer => plan(&view).dataplane.nodes["n2"].hop(true).unwrap().through,
+            ForwardingPath::Nat(_) => HopKind::Nat,
             other => panic!("{paths:?}: {other:?}"),
         };
         assert_eq!(through, expected, "{paths:?}");
         let degraded = degradation(&view.probes, &view.config.remote_peers[0], true);
-        assert_eq!(degraded.is_some(), expected != Through::Link, "{paths:?}");
+        assert_eq!(degraded.is_some(), expected != HopKind::Link, "{paths:?}");
         let healthy = with_paths(Paths::default());
         let probed = |view: &View| targets(view, &plan(view).dataplane).paths;
         assert_eq!(probed(&view), probed(&healthy), "a blocked path is still probed");

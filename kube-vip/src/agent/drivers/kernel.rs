@@ -63,8 +63,8 @@ impl KernelDriver for Addresses {
         let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
         // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them.
-        outcome.postponed =
-            has_programs && to.addresses.difference(&from.addresses).nth(MAX_EAGER_ADDRESSES).is_some();
+        outcome.postponed = has_programs
+            && to.addresses.difference(&from.addresses).nth(MAX_EAGER_ADDRESSES).is_some();
         let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, ports));
         Box::pin(async move {
             let report = match urgent {
@@ -181,7 +181,7 @@ impl KernelDriver for dataplane::Driver {
             Ok(changes) => {
                 outcome.switched =
                     *is_retry || changes != Changes::default() || from.dataplane != to.dataplane;
-                changes.tell();
+                changes.log();
             }
             Err(error) => outcome.failures.push(describe(error)),
         }

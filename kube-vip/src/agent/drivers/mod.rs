@@ -19,9 +19,9 @@ use crate::announce::bgp::{BgpAnnouncer, SessionReport};
 use crate::announce::link::LinkAnnouncer;
 use crate::announce::table::TableAnnouncer;
 use crate::config::{Config, Routing, ServicePorts};
-use crate::dataplane::{self, World};
+use crate::dataplane::{self, MapSnapshot};
 use crate::egress::Egress;
-use crate::election::PATIENCE;
+use crate::election::STALL_TIMEOUT;
 use crate::host::{PacketSocket, run_dir};
 use crate::mirror::MirrorFilters;
 use crate::peers::Peers;
@@ -84,7 +84,7 @@ pub(super) fn announcers(
     Ok(vec![match &config.routing {
         None => Box::new(on_link(dataplane)?),
         Some(Routing { table: None, .. }) => {
-            Box::new(BgpAnnouncer::new(move || heartbeat.borrow().elapsed() > PATIENCE))
+            Box::new(BgpAnnouncer::new(move || heartbeat.borrow().elapsed() > STALL_TIMEOUT))
         }
         Some(Routing { table: Some(table), .. }) => {
             Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?)
@@ -135,7 +135,7 @@ impl Drivers {
         if let Some(peers) = self.peers.as_ref().filter(|_| outcome.switched)
             && let Some(world) = self.dataplane.world(&transition.to.dataplane, transition.config)
         {
-            peers.show(World { awaits_ipv6: transition.awaits_ipv6, ..world });
+            peers.show(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..world });
         }
         for announcer in &mut self.announcers {
             announcer.apply(&transition.to.announcements);
@@ -149,11 +149,11 @@ impl Drivers {
         config: &Config,
         awaits_ipv6: bool,
     ) -> anyhow::Result<()> {
-        tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.tell();
+        tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.log();
         if let Some(peers) = &self.peers
             && let Some(world) = self.dataplane.world(&desired.dataplane, config)
         {
-            peers.show(World { awaits_ipv6, ..world });
+            peers.show(MapSnapshot { awaits_ipv6, ..world });
         }
         Ok(())
     }

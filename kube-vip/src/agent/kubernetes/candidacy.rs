@@ -2,12 +2,12 @@
 
 use anyhow::{anyhow, ensure};
 use kube_vip_kubernetes::client::{Access, ConnectError};
-use kube_vip_kubernetes::lease::{self, Settings, Several, Timing};
+use kube_vip_kubernetes::lease::{self, Settings, Shards, Timing};
 use kube_vip_kubernetes::{Client, etcd};
 
 use super::raft;
-use crate::election::kubernetes::{By, Candidacy};
-use crate::settings::{Agreement, ControlPlane, Lease, Manager};
+use crate::election::kubernetes::{Candidacy, ElectionStore};
+use crate::settings::{ControlPlane, ElectionBackend, Lease, Manager};
 use crate::source::kubernetes::lease_name;
 
 /// Returns the election parameters; `None` with Raft, or if neither control plane nor Services are enabled.
@@ -17,30 +17,30 @@ pub(super) async fn candidacy(
 ) -> anyhow::Result<Option<Candidacy>> {
     let (plane, services) = (&manager.control_plane, &manager.services);
     let by = match (plane, services) {
-        (Some(ControlPlane { agreement: Agreement::Raft(raft), lease, .. }), _) => {
+        (Some(ControlPlane { agreement: ElectionBackend::Raft(raft), lease, .. }), _) => {
             raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
             return Ok(None);
         }
-        (Some(ControlPlane { agreement: Agreement::Etcd(endpoints), lease, .. }), _) => {
+        (Some(ControlPlane { agreement: ElectionBackend::Etcd(endpoints), lease, .. }), _) => {
             // etcd reuses the Lease's name and timing.
             let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
             let election = format!("{}-{}", lease.namespace, lease.name);
             let settings = etcd::Settings { election, name, timing };
             let clients = endpoints.clients(timing.request()).await?;
-            By::Etcd { clients, settings }
+            ElectionStore::Etcd { clients, settings }
         }
         (Some(ControlPlane { lease, .. }), _)
         | (None, Some(crate::settings::Services { lease, .. })) => {
             let settings = Box::new(settings(manager, lease, server.clone())?);
-            By::Lease { client: client(server, &settings).await?, settings }
+            ElectionStore::Lease { client: client(server, &settings).await?, settings }
         }
         (None, None) => return Ok(None),
     };
     let seed = match (&by, services) {
         // All agents that serve Services must share a hash seed, so that their tables match.
-        (By::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
-        (By::Lease { settings, .. }, None) => settings.lease.to_string(),
-        (By::Etcd { settings, .. }, _) => settings.election.clone(),
+        (ElectionStore::Lease { .. }, Some(services)) => lease_name(&services.lease)?.to_string(),
+        (ElectionStore::Lease { settings, .. }, None) => settings.lease.to_string(),
+        (ElectionStore::Etcd { settings, .. }, _) => settings.election.clone(),
     };
     let always = plane.is_some() || services.as_ref().is_some_and(|services| !services.elect_each);
     Ok(Some(Candidacy { by, always, seed, services: None, registry: None }))
@@ -66,9 +66,9 @@ pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Resu
 }
 
 /// The Leases for Service addresses; `None` if Services are off or share the control plane's Lease.
-pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Several>> {
+pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Shards>> {
     let Some(services) = &manager.services else { return Ok(None) };
-    let leases = Several { first: lease_name(&services.lease)?, number: services.leases };
+    let leases = Shards { first: lease_name(&services.lease)?, number: services.leases };
     if let Some(plane) = &manager.control_plane
         && lease_name(&plane.lease)? == leases.first
     {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
-use kube_vip_kubernetes::client::{Access, Wishes};
+use kube_vip_kubernetes::client::{Access, ClientOptions};
 use kube_vip_kubernetes::lease;
 use kube_vip_kubernetes::pools::Allocator;
 use tracing::warn;
@@ -13,7 +13,7 @@ use super::candidacy::{candidacy, services_leases};
 use super::{network, pools};
 use crate::agent::start::Setup;
 use crate::dhcp::Dhcp;
-use crate::election::kubernetes::{By, Candidacy, ForServices, RegistrySettings};
+use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::peers::Discovery;
 use crate::publish::{KubernetesStatus, RequestStatus, WatchStatus};
 use crate::report::Reporter;
@@ -62,7 +62,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let upnp = network::upnp(&manager, &server, &mut source).await;
     if let (Some(candidacy), Some(nodes)) = (&mut candidacy, watches.nodes.clone()) {
         let node = manager.node.clone();
-        candidacy.services = leases.map(|leases| ForServices { leases, node, nodes });
+        candidacy.services = leases.map(|leases| ServiceElection { leases, node, nodes });
     }
     if let (Some(candidacy), Some(rules), Some(services)) =
         (&mut candidacy, &manager.services, &watches.services)
@@ -70,7 +70,7 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
         candidacy.registry = Some(RegistrySettings::new(rules, services.clone())?);
     }
     let mut lease = None;
-    if let Some(Candidacy { by: By::Lease { settings, .. }, .. }) = &mut candidacy {
+    if let Some(Candidacy { by: ElectionStore::Lease { settings, .. }, .. }) = &mut candidacy {
         lease = Some(settings.lease.to_string());
         if let Some(plane) = plane {
             let named = source.config.vips.iter().filter(|(_, vip)| vip.named).map(|(it, _)| it);
@@ -142,7 +142,7 @@ impl Cluster {
 /// requests.
 fn access(manager: &Manager) -> Access {
     let plane = manager.control_plane.as_ref();
-    Access::new(Wishes {
+    Access::new(ClientOptions {
         kubeconfig: Some(manager.kubernetes.config.clone()),
         address: manager.kubernetes.address.clone(),
         control_plane: plane.is_some(),

@@ -6,14 +6,14 @@ use kube_vip_kubernetes::store::{DHCP_STORE, Store};
 use tokio::sync::mpsc;
 
 use crate::dhcp::Dhcp;
-use crate::settings::{Agreement, Lease, Manager};
+use crate::settings::{ElectionBackend, Lease, Manager};
 use crate::source::kubernetes::lease_name;
 use crate::source::{Change, Source};
 use crate::upnp::Upnp;
 
 /// Leases are recorded in the agent's namespace, except with Raft and etcd, which must work without the API server.
 pub(super) fn dhcp(manager: &Manager, server: &Access) -> anyhow::Result<Dhcp> {
-    let plane = manager.control_plane.as_ref().filter(|it| it.agreement == Agreement::Lease);
+    let plane = manager.control_plane.as_ref().filter(|it| it.agreement == ElectionBackend::Lease);
     let lease = plane.map(|it| &it.lease).or(manager.services.as_ref().map(|it| &it.lease));
     let name = lease.map(|it| {
         lease_name(&Lease { namespace: None, name: DHCP_STORE.to_owned(), ..it.clone() })

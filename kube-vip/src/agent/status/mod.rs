@@ -20,19 +20,19 @@ pub(super) use self::parts::{in_parts, of_service};
 use super::kubernetes::Cluster;
 use crate::agent::state::State;
 use crate::config::{LocalClients, Protocol, TransportAddr};
-use crate::dataplane::{self, Attachment, Balancer, Egress, Ingress, Strength};
-use crate::observe::conflicts::{Claim, Heard};
+use crate::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
+use crate::observe::conflicts::{Claim, ClaimTimes};
 use crate::observe::owners::Changes;
 use crate::observe::process::{self, Usage};
 use crate::observe::reverse_path;
 use crate::peers::{Progress, Report};
-use crate::plan::{self, Frontend, Proxy, Upstream, Way};
+use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
 use crate::proxy::Traffic;
 use crate::publish::{
-    BackendState, BackendStatus, BackendWay, ClientsStatus, ClientsWay, ConfigStatus,
-    ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus, FenceStrength,
-    FrontendStatus, HealthStatus, LeaseStatus, ProcessStatus, ProxyBackendStatus, ProxyStatus,
-    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus, Verdict,
+    AgentHealth, BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus,
+    ConfigStatus, ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus,
+    FenceStrength, FrontendStatus, HealthStatus, LeaseStatus, ProcessStatus, ProxyBackendStatus,
+    ProxyStatus, ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus,
     VipStatus, XdpMode,
 };
 use crate::view::Health;
@@ -51,7 +51,8 @@ pub(super) fn of(state: &State) -> Status {
 /// Builds the status without the lists that grow with the number of Services.
 fn head(state: &State) -> Status {
     let config = &state.config;
-    let (reasons, announce_error) = (state.drivers.dataplane.reasons(), state.drivers.announce_error());
+    let (reasons, announce_error) =
+        (state.drivers.dataplane.reasons(), state.drivers.announce_error());
     let stale = state.cluster.as_ref().and_then(Cluster::staleness);
     Status {
         instance: config.instance.clone(),
@@ -117,13 +118,13 @@ fn head(state: &State) -> Status {
 }
 
 /// Evaluates liveness and readiness, including whether the eBPF programs are still attached.
-pub(super) fn verdict(state: &State) -> Verdict {
+pub(super) fn verdict(state: &State) -> AgentHealth {
     let no_interface = |name: &&String| !state.view.links.contains_key(*name);
     let missing = state.config.interfaces().find(no_interface);
     let missing = missing.map(|name| format!("{name}: no such interface"));
     let trouble = state.quorum.as_ref().and_then(|standing| standing.trouble.clone());
     let beginning = || (!state.ready).then(|| "the agent is starting".to_owned());
-    Verdict {
+    AgentHealth {
         broken: missing.or_else(|| state.drivers.dataplane.trouble()),
         unready: state
             .failures
@@ -151,11 +152,11 @@ fn data_plane(state: &State) -> DataPlaneStatus {
 /// The mechanism that ends this host's ownership if the agent hangs.
 fn fence(state: &State) -> FenceStatus {
     let strength = match state.drivers.dataplane.strength(&state.config.interface) {
-        Strength::Programs => FenceStrength::Programs,
-        Strength::Rules => FenceStrength::Nftables,
+        FenceMechanism::Programs => FenceStrength::Programs,
+        FenceMechanism::Rules => FenceStrength::Nftables,
         // A pre-existing address never expires.
-        Strength::Lifetime if state.foreign.is_empty() => FenceStrength::Lifetime,
-        Strength::Lifetime | Strength::None => FenceStrength::None,
+        FenceMechanism::Lifetime if state.foreign.is_empty() => FenceStrength::Lifetime,
+        FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
     FenceStatus { strength, reason: state.drivers.dataplane.unruled().map(str::to_owned) }
 }
@@ -255,7 +256,7 @@ fn clients(state: &State) -> ClientsStatus {
     };
     ClientsStatus {
         processes: processes.to_owned(),
-        way: if sockets.cgroup().is_some() { ClientsWay::Led } else { ClientsWay::Owner },
+        way: if sockets.cgroup().is_some() { ClientsPath::Led } else { ClientsPath::Owner },
         cgroup: sockets.cgroup().map(|path| path.display().to_string()),
         reason: sockets
             .reason()
@@ -340,7 +341,7 @@ fn vips<'a>(
 
 fn conflicts(state: &State, vip: IpAddr) -> Vec<ConflictStatus> {
     let now = Instant::now();
-    let of = |(claim, heard): (&Claim, &Heard)| ConflictStatus {
+    let of = |(claim, heard): (&Claim, &ClaimTimes)| ConflictStatus {
         mac: claim.mac.to_string(),
         peer: state.desired.dataplane.senders.get(&claim.mac).cloned(),
         interface: claim.interface.clone(),
@@ -383,9 +384,7 @@ fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let (name, some) = (&proxy.name, !proxy.upstreams.is_empty());
     let unavailable = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
     match proxy.all_down {
-        true => {
-            Some(format!("{name} at {address}: all backends are unhealthy; failing open"))
-        }
+        true => Some(format!("{name} at {address}: all backends are unhealthy; failing open")),
         false if some && unavailable => {
             Some(format!("{name} at {address}: no backend available; clients get 503"))
         }
@@ -437,10 +436,13 @@ fn health(health: &Health) -> HealthStatus {
 
 fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<BackendStatus> {
     let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
-        Way::None(_) => 0,
-        Way::Here | Way::Peer | Way::Tunnel | Way::Link(_) | Way::Kernel(_) | Way::Nat(_) => {
-            u32::from(backend.share())
-        }
+        ForwardingPath::None(_) => 0,
+        ForwardingPath::Here
+        | ForwardingPath::Peer
+        | ForwardingPath::Tunnel
+        | ForwardingPath::Link(_)
+        | ForwardingPath::Kernel(_)
+        | ForwardingPath::Nat(_) => u32::from(backend.share()),
     };
     let backends = frontend.served_by();
     let total: u32 = backends.iter().map(weight_of).sum();
@@ -454,11 +456,11 @@ fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<Backe
             let traffic =
                 state.drivers.dataplane.backend_traffic(&dataplane::server(protocol, *address));
             let (way, reason) = match &backend.way {
-                Way::Here => (BackendWay::Here, None),
-                Way::Peer | Way::Link(_) => (BackendWay::Peer, None),
-                Way::Tunnel => (BackendWay::Tunnel, None),
-                Way::Nat(_) | Way::Kernel(_) => (BackendWay::Nat, None),
-                Way::None(reason) => (BackendWay::None, Some(reason.clone())),
+                ForwardingPath::Here => (BackendPath::Here, None),
+                ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
+                ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
+                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => (BackendPath::Nat, None),
+                ForwardingPath::None(reason) => (BackendPath::None, Some(reason.clone())),
             };
             let reason = reason.or_else(|| unavailable.clone());
             let seen = backend.health.as_deref().filter(|health| !health.up);

@@ -72,7 +72,11 @@ pub(in super::super) fn in_parts(state: &Arc<Mutex<State>>, now: &State) -> Opti
 /// Converts map entries to status entries.
 type Convert<K, V, T> = fn(&State, &[(&K, &V)]) -> Vec<T>;
 
-fn parts<K, V, T>(state: &Arc<Mutex<State>>, all: &CowMap<K, V>, convert: Convert<K, V, T>) -> Parts<T>
+fn parts<K, V, T>(
+    state: &Arc<Mutex<State>>,
+    all: &CowMap<K, V>,
+    convert: Convert<K, V, T>,
+) -> Parts<T>
 where
     K: Clone + Send + Sync + 'static,
     V: Clone + Send + Sync + 'static,

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use crate::agent::state::State;
-use crate::plan::{self, Through};
-use crate::publish::{PeerStatus, PeerWay};
+use crate::plan::{self, HopKind};
+use crate::publish::{PeerPath, PeerStatus};
 use crate::view::{PathState, Probe};
 
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
@@ -28,9 +28,9 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
             id: id.to_owned(),
             address,
             way: match hop.map(|hop| hop.through) {
-                Some(Through::Link) => PeerWay::Link,
-                Some(Through::Tunnel) => PeerWay::Tunnel,
-                Some(Through::Nat) | None => PeerWay::None,
+                Some(HopKind::Link) => PeerPath::Link,
+                Some(HopKind::Tunnel) => PeerPath::Tunnel,
+                Some(HopKind::Nat) | None => PeerPath::None,
             },
             mtu: hop.map(|hop| hop.mtu),
             verified,

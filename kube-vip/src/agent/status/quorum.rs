@@ -4,8 +4,8 @@ use kube_vip_quorum::node;
 
 use crate::publish::{QuorumHostStatus, QuorumRole, QuorumStatus};
 
-pub(super) fn status(standing: &node::Standing) -> QuorumStatus {
-    let host = |host: &node::Taking| QuorumHostStatus {
+pub(super) fn status(standing: &node::NodeStatus) -> QuorumStatus {
+    let host = |host: &node::MemberStatus| QuorumHostStatus {
         id: host.name.clone(),
         addresses: host.addresses.clone(),
         role: role(host.role),

@@ -20,7 +20,11 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
 }
 
 /// A VIP's route status; `None` unless it is routed. `unheard` is the reason why no router receives routes.
-pub(super) fn route(state: &State, address: &IpAddr, announce_error: Option<&str>) -> Option<RouteStatus> {
+pub(super) fn route(
+    state: &State,
+    address: &IpAddr,
+    announce_error: Option<&str>,
+) -> Option<RouteStatus> {
     state.view.config.routing.as_ref()?;
     let vip = state.view.config.vips.get(address).filter(|vip| vip.is_routed())?;
     let withheld = plan::withheld(&state.view, &state.desired.dataplane.vips, address);

@@ -9,9 +9,9 @@ use kube_vip_kubernetes::services::IngressPort;
 use super::routing;
 use crate::agent::state::State;
 use crate::config::{
-    self, Forwarding, LoadBalancer, Protocol, ServicePorts, TransportAddr, Trouble,
+    self, Forwarding, LoadBalancer, Protocol, ServiceCondition, ServicePorts, TransportAddr,
 };
-use crate::publish::{ServiceStatus, TroubleStatus};
+use crate::publish::{ServiceProblem, ServiceStatus};
 
 pub(super) fn services<'a>(
     state: &State,
@@ -32,12 +32,12 @@ pub(super) fn services<'a>(
 }
 
 /// With policy Local, the service proxy drops traffic on a node without a Pod.
-fn no_local_pod(state: &State, service: &ServiceStatus) -> Option<TroubleStatus> {
+fn no_local_pod(state: &State, service: &ServiceStatus) -> Option<ServiceProblem> {
     let node = &state.config.local_peer.id;
     let is_proxied = state.drivers.dataplane.unavailable.is_some()
-        || service.troubles.iter().any(|it| it.reason == Trouble::DELEGATED);
+        || service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
     let is_dropped = is_proxied && service.policy == "Local" && !service.pods.contains_key(node);
-    (is_dropped && service.owner.as_ref() == Some(node)).then(|| TroubleStatus {
+    (is_dropped && service.owner.as_ref() == Some(node)).then(|| ServiceProblem {
         reason: "NoLocalEndpoints".to_owned(),
         text: format!(
             "owner {node} has no Pod, so policy Local drops the traffic; set svc_election=true"
@@ -46,8 +46,8 @@ fn no_local_pod(state: &State, service: &ServiceStatus) -> Option<TroubleStatus>
 }
 
 /// The ports that this node leaves to the service proxy, grouped by cause.
-fn delegations(state: &State, service: &config::Service) -> Vec<TroubleStatus> {
-    let is_reported = service.troubles.iter().any(|it| it.reason == Trouble::DELEGATED);
+fn delegations(state: &State, service: &config::Service) -> Vec<ServiceProblem> {
+    let is_reported = service.troubles.iter().any(|it| it.reason == ServiceCondition::DELEGATED);
     let cause = |port: &TransportAddr| match state.view.ports.get(port)?.forwarding {
         Forwarding::Bypass if is_reported && port.2 == Protocol::Sctp => None,
         Forwarding::Bypass => Some("svc_announce_only or kube-vip.io/announce-only is set"),
@@ -62,7 +62,7 @@ fn delegations(state: &State, service: &config::Service) -> Vec<TroubleStatus> {
     let describe = |(cause, ports): (&str, BTreeSet<(u16, &str)>)| {
         let ports: Vec<_> = ports.iter().map(|(port, name)| format!("{port}/{name}")).collect();
         let text = format!("{} left to the service proxy: {cause}", ports.join(", "));
-        TroubleStatus { reason: Trouble::DELEGATED.to_owned(), text }
+        ServiceProblem { reason: ServiceCondition::DELEGATED.to_owned(), text }
     };
     by_cause.into_iter().map(describe).collect()
 }
@@ -98,8 +98,8 @@ pub(super) fn ports(service: &config::Service) -> impl Iterator<Item = Transport
     })
 }
 
-fn trouble(trouble: &Trouble) -> TroubleStatus {
-    TroubleStatus { reason: trouble.reason.to_owned(), text: trouble.text.clone() }
+fn trouble(trouble: &ServiceCondition) -> ServiceProblem {
+    ServiceProblem { reason: trouble.reason.to_owned(), text: trouble.text.clone() }
 }
 
 /// Counts Pods per node. A Pod counts once, even with several ports or both IP families.
@@ -159,7 +159,7 @@ mod tests {
             ports: vec![port(80), port(443)],
             last_owner: None,
             true_status: None,
-            troubles: vec![Trouble::new("PortTaken", "port 81 is another's".to_owned())],
+            troubles: vec![ServiceCondition::new("PortTaken", "port 81 is another's".to_owned())],
         });
         let counted = [(vips[0], 80), (vips[1], 443), ("10.0.0.9".parse().unwrap(), 80)];
         let packets = |it: &TransportAddr| if counted.contains(&(it.0, it.1)) { 10 } else { 0 };
@@ -174,7 +174,7 @@ mod tests {
             policy: "Local".to_owned(),
             pods: [("n1".to_owned(), 2), ("n2".to_owned(), 1)].into(),
             packets: 20,
-            troubles: vec![TroubleStatus {
+            troubles: vec![ServiceProblem {
                 reason: "PortTaken".to_owned(),
                 text: "port 81 is another's".to_owned(),
             }],

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bfd::Bfd;
 use super::listener::Listeners;
-use super::peering::{ShutdownReason, Handle, DRAIN_DELAY, DesiredRoutes, SessionReport, Shared};
+use super::peering::{DRAIN_DELAY, DesiredRoutes, Handle, SessionReport, Shared, ShutdownReason};
 use crate::announce::Announcer;
 use crate::config::{Peering, Router, Speaker};
 use crate::plan::Announcements;
@@ -71,7 +71,8 @@ fn is_same_session(old: &Peering, new: &Peering) -> bool {
 
 impl Announcer for BgpAnnouncer {
     fn apply(&mut self, desired: &Announcements) {
-        let Some(routing) = desired.routing.as_ref().filter(|_| self.shutdown_reason.is_none()) else {
+        let Some(routing) = desired.routing.as_ref().filter(|_| self.shutdown_reason.is_none())
+        else {
             return;
         };
         self.desired_routes.send_if_modified(|desired_routes| {

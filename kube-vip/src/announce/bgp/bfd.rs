@@ -171,7 +171,8 @@ impl Receiver {
             loop {
                 match socket.recv_from(&mut buffer).await {
                     Ok((length, from)) => drop(
-                        Packet::decode(&buffer[..length]).map(|it| received_packets.send((from.ip(), it))),
+                        Packet::decode(&buffer[..length])
+                            .map(|it| received_packets.send((from.ip(), it))),
                     ),
                     Err(_) => sleep(RETRY).await,
                 }

@@ -138,7 +138,8 @@ impl Handle {
             announced: 0,
             obstacles: Vec::new(),
         });
-        let ((shutdown_reason, stop_request), (arrivals, arrived)) = (watch::channel(None), mpsc::channel(1));
+        let ((shutdown_reason, stop_request), (arrivals, arrived)) =
+            (watch::channel(None), mpsc::channel(1));
         let updates = watch::Sender::new(peering.clone());
         let task = Task {
             peering: peering.clone(),
@@ -153,7 +154,14 @@ impl Handle {
             last_end: None,
             hold_down: Duration::ZERO,
         };
-        Self { peering, updates, report, shutdown_reason, arrivals, task: tokio::spawn(task.run(stop_request)) }
+        Self {
+            peering,
+            updates,
+            report,
+            shutdown_reason,
+            arrivals,
+            task: tokio::spawn(task.run(stop_request)),
+        }
     }
 
     /// Applies changes that need no new connection.
@@ -211,7 +219,12 @@ type ShutdownReceiver = watch::Receiver<Option<ShutdownReason>>;
 
 /// Waits for a stop request. Dropping the announcer counts as a restart: like a crash, it sends no NOTIFICATION.
 async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
-    stop_request.wait_for(Option::is_some).await.ok().and_then(|it| *it).unwrap_or(ShutdownReason::Restart)
+    stop_request
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|it| *it)
+        .unwrap_or(ShutdownReason::Restart)
 }
 
 impl Task {
@@ -270,7 +283,11 @@ impl Task {
     async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
             self.enter(State::Active);
-            return self.arrived.recv().await.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
+            return self
+                .arrived
+                .recv()
+                .await
+                .unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
         }
         sleep(pause).await;
         self.enter(State::Connect);
@@ -284,7 +301,11 @@ impl Task {
     }
 
     /// Runs a session to its end.
-    async fn run_session(&mut self, mut stream: TcpStream, stop_request: &mut ShutdownReceiver) -> Outcome {
+    async fn run_session(
+        &mut self,
+        mut stream: TcpStream,
+        stop_request: &mut ShutdownReceiver,
+    ) -> Outcome {
         let (local, remote) = match stream.local_addr().and_then(|it| Ok((it, stream.peer_addr()?)))
         {
             Ok(ends) => ends,
@@ -303,7 +324,9 @@ impl Task {
                 session.tick(Instant::now().into_std());
                 session.close(Notification::SHUTDOWN);
             }
-            Outcome::Stopped(ShutdownReason::Deconfigured) => session.close(Notification::DECONFIGURED),
+            Outcome::Stopped(ShutdownReason::Deconfigured) => {
+                session.close(Notification::DECONFIGURED)
+            }
             _ => {}
         }
         // Closing with unread input would send a reset, which may overtake the NOTIFICATION.

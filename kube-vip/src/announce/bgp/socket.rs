@@ -20,7 +20,8 @@ pub(super) const NETWORK_CONTROL: u32 = 0xc0;
 /// Connects to a router. The error message includes likely causes.
 pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
     let socket = prepare(peering, remote).map_err(|error| error.to_string())?;
-    match timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(remote)).await {
+    match timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(remote)).await
+    {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
         // The kernel drops a segment with a wrong, missing or unexpected signature silently (RFC 2385 §2).

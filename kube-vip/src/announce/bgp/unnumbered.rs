@@ -27,10 +27,10 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, String> {
     match timeout(DISCOVERY_TIMEOUT, solicit(interface)).await {
         Ok(Ok((address, index))) => Ok(SocketAddrV6::new(address, port, 0, index).into()),
-        Ok(Err(error)) => {
-            Err(format!("router discovery failed on {interface}: {error}; check that it is up and has \
-             IPv6 enabled"))
-        }
+        Ok(Err(error)) => Err(format!(
+            "router discovery failed on {interface}: {error}; check that it is up and has \
+             IPv6 enabled"
+        )),
         Err(_) => Err(format!(
             "no router on {interface} advertises itself or answers a ping to {ALL_ROUTERS}"
         )),

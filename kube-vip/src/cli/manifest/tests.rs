@@ -414,8 +414,8 @@ fn what_is_missing_is_said() {
         ("kubeadm init --vip 10.0.0.1", "--interface is missing"),
         ("kubeadm init --interface eth0", "--address is missing"),
         ("manifest pod --controlplane --interface eth0", "--address is missing"),
-        ("manifest pod --port x", "--port: \"x\" is not a whole number from 1 to 65535"),
-        ("manifest pod --image a//b", "is not the name of an image"),
+        ("manifest pod --port x", "--port: \"x\" is invalid: expected an integer from 1 to 65535"),
+        ("manifest pod --image a//b", "is invalid: expected an image"),
     ] {
         let error = run(&format!("kube-vip {line}"), &[]).unwrap_err().to_string();
         assert!(error.contains(said), "{line}: {error}");

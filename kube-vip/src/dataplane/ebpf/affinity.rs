@@ -228,8 +228,11 @@ impl SessionTable {
                 continue;
             }
             let same = before.filter(|before| before.server == server);
-            let is_news = same.is_none_or(|it| seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1));
-            let replicated_at = if is_news { seen } else { same.map_or(seen, |it| it.replicated_at) };
+            let is_news = same.is_none_or(|it| {
+                seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1)
+            });
+            let replicated_at =
+                if is_news { seen } else { same.map_or(seen, |it| it.replicated_at) };
             clients.last.insert(client, LastConnection { server, seen, replicated_at, here });
             if same.is_none() {
                 moved.entry(port).or_default().push(session);
@@ -304,9 +307,12 @@ impl Clients {
         let by_client = match &self.recipe {
             Some(recipe) if !self.last.is_empty() => {
                 let last = self.last.iter().map(|(client, last)| last.of(port, *client));
-                let replicated_at = |client: &IpAddr| self.last.get(client).map_or(0, |last| last.replicated_at);
+                let replicated_at =
+                    |client: &IpAddr| self.last.get(client).map_or(0, |last| last.replicated_at);
                 strays(recipe, last)
-                    .map(|(it, slot)| (it.client, Affinity { slot, seen: replicated_at(&it.client) }))
+                    .map(|(it, slot)| {
+                        (it.client, Affinity { slot, seen: replicated_at(&it.client) })
+                    })
                     .collect()
             }
             _ => BTreeMap::new(),
@@ -474,7 +480,11 @@ mod tests {
             });
             sessions.note(many, true);
             let left = sessions.delivered();
-            assert!((MAX_SESSIONS / 2..=MAX_SESSIONS).contains(&left.len()), "{a_second}: {}", left.len());
+            assert!(
+                (MAX_SESSIONS / 2..=MAX_SESSIONS).contains(&left.len()),
+                "{a_second}: {}",
+                left.len()
+            );
             assert!(left.iter().all(|it| it.seen >= 1000));
         }
     }

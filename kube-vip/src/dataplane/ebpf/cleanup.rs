@@ -12,7 +12,7 @@ use crate::instance::tag;
 
 /// The result of a cleanup.
 #[derive(Debug, Default)]
-pub struct Left {
+pub struct CleanupReport {
     /// A description of each removed object.
     pub removed: Vec<String>,
     /// An error message for each object that remains.
@@ -27,8 +27,11 @@ pub fn left_instances() -> io::Result<BTreeSet<String>> {
 }
 
 /// Detaches and removes an instance's eBPF objects, of any layout version.
-pub fn remove_left<'a>(instance: &str, interfaces: impl Iterator<Item = &'a String>) -> Left {
-    let mut left = Left::default();
+pub fn remove_left<'a>(
+    instance: &str,
+    interfaces: impl Iterator<Item = &'a String>,
+) -> CleanupReport {
+    let mut left = CleanupReport::default();
     let pins = Pins::of(instance);
     if let Some(pins) = pins.filter(Pins::anything) {
         left.qdiscs = pins.qdiscs();

@@ -1,7 +1,7 @@
 //! Updates `CLOCK`, the eBPF programs' coarse clock and the agent's heartbeat.
 
 use aya::maps::{Array, MapData, MapError};
-use kube_vip_common::clock::{Clock, SILENCE};
+use kube_vip_common::clock::{AGENT_TIMEOUT_SECONDS, Clock};
 
 use crate::host::boot_time;
 
@@ -27,6 +27,6 @@ impl ClockWriter {
         let seconds = seconds();
         clock_writer.set(0, Clock { seconds }, 0)?;
         let last = self.last.replace(seconds);
-        Ok(last.is_some_and(|last| seconds.saturating_sub(last) >= SILENCE))
+        Ok(last.is_some_and(|last| seconds.saturating_sub(last) >= AGENT_TIMEOUT_SECONDS))
     }
 }

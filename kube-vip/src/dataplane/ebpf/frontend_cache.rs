@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::os::fd::AsFd as _;
 
-use kube_vip_common::frontend::{Frontend, FrontendKey, Listed, PLACES, place};
+use kube_vip_common::frontend::{CACHE_BUCKETS, Frontend, FrontendKey, Listed, place};
 
 use super::maps::Maps;
 use super::sys::{SysError, update_batch};
@@ -50,8 +50,8 @@ impl FrontendCache {
         };
         if std::mem::replace(&mut self.unknown, true) {
             self.taken.clear();
-            let all: Vec<u32> = (0..PLACES as u32).collect();
-            ids(&all, &vec![0; PLACES])?;
+            let all: Vec<u32> = (0..CACHE_BUCKETS as u32).collect();
+            ids(&all, &vec![0; CACHE_BUCKETS])?;
         }
         let of = |key: &FrontendKey| place(key.words());
         let moving = gone.iter().chain(changed.iter().map(|(key, _)| key));

@@ -20,11 +20,20 @@ pub(crate) struct Ids<K> {
 
 /// All ids are in use.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("the limit of {limit} {what} is reached; raise `limits.{what}` and restart")]
-pub struct Full {
+#[error("the limit of {limit} {what} is reached; {}", self.remedy())]
+pub struct CapacityError {
     pub limit: u32,
     /// The resource's key under `limits` in the configuration.
     pub what: &'static str,
+}
+
+impl CapacityError {
+    fn remedy(&self) -> String {
+        match self.what {
+            "nodes" | "VIPs" => "use fewer".to_owned(),
+            key => format!("raise `limits.{key}` and restart"),
+        }
+    }
 }
 
 impl<K: Ord + Clone> Ids<K> {
@@ -46,12 +55,16 @@ impl<K: Ord + Clone> Ids<K> {
     }
 
     /// Returns the id of `key`, allocating one if needed.
-    pub(crate) fn get_or_take(&mut self, key: &K, what: &'static str) -> Result<u32, Full> {
+    pub(crate) fn get_or_take(
+        &mut self,
+        key: &K,
+        what: &'static str,
+    ) -> Result<u32, CapacityError> {
         self.get(key).map_or_else(|| self.take(key.clone(), what), Ok)
     }
 
     /// Allocates an id for a key that has none.
-    pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, Full> {
+    pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, CapacityError> {
         let id = match self.free.pop_first() {
             Some(id) => {
                 self.reused.insert(id);
@@ -61,7 +74,7 @@ impl<K: Ord + Clone> Ids<K> {
                 self.next += 1;
                 self.next - 1
             }
-            None => return Err(Full { limit: self.limit, what }),
+            None => return Err(CapacityError { limit: self.limit, what }),
         };
         self.taken.insert(key, id);
         Ok(id)
@@ -119,7 +132,10 @@ mod tests {
         assert_eq!(ids.release(&"a"), Some(1));
         assert_eq!(ids.get_or_take(&"c", "backends"), Ok(1));
         assert_eq!(ids.get_or_take(&"d", "backends"), Ok(3));
-        assert_eq!(ids.get_or_take(&"e", "backends"), Err(Full { limit: 4, what: "backends" }));
+        assert_eq!(
+            ids.get_or_take(&"e", "backends"),
+            Err(CapacityError { limit: 4, what: "backends" })
+        );
     }
 
     #[test]

@@ -124,7 +124,11 @@ impl Interfaces {
     }
 
     /// Detaches from removed or changed interfaces, including those that only a previous agent used.
-    fn release(&mut self, context: &AttachContext<'_>, wanted: &BTreeMap<&String, (&Uplink, Role)>) {
+    fn release(
+        &mut self,
+        context: &AttachContext<'_>,
+        wanted: &BTreeMap<&String, (&Uplink, Role)>,
+    ) {
         let stays = |name: &String, at: &Attachment| {
             wanted
                 .get(name)
@@ -165,7 +169,10 @@ impl Interfaces {
                         "another process has detached our programs; reattaching them"
                     );
                 }
-                if lost || old.uplink != uplink || !old.is_whole() && old.tried.elapsed() >= RETRY_INTERVAL {
+                if lost
+                    || old.uplink != uplink
+                    || !old.is_whole() && old.tried.elapsed() >= RETRY_INTERVAL
+                {
                     old.uplink = uplink;
                     old.attach(context.object, &target);
                 } else if !self.is_trusted {

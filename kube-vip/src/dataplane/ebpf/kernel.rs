@@ -12,8 +12,8 @@ use super::cleanup::remove_filters;
 use super::closed_port::ClosedPort;
 use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, refused};
 use super::pins::{Leftover, Pins};
-use super::preload::Begun;
-use super::sync::Mirror;
+use super::preload::PreloadedPrograms;
+use super::sync::MapSync;
 use super::table_pins::TablePins;
 use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
 use super::xdp_chain;
@@ -25,7 +25,7 @@ pub(crate) struct Kernel {
     pub(crate) object: Object,
     /// The limits with which the programs were loaded.
     pub(crate) limits: Limits,
-    pub(crate) map_sync: Mirror,
+    pub(crate) map_sync: MapSync,
     pub(crate) pins: Option<Pins>,
     pub(crate) closed: Option<ClosedPort>,
     /// No state was inherited from a previous agent.
@@ -39,12 +39,14 @@ impl Kernel {
         instance: &str,
         limits: &Limits,
         hook: Hook,
-        preloaded: Option<Begun>,
+        preloaded: Option<PreloadedPrograms>,
     ) -> Result<Self, LoadError> {
         let mut pins = Pins::of(instance);
         match pins.as_ref().map(Pins::restrict_to_root) {
             None => {
-                warn!("bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits");
+                warn!(
+                    "bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits"
+                );
             }
             Some(Err(error)) => {
                 warn!(
@@ -102,7 +104,7 @@ impl Kernel {
         {
             warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
         }
-        let mut map_sync = Mirror::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
+        let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
             pins.note_object(&fingerprint());
             map_sync.pin_tables(TablePins::beside(pins));
@@ -111,8 +113,11 @@ impl Kernel {
             info!("taking over the previous agent's data plane");
             map_sync.recover(&object.maps);
         }
-        let closed =
-            ClosedPort::take().inspect_err(|error| warn!(%error, "failed to reserve the closed port used for TCP resets")).ok();
+        let closed = ClosedPort::take()
+            .inspect_err(
+                |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
+            )
+            .ok();
         let (begins_anew, tag) = (!adopt, tag(instance));
         let mut kernel = Self { object, limits, map_sync, pins, closed, begins_anew, tag };
         // Addresses are added before the first plan rewrites the settings.

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use aya::maps::{Array, Map, MapData};
-use kube_vip_common::clock::{Clock, SILENCE};
+use kube_vip_common::clock::{AGENT_TIMEOUT_SECONDS, Clock};
 
 use super::clock::seconds;
 use super::pins::{Pins, entries};
@@ -21,34 +21,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Living {
+pub struct RunningAgent {
     /// `None` if the process is not visible from this PID namespace.
     pub pid: Option<u32>,
 }
 
 /// Finds the instance's running agent. Blocks for 2.5 s if one has just exited.
-pub fn living(instance: &str) -> Option<Living> {
+pub fn living(instance: &str) -> Option<RunningAgent> {
     Pins::of(instance)?;
     let places = entries(&Pins::all().join(instance));
     places.iter().find_map(|place| find_clock_writer(&place.join("CLOCK")))
 }
 
-fn find_clock_writer(clock: &Path) -> Option<Living> {
+fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     let data = MapData::from_pin(clock).ok()?;
     let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
     let clock: Array<_, Clock> = Map::Array(data).try_into().ok()?;
     let read = || clock.get(&0, 0).ok().map(|clock| clock.seconds);
     let first = read()?;
-    if seconds().saturating_sub(first) >= SILENCE {
+    if seconds().saturating_sub(first) >= AGENT_TIMEOUT_SECONDS {
         return None;
     }
     if let Some(pid) = holder(id) {
-        return Some(Living { pid: Some(pid) });
+        return Some(RunningAgent { pid: Some(pid) });
     }
     let until = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < until {
         if read()? != first {
-            return Some(Living { pid: None });
+            return Some(RunningAgent { pid: None });
         }
         sleep(POLL_INTERVAL);
     }

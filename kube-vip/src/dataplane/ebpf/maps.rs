@@ -23,7 +23,7 @@ use tracing::debug;
 
 use super::affinity::Sessions;
 use super::object::LoadError;
-use super::records::{Ipv6Maps, Records, Travels};
+use super::records::{Ipv6Maps, Records, ReplicationMaps};
 use super::sys::map_info;
 use crate::config::Limits;
 
@@ -72,7 +72,7 @@ pub struct Maps {
     /// Two handles to the flow maps: one for next-hop tracking and one for session affinity.
     pub records: [Option<Records>; 2],
     /// The handles for flow replication, until they are taken.
-    pub travels: Option<Travels>,
+    pub travels: Option<ReplicationMaps>,
     pub stats: PerCpuArray<MapData, Count>,
     pub frontend_stats: PerCpuArray<MapData, Traffic>,
     pub backend_stats: PerCpuArray<MapData, BackendTraffic>,
@@ -155,7 +155,7 @@ impl Maps {
             affinities: fd("AFFINITIES")?,
             ipv6: Arc::clone(&ipv6),
             records: own,
-            travels: Some(Travels {
+            travels: Some(ReplicationMaps {
                 records,
                 changes: [
                     duplicate(programs, "NAT_CHANGES4")?,

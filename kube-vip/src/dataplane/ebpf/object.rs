@@ -17,7 +17,7 @@ use tracing::debug;
 use super::context_tags;
 use super::layout::{Elements, Layout, Types};
 use super::maps::{self, MAP_NAMES, Maps, map_fd};
-use super::signal_mask::undisturbed;
+use super::signal_mask::with_signals_blocked;
 use super::sys::{self, MapInfo, map_info};
 use super::trace;
 use crate::config::Limits;
@@ -49,9 +49,7 @@ pub(crate) enum Direction {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error(
-        "this kube-vip was built without its eBPF programs; build it with `cargo xtask build`"
-    )]
+    #[error("this kube-vip was built without its eBPF programs; build it with `cargo xtask build`")]
     Empty,
     #[error("failed to load the eBPF programs")]
     Aya(#[from] aya::EbpfError),
@@ -77,10 +75,7 @@ pub enum LoadError {
     #[error("failed to read the eBPF maps")]
     Mirror(#[source] crate::dataplane::SyncError),
     #[error("map {name} has an unexpected type")]
-    Map {
-        name: &'static str,
-        source: MapError,
-    },
+    Map { name: &'static str, source: MapError },
 }
 
 /// The loaded programs with their maps. Dropping it detaches what is not pinned.
@@ -160,7 +155,7 @@ impl Object {
             }
         }
         let mut programs = loader.load(object)?;
-        undisturbed(|| load_both(&mut programs, hook))?;
+        with_signals_blocked(|| load_both(&mut programs, hook))?;
         trace::forward(&mut programs);
         let maps = Maps::take(&mut programs)?;
         memory::return_freed();
@@ -171,7 +166,7 @@ impl Object {
     pub fn xdp(&mut self) -> Result<&mut Xdp, LoadError> {
         let program = xdp(&mut self.programs)?;
         if program.fd().is_err() {
-            undisturbed(|| load_xdp(program))?;
+            with_signals_blocked(|| load_xdp(program))?;
         }
         Ok(program)
     }
@@ -185,7 +180,7 @@ impl Object {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut CgroupSockAddr =
             program.try_into().map_err(|error| refused(name, &error))?;
-        match undisturbed(|| program.load()) {
+        match with_signals_blocked(|| program.load()) {
             Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
             Err(error) => Err(refused(name, &error)),
         }
@@ -210,7 +205,7 @@ impl Object {
         let program: &mut SchedClassifier =
             program.try_into().map_err(|error| refused(name, &error))?;
         if program.fd().is_err() {
-            undisturbed(|| program.load()).map_err(|error| refused(name, &error))?;
+            with_signals_blocked(|| program.load()).map_err(|error| refused(name, &error))?;
         }
         Ok(program)
     }
@@ -271,7 +266,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
 pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
     let mut programs = loader.load(&without_frags(&object()?))?;
     let program = xdp(&mut programs)?;
-    undisturbed(|| load_xdp(program))?;
+    with_signals_blocked(|| load_xdp(program))?;
     Ok(programs)
 }
 

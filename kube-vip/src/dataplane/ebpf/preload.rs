@@ -12,7 +12,7 @@ use super::pins::Pins;
 use crate::config::Limits;
 
 /// A preload in progress.
-pub struct First {
+pub struct PreloadTask {
     hook: Hook,
     pins: Pins,
     limits: Limits,
@@ -20,13 +20,13 @@ pub struct First {
 }
 
 /// Preloaded programs, whose maps are still in the staging directory.
-pub struct Begun {
+pub struct PreloadedPrograms {
     pins: Pins,
     limits: Limits,
     object: Object,
 }
 
-impl First {
+impl PreloadTask {
     /// Starts loading with the expected limits; `None` if the instance already has pins or bpffs is unusable. The
     /// caller must be the instance's only agent.
     pub fn begin(instance: &str, limits: &Limits) -> Option<Self> {
@@ -63,10 +63,10 @@ impl First {
     }
 
     /// Waits for the programs. After a failure, the regular load reports the error.
-    pub async fn finish(self) -> Option<Begun> {
+    pub async fn finish(self) -> Option<PreloadedPrograms> {
         let Self { pins, limits, task, .. } = self;
         let object = task.await.ok()??;
-        Some(Begun { pins, limits, object })
+        Some(PreloadedPrograms { pins, limits, object })
     }
 
     /// Unloads the programs and removes their pins.
@@ -83,7 +83,7 @@ fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
     loaded.inspect_err(|error| debug!(error = %chain(error), "failed to preload the programs")).ok()
 }
 
-impl Begun {
+impl PreloadedPrograms {
     /// Moves the pins into place and returns the programs, if they were loaded with these limits.
     pub(crate) fn put_in_place(self, pins: &Pins, limits: &Limits) -> Option<Object> {
         let fits = self.limits == *limits;

@@ -6,7 +6,7 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 ///
 /// A pending signal aborts the verifier (`do_check` in kernel/bpf/verifier.c). The load is then retried with full
 /// logging, which takes twenty seconds.
-pub(crate) fn undisturbed<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn with_signals_blocked<T>(work: impl FnOnce() -> T) -> T {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK);
     let done = work();
     if let Ok(before) = before {

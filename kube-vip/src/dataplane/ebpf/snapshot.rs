@@ -16,8 +16,8 @@ use crate::view::Mac;
 
 /// An immutable snapshot of the maps.
 #[derive(Clone, Default)]
-pub struct World {
-    pub frontends: CowMap<TransportAddr, Balanced>,
+pub struct MapSnapshot {
+    pub frontends: CowMap<TransportAddr, FrontendSnapshot>,
     /// The IPv4 and IPv6 next hops for NAT, by index into `NODES`.
     pub ways: BTreeMap<u16, [Option<Link>; 2]>,
     /// Each peer's index into `NODES`, by host id.
@@ -43,7 +43,7 @@ pub type Uplink = (u32, Mac);
 
 /// A frontend and its Maglev table.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Balanced {
+pub struct FrontendSnapshot {
     /// NAT uses the node's address as the source.
     pub from_node: bool,
     /// Only the client's IP address is hashed (session affinity).
@@ -53,7 +53,7 @@ pub struct Balanced {
     pub(crate) recipe: Arc<TableSpec>,
 }
 
-impl Balanced {
+impl FrontendSnapshot {
     /// Creates a frontend without backends.
     #[cfg(test)]
     pub(crate) fn empty(seed: u64) -> Self {
@@ -77,7 +77,7 @@ impl Balanced {
     }
 }
 
-impl World {
+impl MapSnapshot {
     /// The interface that a VIP is on.
     pub fn uplink_of(&self, vip: IpAddr) -> Option<Uplink> {
         match self.records.get(&vip).and_then(|it| it.interface.as_ref()) {

@@ -46,7 +46,11 @@ impl TablePins {
         // An interrupted agent may have left a temporary pin.
         let _ = std::fs::remove_file(&new);
         let pinned = sys::pin(&new, table);
-        pinned.inspect_err(|error| warn!(path = %new.display(), %error, "failed to pin a Maglev table")).is_ok()
+        pinned
+            .inspect_err(
+                |error| warn!(path = %new.display(), %error, "failed to pin a Maglev table"),
+            )
+            .is_ok()
     }
 
     /// Renames the temporary pin over that of the previous table.

@@ -7,7 +7,7 @@ use kube_vip_common::history::Past;
 use kube_vip_common::maglev::{self, Candidate};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::{
-    Geometry, Line, MAX_MEMBERS, SLOTS_PER_LINE, Slot, TableSize, USUAL_LOCALS,
+    DEFAULT_TABLE_LOCALS, Geometry, Line, MAX_MEMBERS, SLOTS_PER_LINE, Slot, TableSize,
 };
 
 use crate::config::Backend;
@@ -131,7 +131,7 @@ impl TableSpec {
             true => it.weight > 0,
             false => !of(it).is_down,
         };
-        let room = if self.size.is_usual() { USUAL_LOCALS } else { MAX_MEMBERS };
+        let room = if self.size.is_usual() { DEFAULT_TABLE_LOCALS } else { MAX_MEMBERS };
         let locals = candidates.iter().filter(is_here).filter(serves);
         let locals = locals.take(room).map(slot_of).collect();
         Table { slots, locals }

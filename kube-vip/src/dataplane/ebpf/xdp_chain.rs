@@ -28,10 +28,7 @@ pub(crate) const PROGRAM: &str = "PROGRAM";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChainError {
     #[error("failed to access {path}")]
-    Pins {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Pins { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Sys(#[from] SysError),
 }

@@ -23,15 +23,15 @@ use kube_vip_common::table::TableSize;
 
 use super::expiry::UNLESS_EXPIRED;
 use super::guard::Guard;
-use super::rules::{FenceSpec, ClockReading, Part, Terms, begin, renew, sets};
+use super::rules::{ClockReading, FenceSpec, Part, Terms, begin, renew, sets};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::sync::server;
 use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::netfilter::{
-    Batch, Comparison, Element, Expression, Family, Hook, Meta, NEW, RejectWith, Register, Set, Table,
-    Tracked, Verdict, destination, key, octets, port_set,
+    Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, NEW, Register,
+    RejectWith, Set, Table, Verdict, destination, key, octets, port_set,
 };
-use crate::plan::{DataPlane, Frontend, Way};
+use crate::plan::{DataPlane, ForwardingPath, Frontend};
 
 /// The inputs of the load balancing rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,9 @@ impl BalancerSpec {
         let frontends = || all().filter(here);
         let elsewhere = |(port, frontend): (&TransportAddr, &Frontend)| -> Vec<TransportAddr> {
             let backends = frontend.backends.iter();
-            let away = backends.filter(|(_, it)| !matches!(it.way, Way::Here | Way::None(_)));
+            let away = backends.filter(|(_, it)| {
+                !matches!(it.way, ForwardingPath::Here | ForwardingPath::None(_))
+            });
             away.map(|(address, _)| server(port.2, *address)).collect()
         };
         let spread = |(port, frontend): (&TransportAddr, &Frontend)| {
@@ -99,7 +101,7 @@ impl BalancerSpec {
         for port in &desired.clients.ports {
             let Some(frontend) = desired.frontends.get(port) else { continue };
             let mut frontend = Frontend::clone(frontend);
-            let is_here = |backend: &crate::plan::Backend| backend.way == Way::Here;
+            let is_here = |backend: &crate::plan::Backend| backend.way == ForwardingPath::Here;
             if frontend.backends.values().any(|it| is_here(it) && it.share() > 0) {
                 frontend.backends.retain(|_, backend| is_here(backend));
             } else {
@@ -118,7 +120,8 @@ impl BalancerSpec {
 
 impl FrontendSpec {
     fn of(frontend: &Frontend) -> Self {
-        let usable = frontend.backends.iter().filter(|(_, it)| !matches!(it.way, Way::None(_)));
+        let usable =
+            frontend.backends.iter().filter(|(_, it)| !matches!(it.way, ForwardingPath::None(_)));
         let usable = usable.filter(|(_, backend)| backend.share() > 0);
         let entry = |(backend, (address, it)): (u32, (&SocketAddr, &crate::plan::Backend))| Entry {
             is_down: it.excluded,
@@ -364,7 +367,13 @@ impl<'n> Version<'n> {
     }
 
     /// Writes the held addresses and their deadlines.
-    fn hold(&self, batch: &mut Batch, what: (&BalancerSpec, &FenceSpec), terms: &Terms, now: ClockReading) {
+    fn hold(
+        &self,
+        batch: &mut Batch,
+        what: (&BalancerSpec, &FenceSpec),
+        terms: &Terms,
+        now: ClockReading,
+    ) {
         let (balanced, spec) = what;
         renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
         let own = balanced.ports.iter().filter(|(port, spread)| spread.own && self.has(port.0));
@@ -386,14 +395,14 @@ impl<'n> Version<'n> {
             let rule = [Packet { offset, length, to: one }, Map(one, held)];
             batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
         }
-        let target = if self.v4 { Tracked::Target4 } else { Tracked::Target6 };
+        let target = if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
         let ours = [UNLESS_EXPIRED, [Track(target, one), In(one, vips)]].concat();
         let away = [In(one, ELSEWHERE), Masquerade];
         batch.add_rule(self.table, "leaving", &[&ours, &destination(self.v4)[..], &away].concat());
         let (new, nothing) = (NEW.to_ne_bytes(), [0; 4]);
         let begins = [
-            Track(Tracked::State, one),
+            Track(ConntrackKey::State, one),
             Mask(one, &new),
             Compare(one, Comparison::Different, &nothing),
         ];

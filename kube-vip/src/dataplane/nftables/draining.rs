@@ -10,8 +10,8 @@ use std::time::Instant;
 use kube_vip_common::frontend::Protocol;
 
 use crate::config::TransportAddr;
-use crate::netfilter::{Filter, FilterError};
-use crate::plan::{Backend, DataPlane, Way};
+use crate::netfilter::{Filter, NetfilterError};
+use crate::plan::{Backend, DataPlane, ForwardingPath};
 
 /// A frontend and one of its backends.
 type Member = (TransportAddr, SocketAddr);
@@ -28,7 +28,7 @@ pub(crate) struct DrainingBackends {
 
 impl DrainingBackends {
     /// Deletes the conntrack entries of timed-out drains and unusable UDP backends.
-    pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
+    pub(crate) fn end(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let members = |wanted: fn(&TransportAddr, &Backend) -> bool| -> BTreeSet<Member> {
             let frontends = desired.frontends.iter();
             let members = frontends.flat_map(|(port, frontend)| {
@@ -39,7 +39,9 @@ impl DrainingBackends {
             members.collect()
         };
         let reached = members(|port, backend| {
-            port.2 == Protocol::Udp && !backend.excluded && !matches!(backend.way, Way::None(_))
+            port.2 == Protocol::Udp
+                && !backend.excluded
+                && !matches!(backend.way, ForwardingPath::None(_))
         });
         let serving = members(|_, backend| backend.weight > 0);
         self.known.extend(members(|_, _| true));

@@ -10,7 +10,7 @@ use tracing::warn;
 
 use super::draining::DrainingBackends;
 use super::untranslated::Untranslated;
-use super::{BalancerSpec, NftFence, FenceHook, FenceSpec};
+use super::{BalancerSpec, FenceHook, FenceSpec, NftFence};
 use crate::dataplane::driver::DriverError;
 use crate::dataplane::ebpf::ids::Ids;
 use crate::dataplane::ebpf::sync::SyncError;
@@ -83,8 +83,12 @@ impl NftDataPlane {
         };
         let vips = vips.map(number).collect::<Result<_, _>>()?;
         let Some(nft_fence) = &self.nft_fence else { return Ok(false) };
-        let result =
-            nft_fence.set_vips(FenceSpec { interfaces, vips, lifetime: self.lifetime, tunnels: false });
+        let result = nft_fence.set_vips(FenceSpec {
+            interfaces,
+            vips,
+            lifetime: self.lifetime,
+            tunnels: false,
+        });
         let last_error = result.err().map(|error| error.to_string());
         if let Some(last_error) = last_error.as_ref().filter(|_| self.last_error != last_error) {
             warn!(error = %last_error, "failed to install the nftables fence");

@@ -10,7 +10,7 @@ use super::balance;
 use super::expiry::{self, UNLESS_EXPIRED};
 use crate::config::TransportAddr;
 use crate::netfilter::{
-    Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Tracked,
+    Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, Register, Set, Table,
     Verdict, destination, key, octets, port_set,
 };
 use crate::plan::DataPlane;
@@ -85,7 +85,7 @@ fn chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
     let allowed: [&[Expression<'_>]; 4] = [
         &[address, protocol, port, In(one, PORTS)],
         &[
-            Track(Tracked::State, one),
+            Track(ConntrackKey::State, one),
             Mask(one, &ESTABLISHED_OR_RELATED),
             Compare(one, Different, &[0; 4]),
         ],

@@ -7,7 +7,7 @@ use tracing::{info, warn};
 
 use super::balance::{self, BalancerSpec};
 use super::expiry;
-use super::rules::{FenceSpec, ClockReading, Terms};
+use super::rules::{ClockReading, FenceSpec, Terms};
 use crate::netfilter::{Batch, Filter};
 use crate::plan::DataPlane;
 
@@ -35,7 +35,11 @@ impl LocalClientRules {
 
     /// Installs the rules if `is_needed`, and removes them otherwise.
     pub(crate) fn apply(&mut self, desired: &DataPlane, is_needed: bool) {
-        let wanted = if is_needed { BalancerSpec::for_own_clients(desired) } else { BalancerSpec::default() };
+        let wanted = if is_needed {
+            BalancerSpec::for_own_clients(desired)
+        } else {
+            BalancerSpec::default()
+        };
         if wanted == self.written {
             return;
         }
@@ -45,7 +49,14 @@ impl LocalClientRules {
         } else {
             // These rules follow the plan, and have no lease deadline.
             let what = (&wanted, &FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() });
-            balance::replace_all(&mut batch, &self.name, what, &Terms::new(), false, ClockReading::now());
+            balance::replace_all(
+                &mut batch,
+                &self.name,
+                what,
+                &Terms::new(),
+                false,
+                ClockReading::now(),
+            );
         }
         match Filter::open().and_then(|filter| filter.change(batch)) {
             Ok(()) => {

@@ -32,7 +32,7 @@ use tracing::{info, warn};
 
 use self::rules::{ClockReading, FenceOptions, Terms};
 use crate::host::boot_time;
-use crate::netfilter::{Batch, Filter, FilterError};
+use crate::netfilter::{Batch, Filter, NetfilterError};
 
 pub(crate) use balance::BalancerSpec;
 pub(crate) use local_clients::LocalClientRules;
@@ -99,9 +99,9 @@ impl From<Failure> for io::Error {
 
 impl NftFence {
     /// Starts the writer in the calling thread's network namespace. No rules exist before [`NftFence::set_vips`].
-    pub(crate) fn open(instance: &str) -> Result<Self, FilterError> {
+    pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
         if forced("none") {
-            return Err(FilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
+            return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
         }
         let filter = Filter::open()?;
         let shared = Arc::new(Shared {
@@ -121,7 +121,7 @@ impl NftFence {
         std::thread::Builder::new()
             .name("nftables".to_owned())
             .spawn(move || run(writer, &of_thread))
-            .map_err(FilterError::Reach)?;
+            .map_err(NetfilterError::Reach)?;
         Ok(Self(shared))
     }
 
@@ -263,11 +263,8 @@ fn run(mut writer: Writer, shared: &Shared) {
         }
         drop(state);
         ahead = ClockReading::now().ahead();
-        let result = if closing {
-            writer.remove()
-        } else {
-            writer.write(&spec, balanced.as_ref(), &terms)
-        };
+        let result =
+            if closing { writer.remove() } else { writer.write(&spec, balanced.as_ref(), &terms) };
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
         state.tried = number;
@@ -315,7 +312,7 @@ impl Writer {
         spec: &FenceSpec,
         balanced: Option<&Arc<BalancerSpec>>,
         terms: &Terms,
-    ) -> Result<(), FilterError> {
+    ) -> Result<(), NetfilterError> {
         let now = ClockReading::now();
         let refused = self.refused.as_ref().map(|(refused, _)| refused);
         let balanced = balanced.filter(|balanced| refused != Some(balanced));
@@ -345,7 +342,12 @@ impl Writer {
     }
 
     /// Replaces the fence tables, using the best options that the kernel supports.
-    fn fence(&mut self, spec: &FenceSpec, terms: &Terms, now: ClockReading) -> Result<(), FilterError> {
+    fn fence(
+        &mut self,
+        spec: &FenceSpec,
+        terms: &Terms,
+        now: ClockReading,
+    ) -> Result<(), NetfilterError> {
         // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
         let known = self.built.take().map(|(_, options)| options);
         let ways = if forced("output") {
@@ -353,7 +355,9 @@ impl Writer {
         } else {
             &[FenceHook::Egress, FenceHook::Output]
         };
-        let all = ways.iter().flat_map(|fence_hook| [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned }));
+        let all = ways.iter().flat_map(|fence_hook| {
+            [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned })
+        });
         let mut first = None;
         for options in known.into_iter().chain(all) {
             let batch = rules::replace_all(&self.name, spec, terms, options, now);
@@ -395,14 +399,14 @@ impl Writer {
         }
     }
 
-    fn remove(&mut self) -> Result<(), FilterError> {
+    fn remove(&mut self) -> Result<(), NetfilterError> {
         self.built = None;
         remove(&self.filter, &self.name, &self.balance).map(drop)
     }
 }
 
 /// Removes a previous agent's nftables tables, and returns whether there were any.
-pub(crate) fn remove_left(instance: &str) -> Result<bool, FilterError> {
+pub(crate) fn remove_left(instance: &str) -> Result<bool, NetfilterError> {
     match Filter::open() {
         Ok(filter) => remove(&filter, &name(instance), &balance::name(instance)),
         // This kernel has no netfilter support.
@@ -411,7 +415,7 @@ pub(crate) fn remove_left(instance: &str) -> Result<bool, FilterError> {
     }
 }
 
-fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, FilterError> {
+fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterError> {
     let mut found = false;
     let guard = guard::name(name);
     // Remove the load balancer first, and the fence last.

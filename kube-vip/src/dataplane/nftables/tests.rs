@@ -33,8 +33,11 @@ impl Bench {
         }
         let interfaces = [("up0".to_owned(), nix::net::if_::if_nametoindex("up0").unwrap())];
         let vips = VIPS.iter().zip(0..).map(|(vip, lease)| (vip.parse().unwrap(), lease));
-        let spec =
-            FenceSpec { interfaces: interfaces.into(), vips: vips.collect(), ..FenceSpec::default() };
+        let spec = FenceSpec {
+            interfaces: interfaces.into(),
+            vips: vips.collect(),
+            ..FenceSpec::default()
+        };
         Self { peer, spec }
     }
 
@@ -92,7 +95,12 @@ fn each_of_the_two_deadlines_is_enough() {
         let true_now = ClockReading::now;
         // Simulate the wall clock being set back an hour after the write.
         let now = true_now();
-        bench.put(&filter, EGRESS, 1_000 * MS, ClockReading { wall: now.wall + 3_600_000 * MS, ..now });
+        bench.put(
+            &filter,
+            EGRESS,
+            1_000 * MS,
+            ClockReading { wall: now.wall + 3_600_000 * MS, ..now },
+        );
         assert_eq!(bench.answering(), VIPS);
         sleep(Duration::from_millis(1_000));
         assert_eq!(bench.answering(), [""; 0], "the element outlives its time");
@@ -156,7 +164,12 @@ fn saved_rules_can_be_restored() {
     in_namespace(|| async {
         let bench = Bench::new();
         let filter = Filter::open().unwrap();
-        bench.put(&filter, FenceOptions { owned: false, ..EGRESS }, 60_000 * MS, ClockReading::now());
+        bench.put(
+            &filter,
+            FenceOptions { owned: false, ..EGRESS },
+            60_000 * MS,
+            ClockReading::now(),
+        );
         let line = "nft list ruleset | tee /dev/stderr | nft -c -f -";
         let output = Command::new("sh").args(["-c", line]).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -165,9 +178,9 @@ fn saved_rules_can_be_restored() {
 
 /// Frontends on both VIPs, with one local and one remote backend.
 fn balanced() -> BalancerSpec {
-    use crate::plan::{Backend, DataPlane, Frontend, Vip, Way};
-    let here = Backend::new(None, 1, Way::Here);
-    let away = Backend::new(None, 3, Way::Nat("hop".to_owned()));
+    use crate::plan::{Backend, DataPlane, ForwardingPath, Frontend, Vip};
+    let here = Backend::new(None, 1, ForwardingPath::Here);
+    let away = Backend::new(None, 3, ForwardingPath::Nat("hop".to_owned()));
     let mut desired = DataPlane::default();
     for (vip, backends) in VIPS
         .iter()

@@ -11,10 +11,10 @@ use std::net::IpAddr;
 use kube_vip_common::lease::Lease;
 
 use super::rules::sets;
-use super::{NftFence, FenceSpec};
+use super::{FenceSpec, NftFence};
 use crate::config::Tunnel;
 use crate::netfilter::{
-    Batch, Comparison, Expression, FilterError, Meta, Register, Table, Verdict, octets,
+    Batch, Comparison, Expression, Meta, NetfilterError, Register, Table, Verdict, octets,
 };
 
 /// A second set of tables, whose leases are numbered by listen port.
@@ -66,7 +66,7 @@ impl TunnelFence {
 }
 
 /// Removes an earlier agent's fence, whose tunnels must be gone. Returns whether there was one.
-pub(crate) fn remove_tunnel_fence(instance: &str) -> Result<bool, FilterError> {
+pub(crate) fn remove_tunnel_fence(instance: &str) -> Result<bool, NetfilterError> {
     super::remove_left(&name(instance))
 }
 

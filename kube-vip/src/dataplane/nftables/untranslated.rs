@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::netfilter::{Filter, FilterError};
+use crate::netfilter::{Filter, NetfilterError};
 use crate::plan::DataPlane;
 
 /// The VIPs that were balanced at the last reconciliation.
@@ -15,7 +15,7 @@ pub(crate) struct Untranslated(BTreeSet<IpAddr>);
 
 impl Untranslated {
     /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
-    pub(crate) fn forget(&mut self, desired: &DataPlane) -> Result<(), FilterError> {
+    pub(crate) fn forget(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let is_here =
             |vip: &IpAddr| desired.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());
         let here: BTreeSet<IpAddr> =

@@ -4,17 +4,17 @@ use std::path::Path;
 
 use tracing::info;
 
-use super::parameters::{IPV4, Parameters, name, read};
+use super::parameters::{IPV4, Sysctls, name, read};
 
 /// Use an address in the target's subnet (`arp_announce`, Documentation/networking/ip-sysctl.rst).
 const TARGET_SUBNET: &str = "2";
 
-impl Parameters {
+impl Sysctls {
     /// Sets `arp_announce=2` if the host has several uplinks or macvlans. Returns an error message on failure.
     ///
     /// A reply may leave through an uplink that lacks its source address, and clients ignore ARP requests from
     /// another subnet. A request from a macvlan's address would teach them the wrong MAC address.
-    pub(crate) fn ask_by_the_links_address(
+    pub(crate) fn set_arp_announce(
         &mut self,
         uplinks: &[&String],
         has_macvlans: bool,
@@ -53,13 +53,13 @@ mod tests {
                 ["up0", "up1"]
                     .map(|it| read(&Path::new(IPV4).join(it).join("arp_announce")).unwrap())
             };
-            let mut parameters = Parameters::new(dir.path(), "a");
-            assert_eq!(parameters.ask_by_the_links_address(&[&uplinks[0]], false), None);
+            let mut parameters = Sysctls::new(dir.path(), "a");
+            assert_eq!(parameters.set_arp_announce(&[&uplinks[0]], false), None);
             assert_eq!(values(), ["0", "0"]);
-            assert_eq!(parameters.ask_by_the_links_address(&uplinks.each_ref(), false), None);
+            assert_eq!(parameters.set_arp_announce(&uplinks.each_ref(), false), None);
             assert_eq!(values(), ["2", "2"]);
             drop(parameters);
-            assert_eq!(Parameters::new(dir.path(), "a").close().len(), 2);
+            assert_eq!(Sysctls::new(dir.path(), "a").close().len(), 2);
             assert_eq!(values(), ["0", "0"]);
         });
     }

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use tracing::info;
 
-use super::parameters::{IPV4, Parameters, name, read};
+use super::parameters::{IPV4, Sysctls, name, read};
 
 /// Answer only for the receiving interface's addresses (`arp_ignore`, Documentation/networking/ip-sysctl.rst).
 const RECEIVING_INTERFACE: &str = "1";
 
-impl Parameters {
+impl Sysctls {
     /// Stops other interfaces on an uplink's segment from answering for VIPs. This is safe, because the uplink
     /// answers for all the host's addresses. Returns an error message on failure.
-    pub(crate) fn answer_only_for_their_own<'a>(
+    pub(crate) fn set_arp_ignore<'a>(
         &mut self,
         interfaces: impl IntoIterator<Item = &'a String>,
     ) -> Option<String> {

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 
 use tracing::info;
 
-use super::parameters::{IPV4, Parameters, name, read};
-use crate::view::Forwards;
+use super::parameters::{IPV4, Sysctls, name, read};
+use crate::view::IpForwarding;
 
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
 
-impl Parameters {
+impl Sysctls {
     /// Enables forwarding on these interfaces for the requested IP versions.
-    pub(crate) fn forward(&mut self, [v4, v6]: [bool; 2], interfaces: &[&String]) -> Forwards {
+    pub(crate) fn forward(&mut self, [v4, v6]: [bool; 2], interfaces: &[&String]) -> IpForwarding {
         let of = |root: &str, switch: &str| -> Vec<PathBuf> {
             interfaces.iter().map(|name| Path::new(root).join(name).join(switch)).collect()
         };
-        Forwards {
+        IpForwarding {
             v4: v4.then(|| self.switch_on(of(IPV4, "forwarding"))).and_then(Result::err),
             v6: v6.then(|| self.forward_v6(of(IPV6, "force_forwarding"))).and_then(Result::err),
         }
@@ -87,12 +87,12 @@ mod tests {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "0");
             let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
-            let mut first = Parameters::new(dir.path(), "a");
-            assert_eq!(first.forward([true, true], &uplinks.each_ref()), Forwards::default());
+            let mut first = Sysctls::new(dir.path(), "a");
+            assert_eq!(first.forward([true, true], &uplinks.each_ref()), IpForwarding::default());
             assert_eq!(read("ipv4/conf/up0/forwarding"), "1");
             drop(first);
-            let mut second = Parameters::new(dir.path(), "a");
-            assert_eq!(second.forward([true, true], &uplinks.each_ref()), Forwards::default());
+            let mut second = Sysctls::new(dir.path(), "a");
+            assert_eq!(second.forward([true, true], &uplinks.each_ref()), IpForwarding::default());
             second.close();
             assert_eq!(read("ipv4/conf/up0/forwarding"), "0");
             assert_eq!(read("ipv6/conf/all/forwarding"), "0");
@@ -107,8 +107,11 @@ mod tests {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "1");
             let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
-            let mut parameters = Parameters::new(dir.path(), "a");
-            assert_eq!(parameters.forward([true, false], &uplinks.each_ref()), Forwards::default());
+            let mut parameters = Sysctls::new(dir.path(), "a");
+            assert_eq!(
+                parameters.forward([true, false], &uplinks.each_ref()),
+                IpForwarding::default()
+            );
             assert!(parameters.close().is_empty());
             assert_eq!(read("ipv4/conf/up0/forwarding"), "1");
         });
@@ -117,7 +120,7 @@ mod tests {
     #[test]
     fn what_cannot_be_set_is_named() {
         let dir = TempDir::new();
-        let mut parameters = Parameters::new(dir.path(), "a");
+        let mut parameters = Sysctls::new(dir.path(), "a");
         let missing = parameters.forward([true, false], &[&"eth9.1".to_owned()]).v4.unwrap();
         assert!(missing.starts_with("net.ipv4.conf.eth9/1.forwarding is 0"), "{missing}");
     }

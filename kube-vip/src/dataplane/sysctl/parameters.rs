@@ -12,7 +12,7 @@ use crate::host::netlink::set_ipv4_parameter;
 use crate::host::run_dir;
 
 /// The sysctls that this instance has changed.
-pub(crate) struct Parameters {
+pub(crate) struct Sysctls {
     /// The file that lists each changed sysctl with its original value, for a restarted agent.
     record: PathBuf,
     pub(crate) changed: BTreeMap<PathBuf, String>,
@@ -23,7 +23,7 @@ pub(crate) const IPV4: &str = "/proc/sys/net/ipv4/conf";
 /// The sysctls that netlink can also set, with their `IPV4_DEVCONF_*` numbers (include/uapi/linux/ip.h).
 const BY_NETLINK: [(&str, u16); 3] = [("forwarding", 1), ("arp_announce", 18), ("arp_ignore", 19)];
 
-impl Parameters {
+impl Sysctls {
     /// Loads the changes recorded by a previous agent of the instance.
     pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
         let record = run_dir.join(format!("{instance}.forwarding"));
@@ -44,7 +44,9 @@ impl Parameters {
             let Some(now) = read(&path).filter(|now| *now != old) else { continue };
             match write(&path, &old) {
                 Ok(()) => done.push(format!("restored {} to {old}", name(&path))),
-                Err(error) => warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl"),
+                Err(error) => {
+                    warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl")
+                }
             }
         }
         match fs::remove_file(&self.record) {
@@ -141,7 +143,7 @@ mod tests {
             "/proc/sys/net/ipv4/conf/none/forwarding |/bin/sh".to_owned(),
         ];
         fs::write(dir.path().join("a.forwarding"), lines.join("\n")).unwrap();
-        let mut parameters = Parameters::new(dir.path(), "a");
+        let mut parameters = Sysctls::new(dir.path(), "a");
         assert!(parameters.changed.is_empty());
         parameters.close();
         assert_eq!(fs::read_to_string(&theirs).unwrap(), "1");

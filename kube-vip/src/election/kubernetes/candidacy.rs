@@ -1,6 +1,6 @@
 //! Settings for elections through Kubernetes Leases or etcd.
 
-use kube_vip_kubernetes::lease::{LeaseName, Many, Settings, Several, Timing};
+use kube_vip_kubernetes::lease::{LeaseName, Settings, Shards, SharedWatch, Timing};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::{Client, etcd};
 use tokio::sync::watch;
@@ -13,22 +13,22 @@ pub(super) type Key = Option<LeaseName>;
 /// The Leases that this host campaigns for, and their backend.
 #[derive(Clone)]
 pub struct Candidacy {
-    pub by: By,
+    pub by: ElectionStore,
     /// Campaign for the main Lease even while it has no VIPs.
     pub always: bool,
     /// Input for the hash seed that all candidates share.
     pub seed: String,
     /// The Leases for Service addresses, if this host serves them separately from the control plane.
-    pub services: Option<ForServices>,
+    pub services: Option<ServiceElection>,
     /// The address registry, if this host serves Service addresses.
     pub registry: Option<RegistrySettings>,
 }
 
 /// Election settings for Service addresses.
 #[derive(Clone)]
-pub struct ForServices {
+pub struct ServiceElection {
     /// The Lease shards for addresses without a Lease of their own.
-    pub leases: Several,
+    pub leases: Shards,
     /// This node's name.
     pub node: String,
     /// All Nodes, from the API watch.
@@ -37,7 +37,7 @@ pub struct ForServices {
 
 /// The election backend, with the settings of the main Lease.
 #[derive(Clone)]
-pub enum By {
+pub enum ElectionStore {
     Lease {
         client: Client,
         settings: Box<Settings>,
@@ -49,7 +49,7 @@ pub enum By {
     },
 }
 
-impl By {
+impl ElectionStore {
     pub(super) fn node(&self) -> &str {
         match self {
             Self::Lease { settings, .. } => &settings.name,
@@ -70,8 +70,8 @@ impl By {
     pub(super) fn for_lease(
         mut self,
         lease: Option<&LeaseName>,
-        many: &Many,
-        several: Option<&Several>,
+        many: &SharedWatch,
+        several: Option<&Shards>,
     ) -> Self {
         match &mut self {
             Self::Lease { settings, .. } => {
@@ -80,7 +80,7 @@ impl By {
                     settings.annotations.clear();
                 }
                 let several = several.filter(|several| several.number > 1);
-                let is_first = |several: &&Several| several.first == settings.lease;
+                let is_first = |several: &&Shards| several.first == settings.lease;
                 settings.number = several.filter(is_first).map(|several| several.number);
                 if lease.is_some() || settings.number.is_some() {
                     settings.many = Some(many.clone());

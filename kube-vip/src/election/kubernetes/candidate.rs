@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_base::CowSet;
-use kube_vip_kubernetes::lease::{self, Inspector, Said};
-use kube_vip_kubernetes::{Elector, Part, etcd};
+use kube_vip_kubernetes::lease::{self, ShardChecker, ShardCount};
+use kube_vip_kubernetes::{Elector, Participation, etcd};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::By;
+use super::ElectionStore;
 use super::writer::{Tenure, Writer};
 use crate::election::carrier::Carrier;
 use crate::election::watchdog::watch_over;
-use crate::view::Standing;
+use crate::view::VipRole;
 
 /// Interval between checks for holders with a different `svc_leases`.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,14 +36,14 @@ pub(super) struct Candidate {
 /// Prevents overlapping ownership between nodes with different `svc_leases`.
 pub(super) struct Guard {
     /// Checks for conflicting holders before this host answers for any VIP.
-    pub(super) inspector: Inspector,
+    pub(super) inspector: ShardChecker,
     /// This shard may be held only while the first shard advertises this shard count.
-    pub(super) under: Option<(u32, watch::Receiver<Option<Said>>)>,
+    pub(super) under: Option<(u32, watch::Receiver<Option<ShardCount>>)>,
 }
 
 impl Candidate {
     pub(super) fn start(
-        by: By,
+        by: ElectionStore,
         writer: Writer,
         guard: Option<Guard>,
         (carrier, is_eligible): (Carrier, bool),
@@ -52,11 +52,11 @@ impl Candidate {
         let writer = Arc::new(writer);
         let fence = Arc::clone(&writer);
         let (name, elector) = match by {
-            By::Lease { client, settings } => (
+            ElectionStore::Lease { client, settings } => (
                 settings.name.clone(),
                 lease::stand_observed(client, *settings, fence, Some(Arc::clone(&writer) as _)),
             ),
-            By::Etcd { clients, settings } => {
+            ElectionStore::Etcd { clients, settings } => {
                 (settings.name.clone(), etcd::stand(clients, settings, fence))
             }
         };
@@ -74,23 +74,27 @@ impl Candidate {
             tasks.push(tokio::spawn(inspect(Arc::clone(&writer), inspector)));
             if let Some((number, first_shard)) = under {
                 elector.set_barred(true);
-                tasks.push(tokio::spawn(enforce_shard_count(Arc::clone(&elector), number, first_shard)));
+                tasks.push(tokio::spawn(enforce_shard_count(
+                    Arc::clone(&elector),
+                    number,
+                    first_shard,
+                )));
             }
         }
         let (standing, tenure) = (elector.standing(), writer.tenure.subscribe());
         Self { name, standing, elector, writer, tenure, eligible, tasks, carrier }
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> VipRole {
         match &*self.standing.borrow() {
             lease::Standing::Owner { .. } if !self.tenure.borrow().open => {
-                Standing::Follower { owner: None }
+                VipRole::Follower { owner: None }
             }
-            lease::Standing::Owner { epoch } => Standing::Owner { epoch: *epoch },
+            lease::Standing::Owner { epoch } => VipRole::Owner { epoch: *epoch },
             // A Lease that names this host although it is not the owner is stale.
             lease::Standing::Follower { holder } => {
                 let owner = holder.as_ref().filter(|holder| **holder != self.name);
-                Standing::Follower { owner: owner.map(Into::into) }
+                VipRole::Follower { owner: owner.map(Into::into) }
             }
         }
     }
@@ -99,8 +103,8 @@ impl Candidate {
     pub(super) fn holder(&self) -> Option<String> {
         match self.standing() {
             _ if self.owns() => Some(self.name.clone()),
-            Standing::Owner { .. } => None,
-            Standing::Follower { owner } => owner.map(|owner| owner.to_string()),
+            VipRole::Owner { .. } => None,
+            VipRole::Follower { owner } => owner.map(|owner| owner.to_string()),
         }
     }
 
@@ -146,7 +150,7 @@ impl Candidate {
         self.elector.set_reserve(reserve);
     }
 
-    pub(super) fn set_part(&self, part: Part) {
+    pub(super) fn set_part(&self, part: Participation) {
         self.elector.set_part(part);
     }
 
@@ -168,7 +172,7 @@ impl Candidate {
 }
 
 /// After each acquisition, enables the VIPs once no node with a different `svc_leases` holds a Lease.
-async fn inspect(writer: Arc<Writer>, mut inspector: Inspector) {
+async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
     let mut told = None;
     while let Some(number) = unopened(&mut tenures).await {
@@ -179,8 +183,12 @@ async fn inspect(writer: Arc<Writer>, mut inspector: Inspector) {
         }
         if rival != told {
             match &rival {
-                Some(reason) => info!(%reason, "acquired a Lease, but not serving its addresses yet"),
-                None => info!("no node with a different svc_leases owns Service addresses any more"),
+                Some(reason) => {
+                    info!(%reason, "acquired a Lease, but not serving its addresses yet")
+                }
+                None => {
+                    info!("no node with a different svc_leases owns Service addresses any more")
+                }
             }
             told = rival;
         }
@@ -197,9 +205,16 @@ async fn unopened(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
 }
 
 /// Bars this host from a shard unless the first shard advertises the same shard count.
-async fn enforce_shard_count(elector: Arc<Elector>, number: u32, mut first_shard: watch::Receiver<Option<Said>>) {
+async fn enforce_shard_count(
+    elector: Arc<Elector>,
+    number: u32,
+    mut first_shard: watch::Receiver<Option<ShardCount>>,
+) {
     loop {
-        let same = first_shard.borrow_and_update().as_ref().is_some_and(|first_shard| first_shard.number == number);
+        let same = first_shard
+            .borrow_and_update()
+            .as_ref()
+            .is_some_and(|first_shard| first_shard.number == number);
         elector.set_barred(!same);
         if first_shard.changed().await.is_err() {
             return;

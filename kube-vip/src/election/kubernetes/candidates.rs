@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, OptionFuture, join_all, select_all};
 use kube_vip_base::CowSet;
-use kube_vip_kubernetes::Part;
-use kube_vip_kubernetes::lease::{Inspector, LeaseName, Many, Said};
+use kube_vip_kubernetes::Participation;
+use kube_vip_kubernetes::lease::{LeaseName, ShardChecker, ShardCount, SharedWatch};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -21,17 +21,17 @@ use super::rebalance::Rebalancer;
 use super::registry::Registry;
 use super::verified::Verified;
 use super::writer::Writer;
-use super::{By, Candidacy, ForServices};
+use super::{Candidacy, ElectionStore, ServiceElection};
 use crate::config::{self, Config, Owner, ServicePorts, Vip};
 use crate::dataplane::Fence;
 use crate::election::carrier::Carrier;
 use crate::election::local_server::LocalServer;
-use crate::election::{Election, Eligibility, Placement, Priority, Summary, Turn};
+use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
 use crate::plan;
-use crate::preflight::first_name;
-use crate::settings::Unlinked;
+use crate::preflight::primary_name;
+use crate::settings::LinkDownPolicy;
 use crate::source::links::Links;
-use crate::view::{Probes, Standing, Standings};
+use crate::view::{Probes, VipRole, VipRoles};
 
 /// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,
 /// up to a limit.
@@ -54,18 +54,18 @@ pub struct Candidates {
     placement: Placement,
     /// The configuration has changed since the Leases were last placed.
     is_placement_due: bool,
-    many: Many,
-    unlinked: Unlinked,
+    many: SharedWatch,
+    unlinked: LinkDownPolicy,
     able: bool,
     reserve: bool,
     /// Health history of this node's API server.
     server: LocalServer,
-    server_part: Part,
+    server_part: Participation,
     /// Time of the main loop's last iteration.
     heartbeat: watch::Receiver<Instant>,
     rebalancer: Option<Rebalancer>,
     /// Holder and shard count advertised by the first shard, if Leases are sharded.
-    first_shard: Option<watch::Receiver<Option<Said>>>,
+    first_shard: Option<watch::Receiver<Option<ShardCount>>>,
 }
 
 impl Candidates {
@@ -77,21 +77,23 @@ impl Candidates {
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
-        unlinked: Unlinked,
+        unlinked: LinkDownPolicy,
         links: watch::Receiver<Links>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         fence.end_left()?;
-        let many = Many::default();
+        let many = SharedWatch::default();
         let rebalancer = candidacy.services.clone().map(Rebalancer::new);
         let first_shard = match (&candidacy.by, &candidacy.services) {
-            (By::Lease { settings, .. }, Some(ForServices { leases, .. })) if leases.number > 1 => {
+            (ElectionStore::Lease { settings, .. }, Some(ServiceElection { leases, .. }))
+                if leases.number > 1 =>
+            {
                 Some(leases.follow(&many, &settings.server))
             }
             _ => None,
         };
         let registry = match (&candidacy.by, candidacy.registry.clone()) {
-            (By::Lease { settings, .. }, Some(registry)) => {
+            (ElectionStore::Lease { settings, .. }, Some(registry)) => {
                 Some(Registry::start(registry, settings, config, fence.clone(), links))
             }
             _ => None,
@@ -114,7 +116,7 @@ impl Candidates {
             able: true,
             reserve: false,
             server: LocalServer::default(),
-            server_part: Part::default(),
+            server_part: Participation::default(),
             heartbeat,
             rebalancer,
             first_shard,
@@ -129,7 +131,7 @@ impl Candidates {
         config: &Config,
         candidacy: Candidacy,
         fence: Fence,
-        unlinked: Unlinked,
+        unlinked: LinkDownPolicy,
         _probes: watch::Receiver<Probes>,
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
@@ -170,7 +172,7 @@ impl Candidates {
             }
             let several = self.rebalancer.as_ref().map(Rebalancer::leases);
             let mut by = self.candidacy.by.clone().for_lease(lease.as_ref(), &self.many, several);
-            if let (By::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
+            if let (ElectionStore::Lease { settings, .. }, Some(lease)) = (&mut by, &lease) {
                 settings.service =
                     services.get_or_insert_with(|| with_leases(config)).get(lease).cloned();
             }
@@ -184,13 +186,13 @@ impl Candidates {
             candidate.set_reserve(self.reserve);
             if lease.as_ref().is_some_and(|lease| !self.shared.contains(lease)) {
                 // Defer to other nodes until `place` knows where the Pods are.
-                candidate.set_part(Part::Waits);
+                candidate.set_part(Participation::Waits);
             }
             self.candidates.insert(lease, candidate);
         }
     }
 
-    fn set_parts(&self, parts: BTreeMap<LeaseName, Part>) {
+    fn set_parts(&self, parts: BTreeMap<LeaseName, Participation>) {
         for (lease, part) in parts {
             if let Some(candidate) = self.candidates.get(&self.candidacy.by.key(lease)) {
                 candidate.set_part(part);
@@ -199,16 +201,23 @@ impl Candidates {
     }
 
     /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
-    fn guard(&self, by: &By) -> Option<Guard> {
-        let (By::Lease { settings, .. }, Some(rebalancer)) = (by, &self.rebalancer) else { return None };
+    fn guard(&self, by: &ElectionStore) -> Option<Guard> {
+        let (ElectionStore::Lease { settings, .. }, Some(rebalancer)) = (by, &self.rebalancer)
+        else {
+            return None;
+        };
         let leases = rebalancer.leases();
         if !leases.names().any(|lease| lease == settings.lease) {
             return None;
         }
         let patience = settings.timing.request();
-        let inspector = Inspector::new(leases.clone(), settings.server.clone(), patience);
+        let inspector = ShardChecker::new(leases.clone(), settings.server.clone(), patience);
         let is_first = settings.lease == leases.first;
-        let under = self.first_shard.clone().filter(|_| !is_first).map(|first_shard| (leases.number, first_shard));
+        let under = self
+            .first_shard
+            .clone()
+            .filter(|_| !is_first)
+            .map(|first_shard| (leases.number, first_shard));
         Some(Guard { inspector, under })
     }
 
@@ -221,7 +230,7 @@ impl Candidates {
                 };
                 rebalancer.parts(&self.own, &self.placement, holder).into_iter().collect()
             }
-            None => self.own.keys().map(|lease| (lease.clone(), Part::Takes)).collect(),
+            None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
         // Like Go kube-vip, release a Lease without local Pods even if no node can take over: holding it would serve
         // no client.
@@ -230,7 +239,7 @@ impl Candidates {
                 .pod_nodes(&self.placement)
                 .is_some_and(|it| it.excludes(self.candidacy.by.node()))
             {
-                parts.insert(lease.clone(), Part::Leaves);
+                parts.insert(lease.clone(), Participation::Leaves);
             }
         }
         self.set_parts(parts);
@@ -240,7 +249,8 @@ impl Candidates {
     fn notice(&self) -> Option<String> {
         let number = self.rebalancer.as_ref()?.leases().number;
         let first_shard = self.first_shard.as_ref()?.borrow();
-        let Said { holder, number: other } = first_shard.as_ref().filter(|first_shard| first_shard.number != number)?;
+        let ShardCount { holder, number: other } =
+            first_shard.as_ref().filter(|first_shard| first_shard.number != number)?;
         let who = if holder.is_empty() { "(unknown node)" } else { holder };
         Some(format!(
             "this node owns no Service addresses: it has svc_leases={number}, but their owner \
@@ -260,7 +270,7 @@ impl Election for Candidates {
         if let Some(registry) = &mut self.registry {
             registry.configure(config);
         }
-        if matches!(self.candidacy.by, By::Lease { .. }) {
+        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
             self.verified.configure(vips(&None).iter());
         }
         (self.own, self.is_placement_due) = (own_leases(config, &self.shared), true);
@@ -284,7 +294,7 @@ impl Election for Candidates {
         self.sync_candidates(config);
     }
 
-    fn standings(&self, config: &Config) -> Standings {
+    fn standings(&self, config: &Config) -> VipRoles {
         let by_lease = self.candidates.iter().map(|(lease, it)| (lease.clone(), it.standing()));
         let mut last = self.standings.lock().unwrap_or_else(PoisonError::into_inner);
         let grants = self.registry.as_ref().map(|it| it.ownership.lock().grants().clone());
@@ -313,7 +323,7 @@ impl Election for Candidates {
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
         // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
         // the owner time to step down.
-        let needs_fence = matches!(self.candidacy.by, By::Etcd { .. });
+        let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
         let able = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
         self.able = able;
         let mut links: BTreeMap<Option<&LeaseName>, Option<bool>> = BTreeMap::new();
@@ -329,7 +339,7 @@ impl Election for Candidates {
             if let Some((lease, name)) = client.lease.as_ref().zip(client.interface.as_ref())
                 && self.own.contains_key(lease)
             {
-                let name = first_name(name, eligibility.links).unwrap_or(name);
+                let name = primary_name(name, eligibility.links).unwrap_or(name);
                 links.entry(Some(lease)).or_insert(Some(eligibility.has_carrier(name)));
             }
         }
@@ -337,7 +347,7 @@ impl Election for Candidates {
         for (lease, candidate) in &mut self.candidates {
             let link = links.get(&lease.as_ref()).copied();
             let link = link.unwrap_or_else(|| Some(eligibility.has_carrier(&config.interface)));
-            let others = matches!(candidate.standing(), Standing::Follower { owner: Some(_) });
+            let others = matches!(candidate.standing(), VipRole::Follower { owner: Some(_) });
             let lets_own = link.is_some_and(|up| candidate.carrier.lets_own(up, others, now));
             candidate.set_eligible(able && lets_own);
         }
@@ -356,8 +366,10 @@ impl Election for Candidates {
         };
         let part = self.server.part(priority.health.get(&check), main.owns(), Instant::now());
         main.set_part(part);
-        if std::mem::replace(&mut self.server_part, part) != part && part == Part::Leaves {
-            warn!("the local API server failed its health check; releasing the VIP to another node");
+        if std::mem::replace(&mut self.server_part, part) != part && part == Participation::Leaves {
+            warn!(
+                "the local API server failed its health check; releasing the VIP to another node"
+            );
         }
     }
 
@@ -380,7 +392,7 @@ impl Election for Candidates {
         Box::pin(async { self.place() })
     }
 
-    fn changed(&mut self, Turn { began, ended }: Turn) -> BoxFuture<'_, ()> {
+    fn changed(&mut self, LoopIteration { began, ended }: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             sleep_until(ended + MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR)).await;
             let any = (!self.candidates.is_empty())

@@ -7,7 +7,7 @@ use kube_vip_base::{CowMap, CowSet};
 
 use super::candidacy::Key;
 use crate::config::{Owner, Vip, Vips};
-use crate::view::{Standing, Standings};
+use crate::view::{VipRole, VipRoles};
 
 /// The VIPs that follow their Lease without the address registry.
 #[derive(Default)]
@@ -43,8 +43,8 @@ fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
 /// The last computed election states and their inputs.
 #[derive(Default)]
 pub(super) struct LastStandings {
-    standings: Standings,
-    by_lease: BTreeMap<Key, Standing>,
+    standings: VipRoles,
+    by_lease: BTreeMap<Key, VipRole>,
     vips: Vips,
     grants: CowMap<IpAddr, u64>,
 }
@@ -53,19 +53,19 @@ impl LastStandings {
     /// Returns the election state of each VIP. `grants` come from the address registry, if there is one.
     pub(super) fn update(
         &mut self,
-        by_lease: BTreeMap<Key, Standing>,
+        by_lease: BTreeMap<Key, VipRole>,
         vips: &Vips,
         grants: Option<CowMap<IpAddr, u64>>,
-    ) -> Standings {
-        const UNOWNED: Standing = Standing::Follower { owner: None };
+    ) -> VipRoles {
+        const UNOWNED: VipRole = VipRole::Follower { owner: None };
         let (has_registry, grants) = (grants.is_some(), grants.unwrap_or_default());
         let borrowed: BTreeMap<_, _> =
             by_lease.iter().map(|(key, it)| (key.as_ref(), *it)).collect();
         let of = |address: &IpAddr| {
             let vip = elected(vips, address)?;
             Some(match (grants.get(address), borrowed.get(&vip.lease())) {
-                (Some(&epoch), _) => Standing::Owner { epoch },
-                (None, Some(Standing::Owner { .. })) if has_registry && vip.of_service => UNOWNED,
+                (Some(&epoch), _) => VipRole::Owner { epoch },
+                (None, Some(VipRole::Owner { .. })) if has_registry && vip.of_service => UNOWNED,
                 (None, standing) => standing.copied().unwrap_or(UNOWNED),
             })
         };

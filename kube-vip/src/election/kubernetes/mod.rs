@@ -11,6 +11,11 @@ mod registry;
 mod verified;
 mod writer;
 
-pub use candidacy::{By, Candidacy, ForServices};
+pub use candidacy::{Candidacy, ElectionStore, ServiceElection};
 pub use candidates::Candidates;
 pub use registry::RegistrySettings;
+
+#[deprecated = "renamed to `ElectionStore`"]
+pub type By = ElectionStore;
+#[deprecated = "renamed to `ServiceElection`"]
+pub type ForServices = ServiceElection;

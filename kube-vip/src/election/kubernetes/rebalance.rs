@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kube_vip_kubernetes::Part;
-use kube_vip_kubernetes::lease::{LeaseName, Several};
+use kube_vip_kubernetes::Participation;
+use kube_vip_kubernetes::lease::{LeaseName, Shards};
 use kube_vip_kubernetes::nodes::Node;
 use tokio::time::Instant;
 
-use super::ForServices;
+use super::ServiceElection;
 use super::locality::OwnLeases;
 use crate::election::{Placement, shard_assignment};
 use crate::peer_annotation;
@@ -20,7 +20,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(3);
 const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
 pub(super) struct Rebalancer {
-    services: ForServices,
+    services: ServiceElection,
     /// The time since which each held Lease has been surplus.
     excess: BTreeMap<LeaseName, Instant>,
     /// Released Leases that have no new holder yet.
@@ -29,11 +29,11 @@ pub(super) struct Rebalancer {
 }
 
 impl Rebalancer {
-    pub(super) fn new(services: ForServices) -> Self {
+    pub(super) fn new(services: ServiceElection) -> Self {
         Self { services, excess: BTreeMap::new(), given: BTreeSet::new(), keeps_until: None }
     }
 
-    pub(super) fn leases(&self) -> &Several {
+    pub(super) fn leases(&self) -> &Shards {
         &self.services.leases
     }
 
@@ -43,7 +43,7 @@ impl Rebalancer {
         own: &OwnLeases,
         placement: &Placement,
         holder: impl Fn(&LeaseName) -> Option<String>,
-    ) -> Vec<(LeaseName, Part)> {
+    ) -> Vec<(LeaseName, Participation)> {
         let able = self.able(&placement.peers);
         let able: BTreeSet<&str> = able.iter().map(String::as_str).collect();
         let host = self.services.node.as_str();
@@ -80,30 +80,30 @@ impl Rebalancer {
         &mut self,
         lease: &LeaseName,
         holder: Option<&str>,
-        part: Part,
+        part: Participation,
         at_once: bool,
         now: Instant,
-    ) -> Part {
+    ) -> Participation {
         let is_ours = holder == Some(&self.services.node);
         if holder.is_some() && self.given.remove(lease) && is_ours {
             self.keeps_until = Some(now + REBALANCE_BACKOFF);
         }
-        if part != Part::Leaves {
+        if part != Participation::Leaves {
             self.excess.remove(lease);
             return part;
         }
         let since = *self.excess.entry(lease.clone()).or_insert(now);
         let keeps = self.keeps_until.is_some_and(|until| now < until);
         if keeps || !at_once && now < since + RELEASE_DELAY {
-            return Part::Takes;
+            return Participation::Takes;
         }
         self.given.insert(lease.clone());
-        Part::Leaves
+        Participation::Leaves
     }
 
     /// The nodes eligible for Leases: this one and its connected, ready peers, except those marked `spared`.
     fn able(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
-        let ForServices { leases, node: host, nodes } = &self.services;
+        let ServiceElection { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();
         let is_there = |node: &Node| {
             node.ready && peer_annotation::services_leases(node) == Some(leases.number)

@@ -156,7 +156,9 @@ async fn run(
         let is_new = *notices.borrow() != notice;
         match &notice {
             Some(notice) if is_new => warn!("{notice}"),
-            None if is_new => info!("all addresses of this node's Leases are recorded in the address registry"),
+            None if is_new => {
+                info!("all addresses of this node's Leases are recorded in the address registry")
+            }
             _ => {}
         }
         let before = std::mem::replace(&mut grants, ownership.lock().grants().clone());

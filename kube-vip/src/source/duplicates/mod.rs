@@ -43,7 +43,7 @@ impl Segment {
 
 /// The inputs of duplicate address detection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Questions {
+pub struct ProbeTargets {
     /// Addresses that Services request.
     pub addresses: BTreeMap<IpAddr, Segment>,
     /// Node addresses, probed to learn the nodes' MAC addresses.
@@ -52,7 +52,7 @@ pub struct Questions {
 
 /// The result of probing for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProbeResult {
     /// The address is free.
     Nobody,
     /// The host with this MAC address uses the address. Nodes do not count, since another agent may already have
@@ -61,12 +61,12 @@ pub enum Answer {
 }
 
 /// Probe results. An address has no entry until its first probe completes.
-pub type Answers = BTreeMap<IpAddr, Answer>;
+pub type ProbeResults = BTreeMap<IpAddr, ProbeResult>;
 
 /// Probes addresses until all receivers are dropped. A free address is probed once; one in use is probed until it has
 /// been silent for long enough.
-pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers> {
-    let (sender, receiver) = watch::channel(Answers::new());
+pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
+    let (sender, receiver) = watch::channel(ProbeResults::new());
     tokio::spawn(async move {
         let mut known: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
         loop {
@@ -84,12 +84,13 @@ pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers>
                 });
                 let now = Instant::now();
                 for address in due.into_keys() {
-                    let answer = answers.remove(&address).map_or(Answer::Nobody, Answer::Somebody);
+                    let answer =
+                        answers.remove(&address).map_or(ProbeResult::Nobody, ProbeResult::Somebody);
                     known.entry(address).or_default().note(answer, now);
                 }
             }
             let answers = known.iter().map(|(address, it)| (*address, it.answer().clone()));
-            let answers: Answers = answers.collect();
+            let answers: ProbeResults = answers.collect();
             sender.send_if_modified(|old| {
                 let changed = *old != answers;
                 *old = answers;
@@ -105,3 +106,10 @@ pub fn follow(mut asked: watch::Receiver<Questions>) -> watch::Receiver<Answers>
     });
     receiver
 }
+
+#[deprecated = "renamed to `ProbeTargets`"]
+pub type Questions = ProbeTargets;
+#[deprecated = "renamed to `ProbeResult`"]
+pub type Answer = ProbeResult;
+#[deprecated = "renamed to `ProbeResults`"]
+pub type Answers = ProbeResults;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Answer;
+use super::ProbeResult;
 
 /// An address becomes free after being silent for as long as it was seen in use, but at most this long. The delay
 /// lets a long-time owner reboot.
@@ -17,7 +17,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// The probe history of one address.
 #[derive(Debug)]
 pub(super) struct ProbeHistory {
-    answer: Answer,
+    answer: ProbeResult,
     /// The times of the first and the latest reply.
     taken: Option<(Instant, Instant)>,
     due: Option<Instant>,
@@ -25,15 +25,16 @@ pub(super) struct ProbeHistory {
 
 impl Default for ProbeHistory {
     fn default() -> Self {
-        Self { answer: Answer::Nobody, taken: None, due: None }
+        Self { answer: ProbeResult::Nobody, taken: None, due: None }
     }
 }
 
 impl ProbeHistory {
     /// Records a probe result and schedules the next probe.
-    pub(super) fn note(&mut self, answer: Answer, now: Instant) {
-        if answer == Answer::Nobody {
-            let is_back = |(since, last): (Instant, Instant)| now - last < (last - since).min(MAX_SILENCE);
+    pub(super) fn note(&mut self, answer: ProbeResult, now: Instant) {
+        if answer == ProbeResult::Nobody {
+            let is_back =
+                |(since, last): (Instant, Instant)| now - last < (last - since).min(MAX_SILENCE);
             if !self.taken.is_some_and(is_back) {
                 *self = Self::default();
                 return;
@@ -46,7 +47,7 @@ impl ProbeHistory {
         self.due = Some(now + ((now - since) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }
 
-    pub(super) fn answer(&self) -> &Answer {
+    pub(super) fn answer(&self) -> &ProbeResult {
         &self.answer
     }
 
@@ -70,11 +71,11 @@ mod tests {
         let (mut history, start) = (ProbeHistory::default(), Instant::now());
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         let of = |(at, there): &(u64, bool)| {
-            let somebody = Answer::Somebody(mac);
-            let answer = if *there { somebody } else { Answer::Nobody };
+            let somebody = ProbeResult::Somebody(mac);
+            let answer = if *there { somebody } else { ProbeResult::Nobody };
             history.note(answer, start + Duration::from_secs(*at));
-            assert_eq!(history.due().is_some(), *history.answer() != Answer::Nobody);
-            *history.answer() != Answer::Nobody
+            assert_eq!(history.due().is_some(), *history.answer() != ProbeResult::Nobody);
+            *history.answer() != ProbeResult::Nobody
         };
         answers.iter().map(of).collect()
     }
@@ -100,11 +101,15 @@ mod tests {
         let mut pauses = Vec::new();
         let mut now = start;
         while now < start + Duration::from_secs(120) {
-            history.note(Answer::Somebody(Mac([2, 0, 0, 0, 0, 1])), now);
+            history.note(ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 1])), now);
             let due = history.due().unwrap();
             pauses.push(due - now);
             now = due;
         }
-        assert!(pauses.is_sorted() && pauses[0] == MIN_INTERVAL && *pauses.last().unwrap() == MAX_INTERVAL);
+        assert!(
+            pauses.is_sorted()
+                && pauses[0] == MIN_INTERVAL
+                && *pauses.last().unwrap() == MAX_INTERVAL
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kube_vip_config::file::Given;
+use kube_vip_config::file::Overrides;
 use nix::fcntl::OFlag;
 
 use crate::config::{Config, ConfigError, Election, SecretSource};
@@ -18,13 +18,13 @@ pub struct Origin {
     /// `None` if all settings come from flags and environment variables.
     pub file: Option<PathBuf>,
     /// Settings from flags and environment variables.
-    pub given: Given,
+    pub given: Overrides,
 }
 
 impl Origin {
     /// A configuration file without overrides.
     pub fn file(path: &Path) -> Self {
-        Self { file: Some(path.to_owned()), given: Given::default() }
+        Self { file: Some(path.to_owned()), given: Overrides::default() }
     }
 
     /// The origin's name in messages.

@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use crate::config::{Protocol, TransportAddr};
-use crate::netfilter::{Action, Bounds, Destinations, Filter, FilterError};
-use crate::plan::{Frontend, Way};
+use crate::netfilter::{Action, Bounds, Destinations, Filter, NetfilterError};
+use crate::plan::{ForwardingPath, Frontend};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a scan is at least this multiple of its CPU time.
@@ -103,7 +103,7 @@ fn publish(warnings: &watch::Sender<Warnings>, found: Warnings) {
 fn rescan(
     balanced: &Balanced,
     known: Option<u32>,
-) -> Result<Option<(Option<u32>, Warnings)>, FilterError> {
+) -> Result<Option<(Option<u32>, Warnings)>, NetfilterError> {
     let filter = Filter::open()?;
     let generation = filter.generation()?;
     if known.is_some() && generation == known {
@@ -112,7 +112,7 @@ fn rescan(
     Ok(Some((generation, scan(&filter, balanced)?)))
 }
 
-fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, FilterError> {
+fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
     let has_prefix = |name: &str, prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
     // A netlink socket runs one dump at a time.
     let for_sets = Filter::open()?;
@@ -166,7 +166,7 @@ fn named_frontend<'a>(
 }
 
 fn remedy(action: Action, protocol: Protocol, frontend: &Frontend) -> String {
-    let local = frontend.backends.iter().find(|(_, backend)| backend.way == Way::Here);
+    let local = frontend.backends.iter().find(|(_, backend)| backend.way == ForwardingPath::Here);
     let condition = match local {
         Some((backend, _)) => {
             let family = if backend.is_ipv4() { "ip" } else { "ip6" };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::{Ingress, Service};
 
 use super::quota::{MAX_NAMES_PER_NAMESPACE, counted as annotated};
-use crate::config::{Trouble, unfit_as_vip};
+use crate::config::{ServiceCondition, unfit_as_vip};
 use crate::source::dns::Names;
 use crate::text::{looks_like_a_name, quote};
 
@@ -21,7 +21,7 @@ pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
 pub(super) fn of(
     service: &Service,
     names: &Names,
-) -> Result<(Vec<IpAddr>, Option<Trouble>), Trouble> {
+) -> Result<(Vec<IpAddr>, Option<ServiceCondition>), ServiceCondition> {
     let mut words: Vec<&str> = annotated(service).collect();
     let is_annotated = !words.is_empty();
     if !is_annotated {
@@ -54,8 +54,9 @@ pub(super) fn of(
     }
     if !is_annotated || lost.is_some() {
         let in_status = service.ingress.iter().filter_map(Ingress::address);
-        let in_status =
-            in_status.filter(|it| Some(*it) != external(service)).map(|address| address.to_canonical());
+        let in_status = in_status
+            .filter(|it| Some(*it) != external(service))
+            .map(|address| address.to_canonical());
         let given = vips.clone();
         vips.extend(in_status.filter(|it| !given.iter().any(|own| own.is_ipv4() == it.is_ipv4())));
     }
@@ -98,7 +99,7 @@ pub(super) fn true_status(service: &Service) -> Option<Vec<Ingress>> {
     (left.len() < service.ingress.len()).then_some(left)
 }
 
-fn check(vip: IpAddr) -> Result<IpAddr, Trouble> {
+fn check(vip: IpAddr) -> Result<IpAddr, ServiceCondition> {
     if vip.is_unspecified() {
         return Err(refused(format!("{vip} has not been replaced by a leased address")));
     }
@@ -109,15 +110,21 @@ fn check(vip: IpAddr) -> Result<IpAddr, Trouble> {
     }
 }
 
-fn refused(why: String) -> Trouble {
-    Trouble::new("AddressRefused", why)
+fn refused(why: String) -> ServiceCondition {
+    ServiceCondition::new("AddressRefused", why)
 }
 
-fn not_found(name: &str, why: Option<String>) -> Trouble {
+fn not_found(name: &str, why: Option<String>) -> ServiceCondition {
     let waits = why.is_none();
-    let none = || format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved");
+    let none = || {
+        format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved")
+    };
     let why = why.unwrap_or_else(none);
-    Trouble { reason: "NameNotFound", text: format!("failed to resolve {name}: {why}"), waits }
+    ServiceCondition {
+        reason: "NameNotFound",
+        text: format!("failed to resolve {name}: {why}"),
+        waits,
+    }
 }
 
 #[cfg(test)]

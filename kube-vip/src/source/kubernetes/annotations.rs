@@ -2,7 +2,7 @@
 
 use kube_vip_kubernetes::services::{Annotations, Service, boolean};
 
-use crate::config::Trouble;
+use crate::config::ServiceCondition;
 use crate::text::{nearest, quote};
 
 /// The boolean annotations.
@@ -21,7 +21,7 @@ const SWITCHES: [&str; 11] = [
 ];
 
 /// One warning for each unknown or invalid annotation.
-pub(super) fn warnings(service: &Service) -> impl Iterator<Item = Trouble> {
+pub(super) fn warnings(service: &Service) -> impl Iterator<Item = ServiceCondition> {
     let unknown = service.unknown.iter().map(|name| {
         let why = match nearest(name, Annotations::NAMES) {
             Some(meant) => format!("is not known; did you mean kube-vip.io/{meant}?"),
@@ -36,7 +36,7 @@ pub(super) fn warnings(service: &Service) -> impl Iterator<Item = Trouble> {
             quote(text)
         ))
     });
-    unknown.chain(unclear).map(|why| Trouble::new("AnnotationUnclear", why))
+    unknown.chain(unclear).map(|why| ServiceCondition::new("AnnotationUnclear", why))
 }
 
 #[cfg(test)]

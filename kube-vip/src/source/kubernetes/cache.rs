@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use kube_vip_kubernetes::services::{Lack, Name, Service, Slice};
+use kube_vip_kubernetes::services::{Name, Omission, Service, Slice};
 
 use super::ports::backends;
 use crate::config::{self, LoadBalancer, Protocol, TransportAddr};
@@ -87,7 +87,7 @@ impl Cache {
             return None;
         }
         // A rejected slice must be reported on its Service, which takes a full evaluation.
-        if slices.iter().any(|it| matches!(it.lacks, Some(Lack::Sense(_) | Lack::Room))) {
+        if slices.iter().any(|it| matches!(it.lacks, Some(Omission::Sense(_) | Omission::Room))) {
             return None;
         }
         let (mut changed, mut balancers) = (Vec::new(), known.balancers.clone());

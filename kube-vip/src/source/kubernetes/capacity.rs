@@ -76,7 +76,8 @@ pub(super) fn of(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits
         *backends += served.sum::<usize>();
     }
     let ports = all.values().map(|(ports, _)| (*ports).min(MAX_FRONTENDS_PER_NAMESPACE)).sum();
-    let backends = all.values().map(|(_, backends)| (*backends).min(MAX_BACKENDS_PER_NAMESPACE)).sum();
+    let backends =
+        all.values().map(|(_, backends)| (*backends).min(MAX_BACKENDS_PER_NAMESPACE)).sum();
     let capacity = |usual: u32, need: usize| match need > usual as usize / 4 * 3 {
         true => u32::try_from((2 * need).next_power_of_two()).unwrap_or(u32::MAX),
         false => usual,
@@ -186,7 +187,10 @@ mod tests {
         };
         let frontends = |count| of(&limits, Some((&services(count), &Slices::default()))).frontends;
         assert_eq!(of(&limits, None), usual(&limits));
-        assert_eq!([10, 1536, 1537].map(frontends), [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]);
+        assert_eq!(
+            [10, 1536, 1537].map(frontends),
+            [DEFAULT_FRONTENDS, DEFAULT_FRONTENDS, 2 * DEFAULT_FRONTENDS]
+        );
         assert_eq!([10_000, 100_000].map(frontends), [65_536, 65_536], "they are one namespace's");
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_common::egress::MAX_SERVICES;
 use kube_vip_kubernetes::services::{Service, Services, boolean};
 
-use crate::config::{Config, Egress, EgressService, Protocol, Trouble};
+use crate::config::{Config, Egress, EgressService, Protocol, ServiceCondition};
 use crate::settings;
 use crate::text::{quote, words};
 
@@ -44,7 +44,7 @@ pub(super) fn add(
             let text = format!(
                 "egress is off: the limit is {MAX_PER_NAMESPACE} Services per namespace and {MAX_SERVICES} in all"
             );
-            Err(Trouble::new("TooMany", text))
+            Err(ServiceCondition::new("TooMany", text))
         };
         match result {
             Ok(mut egress) => {
@@ -59,7 +59,7 @@ pub(super) fn add(
     config.egress = Arc::new(Egress { services, settings: rules.egress.clone(), control_planes });
 }
 
-fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, Trouble> {
+fn parse(service: &Service, addresses: &[IpAddr]) -> Result<EgressService, ServiceCondition> {
     let networks = |key| list(service, key, "networks like 192.0.2.0/24", words::network);
     let ports = |key| list(service, key, "ports like tcp:443,udp:53,sctp:3868", port);
     // Go kube-vip treats any non-empty value as true here.
@@ -90,9 +90,9 @@ fn list<T, C: FromIterator<T>>(
     key: &str,
     expected: &str,
     read: fn(&str) -> Option<T>,
-) -> Result<C, Trouble> {
+) -> Result<C, ServiceCondition> {
     let invalid = |cause| {
-        Trouble::new(
+        ServiceCondition::new(
             "InvalidAnnotation",
             format!("egress is off: invalid kube-vip.io/{key}: {cause}"),
         )
@@ -120,7 +120,7 @@ fn port(text: &str) -> Option<(Protocol, u16)> {
 mod tests {
     use super::*;
 
-    fn read(key: &str, text: &str, addresses: &[&str]) -> Result<EgressService, Trouble> {
+    fn read(key: &str, text: &str, addresses: &[&str]) -> Result<EgressService, ServiceCondition> {
         let addresses: Vec<_> = addresses.iter().map(|it| it.parse().unwrap()).collect();
         parse(&Service { annotations: [(key, text)].into(), ..Service::default() }, &addresses)
     }

@@ -46,14 +46,19 @@ pub(super) type LinkAddresses = BTreeMap<String, Vec<IpAddr>>;
 /// running, so its addresses in `before` are retained.
 pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses {
     let of = |(name, node): (&String, &Node)| {
-        let published = peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
+        let published =
+            peer_annotation::link_addresses(node).or_else(|| before.get(name).cloned())?;
         Some((name.clone(), published))
     };
     nodes.iter().filter_map(of).collect()
 }
 
 /// The peers' published addresses that are in one of this node's subnets.
-pub(super) fn of_others(config: &Config, links: &Links, published: &LinkAddresses) -> LinkAddresses {
+pub(super) fn of_others(
+    config: &Config,
+    links: &Links,
+    published: &LinkAddresses,
+) -> LinkAddresses {
     let is_near = |ip: &IpAddr| networks(links).any(|it| it.contains(ip) && it.addr() != *ip);
     let of = |peer: &Peer| {
         let near = published.get(&peer.id)?.iter().copied().filter(is_near);
@@ -101,11 +106,14 @@ mod tests {
     fn what_others_told_counts_on_links_in_common_until_they_tell_otherwise() {
         let key = Keys::random().unwrap().public();
         let nodes = |addresses: Option<&str>| {
-            let card = |published| format!(r#"{{"port":10001,"key":"{key}","addresses":[{published}]}}"#);
-            let peers = addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
+            let card =
+                |published| format!(r#"{{"port":10001,"key":"{key}","addresses":[{published}]}}"#);
+            let peers =
+                addresses.map(|published| (SERVICES_PEER, card(published))).into_iter().collect();
             Nodes::from([("n2".to_owned(), Node { peers, ..Node::default() })])
         };
-        let known = |now, before: &_| of_others(&config(), &links(), &published(&nodes(now), before));
+        let known =
+            |now, before: &_| of_others(&config(), &links(), &published(&nodes(now), before));
         let first = known(Some(r#""10.1.0.2","192.0.2.1","10.1.0.1""#), &BTreeMap::new());
         assert_eq!(first["n2"], ["10.1.0.2".parse::<IpAddr>().unwrap()]);
         assert_eq!(known(None, &first), first, "its agent has ended");

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::lease::{LeaseName, Several};
+use kube_vip_kubernetes::lease::{LeaseName, Shards};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::Services;
 use tokio::sync::{mpsc, watch};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::catalog::{Catalog, EvaluationInputs};
-use super::claims::{Claims, AdmissionInputs};
+use super::claims::{AdmissionInputs, Claims};
 use super::control_plane::{self, Host, NAME};
 use super::link_addresses::{self, LinkAddresses};
 use super::reserved::Reserved;
@@ -55,7 +55,7 @@ pub struct Watches {
 pub async fn follow(
     manager: Manager,
     server: &Access,
-    leases: Option<&Several>,
+    leases: Option<&Shards>,
 ) -> anyhow::Result<(Source, Watches)> {
     follow_with_dhcp(manager, server, leases, watch::channel(None).1).await
 }
@@ -67,7 +67,7 @@ pub async fn follow(
 pub async fn follow_with_dhcp(
     mut manager: Manager,
     server: &Access,
-    leases: Option<&Several>,
+    leases: Option<&Shards>,
     bindings: watch::Receiver<Option<DhcpBindings>>,
 ) -> anyhow::Result<(Source, Watches)> {
     let all = links::follow().await.context("cannot read this host's interfaces")?;
@@ -76,7 +76,7 @@ pub async fn follow_with_dhcp(
         let links = all.borrow();
         manager.interface.take_if(|name| {
             links
-                .get(preflight::first_name(name, &links).unwrap_or(name))
+                .get(preflight::primary_name(name, &links).unwrap_or(name))
                 .is_none_or(|it| it.mac == Mac::default())
         });
     }
@@ -88,7 +88,7 @@ pub async fn follow_with_dhcp(
     let links = own_links::follow(all);
     if let Some(VipInterface::Named(name)) =
         manager.services.as_mut().and_then(|it| it.interface.as_mut())
-        && let Some(first) = preflight::first_name(name, &links.borrow())
+        && let Some(first) = preflight::primary_name(name, &links.borrow())
     {
         first.clone_into(name);
     }
@@ -98,8 +98,10 @@ pub async fn follow_with_dhcp(
         } else if let Some(VipInterface::Named(name)) = &services.interface
             && uplink::is_local_device(name, &links.borrow())
         {
-            warn!("vip_servicesinterface: {name} is a loopback or dummy interface; using \
-             {interface} for Services");
+            warn!(
+                "vip_servicesinterface: {name} is a loopback or dummy interface; using \
+             {interface} for Services"
+            );
             services.interface = None;
         }
     }
@@ -163,7 +165,7 @@ pub fn least_limits(manager: &Manager) -> Limits {
 }
 
 /// The Lease of each shard; `None` means the agent's default Lease.
-fn keys(manager: &Manager, leases: &Several) -> Vec<Option<LeaseName>> {
+fn keys(manager: &Manager, leases: &Shards) -> Vec<Option<LeaseName>> {
     let is_for_all = |name: &LeaseName| manager.control_plane.is_none() && *name == leases.first;
     leases.names().map(|name| (!is_for_all(&name)).then_some(name)).collect()
 }
@@ -303,7 +305,12 @@ impl Node {
             wireguard: self.wireguard.wireguard.as_deref(),
         };
         let holding = routing::holding_of_services(&self.manager, self.device.as_ref());
-        Some(EvaluationInputs { claims: &self.claims, admission_inputs, holding, leases: &self.leases })
+        Some(EvaluationInputs {
+            claims: &self.claims,
+            admission_inputs,
+            holding,
+            leases: &self.leases,
+        })
     }
 
     /// The virtual IPs of the control plane.

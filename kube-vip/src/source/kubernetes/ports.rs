@@ -9,7 +9,7 @@ use kube_vip_kubernetes::services::{Name, Port, Service, Slice, boolean};
 
 use crate::config::{
     Affinity, AllDown, Backend, Forwarding, LoadBalancer, NatSource, NoBackend, Protocol,
-    TableSize, Trouble,
+    ServiceCondition, TableSize,
 };
 use crate::settings::Services;
 use crate::text::quote;
@@ -82,11 +82,14 @@ fn remaps_sctp(protocol: Protocol, port: u16, backends: &[Backend]) -> bool {
 }
 
 /// The warning for a port that kube-vip cannot balance.
-pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<Trouble> {
+pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<ServiceCondition> {
     let LoadBalancer { protocol, port, backends, .. } = balancer;
     remaps_sctp(*protocol, *port, backends).then(|| {
         let why = "SCTP is balanced only if port and targetPort are equal";
-        Trouble::new(Trouble::DELEGATED, format!("port {port} is left to kube-proxy: {why}"))
+        ServiceCondition::new(
+            ServiceCondition::DELEGATED,
+            format!("port {port} is left to kube-proxy: {why}"),
+        )
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::services::Service;
 
-use crate::config::Trouble;
+use crate::config::ServiceCondition;
 use crate::text::{looks_like_a_name, words};
 
 /// Maximum number of addresses and DNS names per Service.
@@ -33,7 +33,7 @@ fn is_name(word: &str) -> bool {
 }
 
 /// The warning for a `loadbalancerIPs` annotation that exceeds the quota.
-pub(super) fn excess(service: &Service) -> Option<Trouble> {
+pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     // Fast path: a short list is within both limits.
     all(service).nth(MAX_NAMES_PER_SERVICE)?;
     let (requests, names) = (all(service).count(), all(service).filter(|it| is_name(it)).count());
@@ -48,7 +48,7 @@ pub(super) fn excess(service: &Service) -> Option<Trouble> {
         "only the first {which} in the annotation kube-vip.io/loadbalancerIPs are used; move \
          the rest to other Services"
     );
-    Some(Trouble::new("TooMany", why))
+    Some(ServiceCondition::new("TooMany", why))
 }
 
 #[cfg(test)]

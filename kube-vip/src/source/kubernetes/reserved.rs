@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::nodes::Nodes;
 use tokio::sync::watch;
 
-use super::claims::Facts;
+use super::claims::ClusterState;
 use super::control_plane;
 use super::link_addresses::{self, LinkAddresses};
 use crate::settings::Manager;
@@ -15,7 +15,7 @@ use crate::source::dns::Names;
 pub struct Reserved {
     pub(super) manager: Manager,
     pub(super) names: watch::Receiver<Names>,
-    pub(super) facts: watch::Receiver<Facts>,
+    pub(super) facts: watch::Receiver<ClusterState>,
 }
 
 impl Reserved {
@@ -25,7 +25,9 @@ impl Reserved {
         all.extend(self.manager.control_plane.iter().flat_map(|plane| &plane.vips));
         all.extend(self.facts.borrow().control_planes.keys());
         if let Some(nodes) = &*nodes.borrow() {
-            all.extend(link_addresses::published(nodes, &LinkAddresses::new()).into_values().flatten());
+            all.extend(
+                link_addresses::published(nodes, &LinkAddresses::new()).into_values().flatten(),
+            );
         }
         all
     }

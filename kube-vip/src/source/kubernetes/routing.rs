@@ -9,7 +9,8 @@ use super::control_plane::NAME;
 use super::routers;
 use super::watches::Snapshot;
 use crate::config::{
-    Config, ConfigError, Holding, PortRange, Problem, Router, Routing, RoutingTable, Trouble,
+    Config, ConfigError, Holding, PortRange, Problem, Router, Routing, RoutingTable,
+    ServiceCondition,
 };
 use crate::settings::{self, Bgp, Manager};
 use crate::source::links::Links;
@@ -78,11 +79,9 @@ impl SecretRouters {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((name, values)) = bgp.secret.as_ref().zip(known.secret) {
             let bytes = values.and_then(|values| values.0.get(PEERS));
-            let bytes =
-                bytes.ok_or_else(|| vec![format!("not found, or has no key {PEERS}")]);
-            let text = bytes.and_then(|bytes| {
-                decode(bytes).ok_or_else(|| vec!["invalid UTF-8".to_owned()])
-            });
+            let bytes = bytes.ok_or_else(|| vec![format!("not found, or has no key {PEERS}")]);
+            let text = bytes
+                .and_then(|bytes| decode(bytes).ok_or_else(|| vec!["invalid UTF-8".to_owned()]));
             match text.and_then(|text| settings::routers(&text, bgp.other_family)) {
                 Ok(routers) => *last = routers,
                 Err(problems) => notices.push(format!(
@@ -118,11 +117,11 @@ pub(super) fn holding_of_services(manager: &Manager, device: Option<&String>) ->
 }
 
 /// Parses a Service's BGP attribute annotations. Invalid ones are ignored and returned as warnings.
-pub(super) fn attributes(service: &Service) -> (Attributes, Vec<Trouble>) {
+pub(super) fn attributes(service: &Service) -> (Attributes, Vec<ServiceCondition>) {
     let mut troubles = Vec::new();
     let mut refuse = |name: &str, why: String| {
         let text = format!("the annotation kube-vip.io/{name} is ignored: {why}");
-        troubles.push(Trouble::new("AnnotationUnclear", text));
+        troubles.push(ServiceCondition::new("AnnotationUnclear", text));
     };
     let [local_pref, med] = ["bgp-local-pref", "bgp-med"].map(|name| {
         let text = service.annotations.get(name)?;

@@ -54,7 +54,9 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
         .or_else(|| default_route.clone())
         .or_else(|| by(&|name, link| routers.iter().any(|router| reaches(name, link, router))))
         .or_else(|| by(&|_, link| link.addresses.iter().any(is_network)))
-        .context("vip_interface: found no Ethernet interface that reaches a router; set it explicitly")?;
+        .context(
+            "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
+        )?;
     Ok(Uplinks { device: named.filter(|name| *name != first), first, default_route })
 }
 
@@ -128,7 +130,7 @@ async fn on_a_link(manager: &Manager, links: &Links) -> anyhow::Result<String> {
 /// The interface that the settings name, else the default route's.
 async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     if let Some(name) = &manager.interface {
-        let name = preflight::first_name(name, links).unwrap_or(name);
+        let name = preflight::primary_name(name, links).unwrap_or(name);
         ensure!(
             links.contains_key(name),
             "vip_interface: {}",

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::{Access, own_namespace};
-use kube_vip_kubernetes::nodes::{self, Nodes, Which};
+use kube_vip_kubernetes::nodes::{self, NodeFilter, Nodes};
 use kube_vip_kubernetes::own_node::{self, OwnNode};
 use kube_vip_kubernetes::secrets::{self, Values};
 use kube_vip_kubernetes::services::{self, Name, Services, Slices};
@@ -78,8 +78,8 @@ impl ClusterWatches {
     pub(super) fn start(server: &Access, manager: &Manager) -> Self {
         let balances = |plane: &ControlPlane| plane.balancer.is_some();
         let which = match (&manager.services, &manager.control_plane) {
-            (Some(_), _) => Some(Which::All),
-            (None, Some(plane)) if balances(plane) => Some(Which::ControlPlane),
+            (Some(_), _) => Some(NodeFilter::All),
+            (None, Some(plane)) if balances(plane) => Some(NodeFilter::ControlPlane),
             _ => None,
         };
         let services = manager.services.as_ref().map(|services| services.namespace.as_deref());

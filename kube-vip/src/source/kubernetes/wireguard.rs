@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error};
 
-use super::claims::Facts;
-use crate::config::{Backend, Config, Trouble, Tunnel, WireGuard, XdpMode, is_network};
+use super::claims::ClusterState;
+use crate::config::{Backend, Config, ServiceCondition, Tunnel, WireGuard, XdpMode, is_network};
 use crate::settings::Manager;
 use crate::source::links::Links;
 
@@ -35,7 +35,7 @@ pub(super) struct Input {
 pub(super) struct Networks {
     pub(super) links: watch::Receiver<Links>,
     pub(super) nodes: Option<watch::Receiver<Option<Nodes>>>,
-    pub(super) facts: watch::Receiver<Facts>,
+    pub(super) facts: watch::Receiver<ClusterState>,
 }
 
 /// Returns after the first attempt, so that the first configuration usually has the tunnels.
@@ -108,10 +108,10 @@ impl Input {
 pub(super) fn check<'a>(
     wireguard: &WireGuard,
     mut vips: impl Iterator<Item = &'a IpAddr>,
-) -> Result<(), Trouble> {
+) -> Result<(), ServiceCondition> {
     let Some(vip) = vips.find(|it| !wireguard.tunnels.contains_key(it)) else { return Ok(()) };
     let text = format!("{vip} has no valid WireGuard tunnel; add one to the Secret {SECRET}");
-    Err(Trouble::new("NoTunnel", text))
+    Err(ServiceCondition::new("NoTunnel", text))
 }
 
 struct Reader {

@@ -210,7 +210,8 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
     };
     let mut name = None;
-    let is_in_other_netns = message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+    let is_in_other_netns =
+        message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Link(parent) if !is_in_other_netns => link.parent = Some(*parent),

@@ -136,7 +136,9 @@ impl Tracker {
         while let Some(event) = next {
             match event {
                 Event::Lost => {
-                    debug!("lost netlink neighbour or route events; looking up all next hops again");
+                    debug!(
+                        "lost netlink neighbour or route events; looking up all next hops again"
+                    );
                     self.table.all_dirty();
                 }
                 Event::Message(message) => {

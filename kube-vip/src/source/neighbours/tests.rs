@@ -63,7 +63,8 @@ fn the_wanted_set_can_change() {
         let (wanted, mut hops) = start(&[]).await;
         assert!(hops.borrow().is_empty());
         wanted.send_replace([address("192.0.2.2")].into());
-        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
+        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour()))
+            .await;
         wanted.send_replace([address("2001:db8::2")].into());
         until(&mut hops, TIMEOUT, |hops| {
             hops.len() == 1 && hops.get(&address("2001:db8::2")) == Some(&neighbour())
@@ -245,6 +246,7 @@ fn many_absent_peers_are_asked_for_in_turn() {
         let mut all: Vec<&str> = absent.iter().map(String::as_str).collect();
         all.push("192.0.2.2");
         let (_wanted, mut hops) = start(&all).await;
-        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour())).await;
+        until(&mut hops, TIMEOUT, |hops| hops.get(&address("192.0.2.2")) == Some(&neighbour()))
+            .await;
     });
 }

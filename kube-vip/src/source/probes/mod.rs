@@ -174,7 +174,9 @@ impl Prober {
                     state.proof(),
                     state.verifier.report(now),
                 );
-                self.sockets.send_notice((*address, target.port).into(), &notice, self.served).await;
+                self.sockets
+                    .send_notice((*address, target.port).into(), &notice, self.served)
+                    .await;
             }
             for (nonce, wide) in questions {
                 let size = if wide { target.size } else { None };

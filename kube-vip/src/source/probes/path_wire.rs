@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use kube_vip_common::mark::{self, ORDINARY_TTL};
+use kube_vip_common::mark::{self, DEFAULT_TTL};
 use kube_vip_common::probe::{Message, NEEDS_TUNNEL, REPLIES_BLOCKED, REPORTED};
 use tracing::{debug, warn};
 
@@ -50,15 +50,15 @@ impl PathSocket {
 fn frame(probe: &PathProbe, from: SocketAddr, to: SocketAddr, message: &Message) -> Vec<u8> {
     let (client, encapsulation) = if to.is_ipv4() { (CLIENT4, 4) } else { (CLIENT6, 41) };
     let (source, ttl) = match probe.shape {
-        Shape::Control => (from.ip(), ORDINARY_TTL),
+        Shape::Control => (from.ip(), DEFAULT_TTL),
         Shape::Direct | Shape::OtherLink | Shape::Tunnel => (client, mark::ttl(0)),
-        Shape::Reply(vip) | Shape::ServiceReply(vip) => (vip, ORDINARY_TTL),
+        Shape::Reply(vip) | Shape::ServiceReply(vip) => (vip, DEFAULT_TTL),
     };
     let payload = [message.words().concat(), frames::octets(from.ip())].concat();
     let datagram = frames::udp((source, from.port()).into(), to, &payload);
     let mut packet = frames::ip(source, to.ip(), UDP, ttl, &datagram);
     if probe.shape == Shape::Tunnel {
-        packet = frames::ip(from.ip(), to.ip(), encapsulation, ORDINARY_TTL, &packet);
+        packet = frames::ip(from.ip(), to.ip(), encapsulation, DEFAULT_TTL, &packet);
     }
     frames::ethernet(probe.hop.source, probe.hop.destination, to.is_ipv4(), &packet)
 }

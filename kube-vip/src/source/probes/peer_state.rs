@@ -8,7 +8,7 @@ use kube_vip_common::probe::Message;
 use tokio::time::Instant;
 
 use super::verifier::Verifier;
-use crate::view::{Answer, Paths, Probe, Served};
+use crate::view::{Paths, Probe, ProbeReply, Served};
 
 /// The mean interval between probes.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(super) struct PeerState {
     /// The peer is not declared silent before this time.
     grace_until: Instant,
     waiting: VecDeque<PendingProbe>,
-    answer: Option<Answer>,
+    answer: Option<ProbeReply>,
     /// Consecutive unanswered full-size probes.
     wide_lost: u32,
     state: State,
@@ -150,7 +150,7 @@ impl PeerState {
             self.wide_lost = 0;
         }
         let Message { hash, digest, age, version, .. } = *message;
-        let answer = Answer {
+        let answer = ProbeReply {
             at: now,
             version,
             hash,
@@ -216,8 +216,9 @@ impl PeerState {
     /// Whether a notice with this proof is authentic.
     pub(super) fn proves(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, now: this, before } = self.challenge;
-        let proves =
-            proof != 0 && (proof == this || proof == before) && now - since < 2 * CHALLENGE_INTERVAL;
+        let proves = proof != 0
+            && (proof == this || proof == before)
+            && now - since < 2 * CHALLENGE_INTERVAL;
         if proves {
             self.proved = Some(now);
         }
@@ -271,8 +272,9 @@ impl PeerState {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
                 let served = self.served.map(|(_, served)| served);
-                let (narrow, paths) = (self.wide_lost >= MAX_FULL_SIZE_LOSSES, self.verifier.paths());
-                Probe::Answered(Answer { narrow, paths, served, ..answer })
+                let (narrow, paths) =
+                    (self.wide_lost >= MAX_FULL_SIZE_LOSSES, self.verifier.paths());
+                Probe::Answered(ProbeReply { narrow, paths, served, ..answer })
             }
             (State::Left, _) => Probe::Left,
             _ => Probe::Silent,

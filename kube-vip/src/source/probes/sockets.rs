@@ -63,7 +63,12 @@ impl Sockets {
     }
 
     /// Sends a notice, followed by the served VIPs if given.
-    pub(super) async fn send_notice(&self, to: SocketAddr, notice: &Message, served: Option<Served>) {
+    pub(super) async fn send_notice(
+        &self,
+        to: SocketAddr,
+        notice: &Message,
+        served: Option<Served>,
+    ) {
         let mut bytes = notice.words().concat();
         bytes.extend(served.iter().flat_map(Served::bytes));
         self.send_bytes(to, &bytes).await;

@@ -1,8 +1,8 @@
 //! Tests of the peer state machine with simulated time, and of two probers on loopback.
 
-use super::peer_state::{PeerState, GOODBYE_DELAY, INITIAL_TIMEOUT, SILENCE_TIMEOUT};
+use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, PeerState, SILENCE_TIMEOUT};
 use super::*;
-use crate::view::{Answer, Probe};
+use crate::view::{Probe, ProbeReply};
 
 fn answer_to(nonce: u64) -> Message {
     Message {
@@ -74,7 +74,7 @@ fn only_what_was_asked_is_an_answer() {
     state.answered(now, &answer_to(nonce ^ 1));
     assert_eq!(state.probe(), Probe::Pending);
     state.answered(now, &answer_to(nonce));
-    let Probe::Answered(Answer { at, version, digest, age, narrow, .. }) = state.probe() else {
+    let Probe::Answered(ProbeReply { at, version, digest, age, narrow, .. }) = state.probe() else {
         panic!("{:?}", state.probe());
     };
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
@@ -129,7 +129,7 @@ fn who_comes_back_within_the_time_was_never_away() {
     let nonce = state.poll_probes(back, false)[0].0;
     assert!(matches!(state.probe(), Probe::Answered(_)));
     state.answered(back, &answer_to(nonce));
-    assert!(matches!(state.probe(), Probe::Answered(Answer { at, .. }) if at == back));
+    assert!(matches!(state.probe(), Probe::Answered(ProbeReply { at, .. }) if at == back));
     // A `Hello` without a probe reply does not keep the peer alive.
     let later = back + SILENCE_TIMEOUT;
     state.greeted(later);
@@ -141,8 +141,9 @@ fn who_comes_back_within_the_time_was_never_away() {
 #[test]
 fn packets_of_full_size_that_never_arrive_are_noticed() {
     let (mut state, mut now) = answered();
-    let narrow =
-        |state: &PeerState| matches!(state.probe(), Probe::Answered(Answer { narrow: true, .. }));
+    let narrow = |state: &PeerState| {
+        matches!(state.probe(), Probe::Answered(ProbeReply { narrow: true, .. }))
+    };
     let mut turn = |state: &mut PeerState, answer: fn(bool) -> bool| {
         for (nonce, wide) in state.poll_probes(now, true) {
             if answer(wide) {

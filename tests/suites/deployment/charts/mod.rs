@@ -12,7 +12,7 @@ use lab::{
     Admin, Agent, ApiServer, Host, LEASE, Lab, Reader, VIPS, commands, container, eventually,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Lease of the Services election.
 const SERVICES: &str = "plndr-svcs-lock";
@@ -93,7 +93,7 @@ fn agent(name: &str, node: &Host, server: &ApiServer, admin: &Admin) -> Result<A
 }
 
 fn expect_holder(server: &ApiServer, lease: &str, agent: &Agent) -> Result<()> {
-    let holder = eventually(PATIENCE, "a Lease holder", || {
+    let holder = eventually(TIMEOUT, "a Lease holder", || {
         let holder = server.holder(lease)?;
         ensure!(holder.as_deref() == Some(agent.host().name()), "{lease} is with {holder:?}");
         Ok(())
@@ -109,7 +109,9 @@ fn the_chart_takes_our_values_and_those_of_the_go_programs_chart() -> Result<()>
     server.register(node, true)?;
     let admin = Admin::new(&server, node)?;
     let reader = Reader::administrator(node, &server)?;
-    for (at, values) in ["", ALL_VALUES, GO_SERVICE_VALUES, GO_CONTROL_PLANE_VALUES].iter().enumerate() {
+    for (at, values) in
+        ["", ALL_VALUES, GO_SERVICE_VALUES, GO_CONTROL_PLANE_VALUES].iter().enumerate()
+    {
         let file = node.directory().join(format!("{at}.yaml"));
         fs::write(&file, values)?;
         let with = format!("manifests/helm/kube-vip --namespace kube-system -f {}", file.display());
@@ -133,7 +135,7 @@ fn the_chart_takes_our_values_and_those_of_the_go_programs_chart() -> Result<()>
     let with = format!("manifests/helm/kube-vip --namespace kube-system -f {}", file.display());
     reader.types(&format!("helm upgrade kube-vip {with}"))?;
     let second = agent("kube-vip", node, &server, &admin)?;
-    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
+    let reached = eventually(TIMEOUT, "the API server, through the VIP", || {
         server.answers(lab.host("c1"), VIPS[0])
     });
     reached.with_context(|| second.log())?;
@@ -159,7 +161,7 @@ fn an_overlay_of_both_bases_holds_both_kinds_of_addresses() -> Result<()> {
         reader.types(&block)?;
     }
     let plane = agent("kube-vip-ds-control-plane", first, &server, &admin)?;
-    let reached = eventually(PATIENCE, "the API server, through the VIP", || {
+    let reached = eventually(TIMEOUT, "the API server, through the VIP", || {
         server.answers(lab.host("c1"), address)
     });
     reached.with_context(|| plane.log())?;

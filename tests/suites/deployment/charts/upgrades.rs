@@ -5,7 +5,7 @@ use lab::{Agent, Lab, VIPS, container, eventually};
 use serde_json::{Value, json};
 
 use super::helm::{CHART, Helm, Release};
-use super::{GO_CONTROL_PLANE_VALUES, GO_SERVICE_VALUES, ALL_VALUES, PATIENCE};
+use super::{ALL_VALUES, GO_CONTROL_PLANE_VALUES, GO_SERVICE_VALUES, TIMEOUT};
 
 /// Another value for every key of the Go chart.
 const ALL_GO_KEYS: &str = "
@@ -192,7 +192,7 @@ fn from_the_go_chart() -> Result<()> {
     let node = helm.lab.host("n1");
     let launch = container(&release.daemon_set.to_string(), node, &helm.server, &helm.admin)?;
     let agent = Agent::start_as(node, "", &launch)?;
-    eventually(PATIENCE, "the API server at the VIP", || {
+    eventually(TIMEOUT, "the API server at the VIP", || {
         helm.server.answers(helm.lab.host("c1"), VIPS[0])
     })
     .with_context(|| agent.log())

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Burst, Services, eventually};
 use serde_json::{Value, json};
 
-use super::{NODES, PATIENCE, WEB, annotated, prepare, serve, slice};
+use super::{NODES, TIMEOUT, WEB, annotated, prepare, serve, slice};
 
 /// VIP of a second Service in the default namespace.
 const NEW: &str = "10.77.0.111";
@@ -17,7 +17,7 @@ const NEW: &str = "10.77.0.111";
 const LATE: &str = "9999-12-31T23:59:59-12:00";
 
 fn expect_event(cluster: &Services, reason: &str, words: &str) -> Result<()> {
-    eventually(PATIENCE, "an event", || {
+    eventually(TIMEOUT, "an event", || {
         let events = cluster.admin.get("/apis/events.k8s.io/v1/namespaces/other/events")?;
         let mut all = events["items"].as_array().into_iter().flatten();
         let is_it = |event: &Value| {
@@ -48,7 +48,7 @@ fn memory(cluster: &mut Services) -> Result<()> {
     };
     // Wait until startup memory has been released.
     let mut before = resident(cluster)?;
-    eventually(PATIENCE, "an agent at rest", || {
+    eventually(TIMEOUT, "an agent at rest", || {
         sleep(Duration::from_secs(2));
         let last = std::mem::replace(&mut before, resident(cluster)?);
         ensure!((before - last).abs() < 0.25, "{last:.1} MiB became {before:.1}");
@@ -95,7 +95,7 @@ fn writes(cluster: &mut Services) -> Result<()> {
     slice(cluster, "restless-1", "restless", &port, &pod)?;
     let path = "/api/v1/namespaces/other/services/restless";
     let expect_told = |cluster: &Services, address: &str| {
-        eventually(PATIENCE, "its status", || {
+        eventually(TIMEOUT, "its status", || {
             let service = cluster.admin.get(path)?;
             let told = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
             ensure!(told == address, "{told} instead of {address}");
@@ -160,7 +160,7 @@ fn sense(cluster: &mut Services) -> Result<()> {
     let said = cluster.admin.get(path)?.to_string();
     ensure!(said.contains("10000-01-01T11:59:59Z"), "the API server has changed: {said}");
 
-    expect_event(cluster, "EndpointSliceRefused", "odd-1 is left out: 70000 is no port")?;
+    expect_event(cluster, "EndpointSliceRefused", "odd-1 is ignored: invalid port 70000")?;
     cluster.run_pod("n1", "web")?;
     cluster.expect_all_pods(WEB.parse()?).context("a new endpoint")?;
     for node in NODES {

@@ -9,10 +9,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{Burst, Connection, Services, Who, eventually, who_has};
+use lab::{BackendReply, Burst, Connection, Services, eventually, who_has};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// VIP of a Service in the default namespace.
 const WEB: &str = "10.77.0.110";
@@ -195,7 +195,11 @@ fn one_does_all_he_can_and_the_others_lose_no_connection() -> Result<()> {
 }
 
 /// Checks new and held connections.
-fn visit(cluster: &Services, target: SocketAddr, held: &mut [(Who, Connection)]) -> Result<usize> {
+fn visit(
+    cluster: &Services,
+    target: SocketAddr,
+    held: &mut [(BackendReply, Connection)],
+) -> Result<usize> {
     const NEW: usize = 50;
     cluster.client.connect(Burst::new(target, NEW).reset())?.expect_all(NEW)?;
     for (who, connection) in held {
@@ -216,7 +220,7 @@ fn expect_unchanged(cluster: &mut Services) -> Result<()> {
     for node in NODES {
         let node = cluster.lab.host(node);
         let address = IpAddr::from(node.v4());
-        eventually(PATIENCE, "a node at its own address", || {
+        eventually(TIMEOUT, "a node at its own address", || {
             let answers = who_has(cluster.client.host(), address)?;
             ensure!(answers == [node.mac()].into(), "{address}: {answers:?}");
             Ok(())

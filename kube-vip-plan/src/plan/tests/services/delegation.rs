@@ -24,7 +24,7 @@ fn is_delegated(view: &View, port: TransportAddr) -> bool {
     let backends = frontend.served_by();
     let usable = backends.iter().filter(|(_, it)| it.is_usable());
     let usable: Vec<_> = usable.map(|(at, it)| (at.ip(), at.port(), &it.way)).collect();
-    assert_eq!(usable == [(port.0, port.1, &Way::Here)], frontend.delegated.is_some());
+    assert_eq!(usable == [(port.0, port.1, &ForwardingPath::Here)], frontend.delegated.is_some());
     frontend.delegated.is_some()
 }
 
@@ -71,7 +71,10 @@ fn terminating_pods_and_vips_cause_no_delegation() {
 fn a_proxy_that_starts_late_gets_existing_ports() {
     let (view, _) = beside_proxy(&[3]);
     let before = View { has_service_proxy: false, ..view.clone() };
-    assert_eq!(replan(&view, Some(Last { view: &before, desired: &plan(&before) })), plan(&view));
+    assert_eq!(
+        replan(&view, Some(PreviousPlan { view: &before, desired: &plan(&before) })),
+        plan(&view)
+    );
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn pods_are_reached_the_same_way_whether_all_are_on_known_hosts_or_not() {
         expected.pop_last();
         assert_eq!(*one.served_by(), expected);
         for backend in expected.values() {
-            let Way::Nat(hop) = &backend.way else { continue };
+            let ForwardingPath::Nat(hop) = &backend.way else { continue };
             assert!(desired.hops.contains_key(hop), "{hop}");
         }
     }
@@ -129,9 +129,9 @@ fn a_virtual_ip_serves_nobody_whichever_was_there_first() {
     let (known, desired) = (view.clone(), plan(&view));
     assert_eq!(usable(&desired), [2, 2]);
     Arc::make_mut(&mut view.config).vips.insert(vip, config::Vip::default());
-    let after = replan(&view, Some(Last { view: &known, desired: &desired }));
+    let after = replan(&view, Some(PreviousPlan { view: &known, desired: &desired }));
     assert_eq!((&after, usable(&after)), (&plan(&view), [1, 2]));
-    let again = replan(&known, Some(Last { view: &view, desired: &after }));
+    let again = replan(&known, Some(PreviousPlan { view: &view, desired: &after }));
     assert_eq!(again, desired);
 }
 
@@ -145,7 +145,7 @@ fn with_a_memory_the_plan_is_the_same_and_keeps_what_has_not_changed() {
     let [first, second] = [81, 82].map(|port| place(&view, port));
     let mut before = (view.clone(), plan(&view));
     let mut step = |view: &View| {
-        let last = Last { view: &before.0, desired: &before.1 };
+        let last = PreviousPlan { view: &before.0, desired: &before.1 };
         let now = replan(view, Some(last));
         assert_eq!(now, plan(view));
         let (old, new) = (&before.1.dataplane, &now.dataplane);
@@ -224,7 +224,7 @@ fn with_addresses(count: u16) -> View {
     let place = |vip: &IpAddr| (*vip, 80, config::Protocol::Tcp);
     view.ports = vips.iter().map(|vip| (place(vip), Arc::clone(&balancer))).collect();
     vips.iter().for_each(|vip| serve(&mut view, place(vip), &[1, 2, 3]));
-    view.standings.extend(vips.iter().map(|vip| (*vip, Standing::Owner { epoch: 1 })));
+    view.standings.extend(vips.iter().map(|vip| (*vip, VipRole::Owner { epoch: 1 })));
     let link = view.links.get_mut("eth0").expect("eth0");
     link.addresses.extend(vips.iter().map(|vip| ipnet::IpNet::from(*vip)));
     view
@@ -302,10 +302,10 @@ impl Event {
             }
             (Self::Owner(None), _) => view.standings.remove(&vip),
             (Self::Owner(Some(true)), _) => {
-                view.standings.insert(vip, Standing::Owner { epoch: 2 });
+                view.standings.insert(vip, VipRole::Owner { epoch: 2 });
             }
             (Self::Owner(Some(false)), _) => {
-                view.standings.insert(vip, Standing::Follower { owner: None });
+                view.standings.insert(vip, VipRole::Follower { owner: None });
             }
             (Self::Held, _) => {
                 let addresses = &mut view.links.get_mut("eth0").expect("eth0").addresses;
@@ -403,7 +403,7 @@ proptest! {
             if !matches!(event, Event::Pause) {
                 continue;
             }
-            let now = replan(&view, Some(Last { view: &known, desired: &desired }));
+            let now = replan(&view, Some(PreviousPlan { view: &known, desired: &desired }));
             prop_assert_eq!(&now, &plan(&view));
             (known, desired) = (view.clone(), now);
         }
@@ -426,7 +426,7 @@ fn a_change_of_one_in_ten_thousand_services_is_planned_sooner_than_all_of_them()
         ] {
             event.happen(&mut view, vip);
             let begun = std::time::Instant::now();
-            let now = replan(&view, Some(Last { view: &known, desired: &desired }));
+            let now = replan(&view, Some(PreviousPlan { view: &known, desired: &desired }));
             times.push(begun.elapsed());
             (known, desired) = (view.clone(), now);
         }
@@ -445,7 +445,7 @@ fn addresses_are_listed_again_where_somebody_else_may_have_changed_them() {
     let is_foreign = |events: &[(Event, [u8; 4])]| {
         let mut view = known.clone();
         events.iter().for_each(|(event, vip)| event.happen(&mut view, (*vip).into()));
-        has_foreign_addresses(&Last { view: &known, desired: &desired }, &view)
+        has_foreign_addresses(&PreviousPlan { view: &known, desired: &desired }, &view)
     };
     let (held, other) = ([10, 2, 0, 7], [10, 3, 0, 0]);
     assert!(!is_foreign(&[]));
@@ -459,5 +459,5 @@ fn addresses_are_listed_again_where_somebody_else_may_have_changed_them() {
     Event::Held.happen(&mut left, other.into());
     let mut view = left.clone();
     Event::Comes.happen(&mut view, other.into());
-    assert!(has_foreign_addresses(&Last { view: &left, desired: &desired }, &view));
+    assert!(has_foreign_addresses(&PreviousPlan { view: &left, desired: &desired }, &view));
 }

@@ -139,8 +139,10 @@ impl Attachment {
         // Egress first: peers forward connections here as soon as the balancer answers their probes.
         if self.tc_egress.is_none() {
             let link = TcLink::attach(object, target, Direction::Egress);
-            self.egress_error =
-                link.as_ref().err().map(|error| format!("failed to attach the egress program: {error:#}"));
+            self.egress_error = link
+                .as_ref()
+                .err()
+                .map(|error| format!("failed to attach the egress program: {error:#}"));
             self.tc_egress = link.ok();
         }
         if self.role == Role::Uplink {

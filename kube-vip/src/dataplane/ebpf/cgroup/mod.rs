@@ -144,7 +144,10 @@ impl Attached {
                 Ok(link) => attached.links.push(link),
                 Err(error) => {
                     attached.detach();
-                    return Err(format!("failed to attach {name} to {}: {error}", cgroup.display()));
+                    return Err(format!(
+                        "failed to attach {name} to {}: {error}",
+                        cgroup.display()
+                    ));
                 }
             }
         }
@@ -174,7 +177,9 @@ fn attach(
         let fd = program.fd().map_err(|error| chain(&error))?;
         match update_link(pin, fd.as_fd()) {
             Ok(()) => {
-                return PinnedLink::from_pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error));
+                return PinnedLink::from_pin(pin)
+                    .map(CgroupLink::Pinned)
+                    .map_err(|error| chain(&error));
             }
             // The cgroup it was attached to is gone.
             Err(error) => {

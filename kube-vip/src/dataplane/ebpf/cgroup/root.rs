@@ -53,7 +53,9 @@ fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<
     let parts = || mounts.iter().filter(|mount| classify(mount) == CgroupKind::Part);
     // A subtree mounted at another path comes from our manifest, and covers a containerised host.
     let given = || parts().find(|part| !part.starts_with(DEFAULT_MOUNT));
-    if let Some(root) = mounts.iter().find(|mount| classify(mount) == CgroupKind::Root).or_else(given) {
+    if let Some(root) =
+        mounts.iter().find(|mount| classify(mount) == CgroupKind::Root).or_else(given)
+    {
         return Ok(root.clone());
     }
     Err(match parts().next() {

@@ -12,7 +12,7 @@ use kube_vip_common::hash;
 use kube_vip_common::node::{Node, THIS_NODE, Uplink};
 use kube_vip_common::rate::Client;
 use kube_vip_common::stray::Stray;
-use kube_vip_common::table::{SLOTS_PER_LINE, Slot, USUAL_SLOTS};
+use kube_vip_common::table::{DEFAULT_TABLE_SLOTS, SLOTS_PER_LINE, Slot};
 
 use super::record::Record;
 use crate::dataplane::ebpf::history::Words;
@@ -29,7 +29,7 @@ pub struct Live {
 
 /// The result of looking up a flow in a frontend's Maglev table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chosen {
+pub struct TableLookup {
     pub slot: u32,
     /// The size of the table.
     pub slots: u32,
@@ -92,7 +92,7 @@ impl Live {
     }
 
     /// Selects the backend for a flow; `None` if it matches no frontend.
-    pub fn chosen(&self, flow: &Flow) -> Result<Option<Chosen>, SysError> {
+    pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
         let (vip, protocol) = (flow.vip, flow.protocol.into());
         let key = FrontendKey { address: vip.ip().into(), port: vip.port(), protocol, pad: 0 };
         let Some(Frontend { seed, id, slots, flags, .. }) = self.get("FRONTENDS", &key)? else {
@@ -103,7 +103,7 @@ impl Live {
             _ => Some(hash::of_client(seed, flow.client.ip())),
         };
         let Some(slot) = hash.map(|hash| hash.slot(slots)) else { return Ok(None) };
-        let outer = if slots == USUAL_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        let outer = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
         let client = Client { address: flow.client.ip().into(), frontend: id, pad: 0 };
         let affinity: Option<Affinity> = match flags & CLIENT_AFFINITY {
             0 => None,
@@ -114,7 +114,7 @@ impl Live {
             (None, Some(table)) => self.backend(id, table, slot)?,
             (None, None) => None,
         };
-        Ok(Some(Chosen { slot, slots, backend, stays: affinity.is_some() }))
+        Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
     }
 
     /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.

@@ -63,7 +63,10 @@ impl Conversion {
 }
 
 impl Part {
-    fn new((old, from): (&[Field], usize), (new, to): (&[Field], usize)) -> Result<Self, ConversionError> {
+    fn new(
+        (old, from): (&[Field], usize),
+        (new, to): (&[Field], usize),
+    ) -> Result<Self, ConversionError> {
         let mut moves = Vec::new();
         for field in new.iter().filter(|field| !is_pad(field)) {
             let Some(before) = find(old, &field.name) else { continue };

@@ -29,7 +29,7 @@ const FLOWS: &str = "a flow map";
 const STRAYS: &str = "a stray flow map";
 
 /// The data plane handles that flow replication needs.
-pub struct Travels {
+pub struct ReplicationMaps {
     pub records: Records,
     /// The ring buffers `NAT_CHANGES4` and `NAT_CHANGES6`, which carry the keys of changed NAT flows.
     pub changes: [RingBuf<MapData>; 2],

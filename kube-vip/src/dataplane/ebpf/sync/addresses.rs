@@ -13,7 +13,7 @@ use kube_vip_common::vip::{
 };
 
 use super::leases::NO_LEASE;
-use super::{Mirror, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::sys;
@@ -40,7 +40,7 @@ const ALWAYS_REBUILD_BELOW: usize = 256;
 /// A large `FILTER` is rebuilt when one in this many addresses is stale.
 const STALE_RATIO: usize = 16;
 
-impl Mirror {
+impl MapSync {
     /// Adds to `FILTER` and then to `VIPS`, removing nothing. `changed` lists the addresses whose plan may differ,
     /// and `served` the local backends to add. Returns the number of written entries, and the addresses to remove.
     pub(super) fn add_vips(
@@ -52,7 +52,8 @@ impl Mirror {
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
         let served: Vec<TransportAddr> = served.filter(|it| self.served.insert(*it)).collect();
         let origin = self.origin(desired);
-        let has_same_rest = |it: &VipInputs| *it == VipInputs { vips: it.vips.clone(), ..origin.clone() };
+        let has_same_rest =
+            |it: &VipInputs| *it == VipInputs { vips: it.vips.clone(), ..origin.clone() };
         // Programs that yielded to a successor have also marked entries of `VIPS`.
         let has_yielded = self.has_lost_filters(maps);
         let is_whole = has_yielded || !self.vips_from.as_ref().is_some_and(has_same_rest);
@@ -115,7 +116,8 @@ impl Mirror {
             ignore_missing(removed).map_err(map_error("VIPS"))?;
             self.vips.remove(address);
         }
-        if self.vips.len() < ALWAYS_REBUILD_BELOW || self.stale_bits > self.vips.len() / STALE_RATIO {
+        if self.vips.len() < ALWAYS_REBUILD_BELOW || self.stale_bits > self.vips.len() / STALE_RATIO
+        {
             self.write_filters(maps, &self.vips.iter(), desired)?;
             self.stale_bits = 0;
         }

@@ -14,7 +14,7 @@ use kube_vip_common::table::TableSize;
 use tracing::warn;
 
 use super::delta::Delta;
-use super::{Mirror, SyncError, map_error, protocol_of};
+use super::{MapSync, SyncError, map_error, protocol_of};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::affinity::{Entries, Session, Sessions};
 use crate::dataplane::ebpf::maps::Maps;
@@ -42,7 +42,7 @@ impl Affinities {
     }
 }
 
-impl Mirror {
+impl MapSync {
     /// A handle to the session affinity state.
     pub fn sessions(&self) -> Sessions {
         self.affinities.sessions.clone()
@@ -53,9 +53,13 @@ impl Mirror {
         let ports: BTreeMap<u32, TransportAddr> =
             self.ports.iter().map(|(port, it)| (it.id, *port)).collect();
         let mut all = Vec::new();
-        sys::read_batches(maps.affinities.as_fd(), MAP_NAME, |clients: &[Client], to: &[Affinity]| {
-            all.extend(clients.iter().copied().zip(to.iter().copied()));
-        })?;
+        sys::read_batches(
+            maps.affinities.as_fd(),
+            MAP_NAME,
+            |clients: &[Client], to: &[Affinity]| {
+                all.extend(clients.iter().copied().zip(to.iter().copied()));
+            },
+        )?;
         for (client, affinity) in all {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
             let Backend { address, port: at, protocol, .. } = backend;

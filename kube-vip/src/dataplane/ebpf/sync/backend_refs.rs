@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Mirror;
+use super::MapSync;
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 
@@ -55,7 +55,7 @@ pub(super) struct Touched {
     pub(super) uses: RefCounts,
 }
 
-impl Mirror {
+impl MapSync {
     /// Updates the counts for changed and removed frontends. Returns the affected backends, plus those in `besides`.
     pub(super) fn count_uses(
         &mut self,

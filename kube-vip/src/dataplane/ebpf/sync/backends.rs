@@ -8,14 +8,14 @@ use kube_vip_base::reuse;
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 
 use super::backend_refs::Touched;
-use super::{Mirror, SyncError, server};
+use super::{MapSync, SyncError, server};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::maps::Maps;
 use crate::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::dataplane::ebpf::{counters, sys};
-use crate::plan::{self, DataPlane, Frontend, Way};
+use crate::plan::{self, DataPlane, ForwardingPath, Frontend};
 
-impl Mirror {
+impl MapSync {
     /// Adds the reachable backends of the changed frontends, and returns each frontend's table inputs.
     pub(super) fn add_backends(
         &mut self,
@@ -132,10 +132,14 @@ fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
 /// The name of the node through which a backend is reached; `None` if it is unreachable.
 pub(super) fn usable(backend: &plan::Backend) -> Option<Cow<'_, str>> {
     match &backend.way {
-        Way::Here | Way::Peer => backend.node.as_deref().map(Cow::Borrowed),
-        Way::Tunnel => backend.node.as_deref().map(|peer| Cow::Owned(plan::Detour::tunnel(peer))),
-        Way::Link(name) | Way::Nat(name) | Way::Kernel(name) => Some(Cow::Borrowed(name)),
-        Way::None(_) => None,
+        ForwardingPath::Here | ForwardingPath::Peer => backend.node.as_deref().map(Cow::Borrowed),
+        ForwardingPath::Tunnel => {
+            backend.node.as_deref().map(|peer| Cow::Owned(plan::AlternatePath::tunnel(peer)))
+        }
+        ForwardingPath::Link(name) | ForwardingPath::Nat(name) | ForwardingPath::Kernel(name) => {
+            Some(Cow::Borrowed(name))
+        }
+        ForwardingPath::None(_) => None,
     }
 }
 
@@ -144,9 +148,9 @@ pub(super) fn local_backends(frontends: &[(TransportAddr, Arc<Frontend>)]) -> Ve
     let mut here = Vec::new();
     for (port, frontend) in frontends {
         let backends = frontend.served_by();
-        let local = backends
-            .iter()
-            .filter(|(_, backend)| matches!(backend.way, Way::Here | Way::Kernel(_)));
+        let local = backends.iter().filter(|(_, backend)| {
+            matches!(backend.way, ForwardingPath::Here | ForwardingPath::Kernel(_))
+        });
         here.extend(local.map(|(address, _)| server(port.2, *address)));
     }
     here

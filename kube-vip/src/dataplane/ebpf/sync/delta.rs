@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Mirror;
+use super::MapSync;
 use crate::config::TransportAddr;
 use crate::plan::{DataPlane, Frontend};
 
@@ -17,7 +17,7 @@ pub(super) struct Delta {
     pub(super) restricted: bool,
 }
 
-impl Mirror {
+impl MapSync {
     /// Compares `desired` with the last plan. Unless that was fully applied (`sure`), also looks for stale frontends
     /// in the maps.
     pub(super) fn delta(&self, desired: &DataPlane, sure: bool) -> Delta {

@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use kube_vip_common::egress::Tunnels;
 
-use super::{Mirror, SyncError};
+use super::{MapSync, SyncError};
 use crate::dataplane::ebpf::devices::replace;
 use crate::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
-impl Mirror {
+impl MapSync {
     pub(super) fn write_egress_tunnels(
         &self,
         maps: &mut Maps,

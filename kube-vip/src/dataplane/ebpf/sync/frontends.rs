@@ -13,10 +13,10 @@ use kube_vip_common::frontend::{
 };
 use kube_vip_common::history::Hosts;
 use kube_vip_common::rate;
-use kube_vip_common::table::{Line, TableSize, USUAL_LINES};
+use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, TableSize};
 
 use super::delta::Delta;
-use super::{Mirror, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::config::TransportAddr;
 use crate::dataplane::ebpf::history::{PreviousTable, Words};
 use crate::dataplane::ebpf::maps::Maps;
@@ -53,7 +53,7 @@ struct HistoryInputs {
     all_kept: bool,
 }
 
-impl Mirror {
+impl MapSync {
     /// Builds and installs new tables. Each inherits the slot histories of its predecessor, without the hosts outside
     /// `kept`.
     pub(super) fn swap_tables(
@@ -188,7 +188,7 @@ impl Mirror {
         let lines = new.lines(&pasts, clock::seconds());
         // Default-size tables have a fixed length, and their unused lines stay empty.
         let (entries, length) = match recipe.size.is_usual() {
-            true => (USUAL_LINES, Length::One),
+            true => (DEFAULT_TABLE_LINES, Length::One),
             false => (lines.len() as u32, Length::Any),
         };
         let table = self.pattern.create(entries, length)?;
@@ -225,7 +225,10 @@ impl Mirror {
         let opened = self.table_pins.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
         let Ok(table) = opened else {
             // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
-            return Ok(self.recipes.get(&id).map(|recipe| PreviousTable::of(&recipe.table().slots)));
+            return Ok(self
+                .recipes
+                .get(&id)
+                .map(|recipe| PreviousTable::of(&recipe.table().slots)));
         };
         let mut lines = Vec::new();
         sys::read_batches(table.as_fd(), "a table", |_: &[u32], some: &[Words]| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Mirror, SyncError};
+use super::{MapSync, SyncError};
 use crate::plan::{DataPlane, Grant};
 
 /// The lease index of an address that has no lease.
@@ -12,7 +12,7 @@ pub(super) const NO_LEASE: u32 = u32::MAX;
 /// A lease's index, its VIP, and its grant if this host holds it.
 pub(crate) type Placed = (u32, IpAddr, Option<Grant>);
 
-impl Mirror {
+impl MapSync {
     /// Allocates a lease index for every VIP.
     ///
     /// # Errors

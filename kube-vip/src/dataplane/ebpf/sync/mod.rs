@@ -30,8 +30,8 @@ use kube_vip_common::frontend::{Frontend, Protocol};
 use kube_vip_common::lease::LEASES;
 use kube_vip_common::node::{Node, Range4, Range6, THIS_NODE};
 use kube_vip_common::settings::{
-    ADDRESSES_EXPIRE, ALL_CLIENTS, CUT_OFF, LEADS_ALONE, LEAVES_UDP, LIMITS_ERRORS, LOG,
-    REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, Settings, TRANSLATES,
+    ADDRESSES_EXPIRE, ALL_CLIENTS, LIMITS_ERRORS, LOG, PARTITIONED, REDIRECT_WITHOUT_AGENT,
+    REPLICATES, ROUTED_VIPS, ROUTES_EXPIRE, SKIP_UDP_SOCKETS, Settings, TRANSLATES,
 };
 use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL, Vip};
@@ -45,9 +45,9 @@ use self::delta::Delta;
 use self::drains::Drains;
 use self::frontends::{port, protocol_of};
 use super::frontend_cache::FrontendCache;
-use super::ids::{Full, Ids};
+use super::ids::{CapacityError, Ids};
 use super::maps::Maps;
-use super::snapshot::Balanced;
+use super::snapshot::FrontendSnapshot;
 use super::sys::{MapTemplate, SysError, network_namespace};
 use super::table_pins::TablePins;
 use super::tables::TableSpec;
@@ -60,16 +60,13 @@ use crate::plan::{self, DataPlane};
 pub enum SyncError {
     /// An aya map operation failed.
     #[error("failed to write the eBPF map {map}")]
-    Map {
-        map: &'static str,
-        source: MapError,
-    },
+    Map { map: &'static str, source: MapError },
     /// A direct `bpf` system call failed.
     #[error(transparent)]
     Sys(#[from] SysError),
     /// The map is full.
     #[error(transparent)]
-    Full(#[from] Full),
+    Full(#[from] CapacityError),
 }
 
 /// An update with more changes than this is followed by compacting the in-memory state.
@@ -81,7 +78,7 @@ pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
 }
 
 /// Writes the maps, and tracks their contents in order to write only changes.
-pub struct Mirror {
+pub struct MapSync {
     nodes: Ids<String>,
     node_values: BTreeMap<u32, Node>,
     /// A previous agent's nodes that have not been matched to the plan yet.
@@ -102,7 +99,7 @@ pub struct Mirror {
     /// The last applied frontends; empty after a restart or a failed update.
     frontends_from: CowMap<TransportAddr, Arc<plan::Frontend>>,
     /// The applied frontends with their tables, for snapshots.
-    balanced: CowMap<TransportAddr, Balanced>,
+    balanced: CowMap<TransportAddr, FrontendSnapshot>,
     /// The frontends with a backend on a node that is not known yet.
     partial: BTreeSet<TransportAddr>,
     /// The last update completed, so the next can be incremental.
@@ -149,7 +146,7 @@ pub struct Changes {
 
 impl Changes {
     /// Logs the counts, unless all are zero.
-    pub(crate) fn tell(self) {
+    pub(crate) fn log(self) {
         let Self { tables, frontends, vips } = self;
         if self != Self::default() {
             info!(tables, frontends, vips, "data plane changed");
@@ -161,7 +158,7 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
     move |source| SyncError::Map { map, source }
 }
 
-impl Mirror {
+impl MapSync {
     /// Creates the state for empty maps.
     ///
     /// # Errors
@@ -416,17 +413,17 @@ impl Mirror {
         let owns = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         let mut flags = LIMITS_ERRORS | if desired.logging { LOG } else { 0 };
         flags |= if desired.clients.whose == LocalClients::All { ALL_CLIENTS } else { 0 };
-        flags |= if desired.clients.leaves_udp { LEAVES_UDP } else { 0 };
+        flags |= if desired.clients.leaves_udp { SKIP_UDP_SOCKETS } else { 0 };
         // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
         flags |= if owns || desired.replicates { TRANSLATES } else { 0 };
         flags |= if desired.replicates { REPLICATES } else { 0 };
         flags |= self.affinities.flag();
-        flags |= if desired.vips.values().any(|vip| vip.held) { LEADS_ALONE } else { 0 };
+        flags |= if desired.vips.values().any(|vip| vip.held) { REDIRECT_WITHOUT_AGENT } else { 0 };
         flags |= if desired.addresses_expire { ADDRESSES_EXPIRE } else { 0 };
         let first_vip = desired.vips.values().find(|vip| !vip.host_address);
         flags |= if first_vip.is_some_and(|vip| vip.routed) { ROUTED_VIPS } else { 0 };
         flags |= if desired.routes_expire { ROUTES_EXPIRE } else { 0 };
-        flags |= if desired.cut_off { CUT_OFF } else { 0 };
+        flags |= if desired.cut_off { PARTITIONED } else { 0 };
         Settings {
             flags,
             closed_port: closed,

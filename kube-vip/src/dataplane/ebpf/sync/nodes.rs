@@ -9,11 +9,11 @@ use kube_vip_common::node::{
     Hop, LINK, LINKED, NAT, Node, Peer, PeerKey, Range4, Range6, THIS_NODE, TUNNEL, tunnelled,
 };
 
-use super::{Mirror, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::dataplane::ebpf::maps::Maps;
-use crate::plan::{self, DataPlane, NextHop, Through};
+use crate::plan::{self, DataPlane, HopKind, NextHop};
 
-impl Mirror {
+impl MapSync {
     pub(super) fn node_id(&self, desired: &DataPlane, name: &str) -> Option<u32> {
         match desired.nodes.get(name) {
             Some(node) if node.local => Some(u32::from(THIS_NODE)),
@@ -256,9 +256,9 @@ fn value(hop: &NextHop, local: bool, source_mac: MacAddress) -> Hop {
 
 fn way(hop: &NextHop) -> u32 {
     match hop.through {
-        Through::Link => LINK,
-        Through::Tunnel => TUNNEL,
-        Through::Nat => NAT,
+        HopKind::Link => LINK,
+        HopKind::Tunnel => TUNNEL,
+        HopKind::Nat => NAT,
     }
 }
 
@@ -271,7 +271,7 @@ fn addresses(node: &plan::Node) -> impl Iterator<Item = IpAddr> {
 /// decapsulated frames get.
 fn macs(node: &plan::Node, id: u32) -> impl Iterator<Item = MacAddress> {
     let hops = [node.hop4.as_ref(), node.hop6.as_ref()].into_iter().flatten();
-    let links = hops.filter(|hop| hop.through == Through::Link);
+    let links = hops.filter(|hop| hop.through == HopKind::Link);
     let own = links.map(|hop| MacAddress::new(hop.mac.0)).next();
     own.into_iter().chain((!node.local).then(|| tunnelled(id)))
 }

@@ -1,4 +1,4 @@
-//! Builds a [`World`] from the synchronised state.
+//! Builds a [`MapSnapshot`] from the synchronised state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,27 +6,27 @@ use std::sync::Arc;
 use kube_vip_base::Symbol;
 use kube_vip_common::frontend::Affinity;
 
-use super::Mirror;
+use super::MapSync;
 use super::delta::Delta;
 use crate::config::Config;
 use crate::dataplane::ebpf::records::Link;
-use crate::dataplane::ebpf::snapshot::{Balanced, World};
+use crate::dataplane::ebpf::snapshot::{FrontendSnapshot, MapSnapshot};
 use crate::plan::{DataPlane, NextHop};
 use crate::view::Mac;
 
-impl Mirror {
+impl MapSync {
     /// A snapshot of the maps. `desired` must have been applied.
-    pub fn world(&self, desired: &DataPlane, config: &Config) -> World {
+    pub fn world(&self, desired: &DataPlane, config: &Config) -> MapSnapshot {
         let uplinks = desired.uplinks.iter().map(|(name, it)| (name.clone(), (it.index, it.mac)));
         let uplinks: BTreeMap<_, _> = uplinks.collect();
-        let mut world = World {
+        let mut world = MapSnapshot {
             frontends: self.balanced.clone(),
             vips: desired.vips.clone(),
             local: desired.local().map(|(name, _)| Symbol::from(name)),
             uplink: uplinks.get(&config.interface).copied(),
             records: config.vips.clone(),
             uplinks,
-            ..World::default()
+            ..MapSnapshot::default()
         };
         for (name, node) in &desired.nodes {
             if let Some(id) = self.node_id(desired, name).filter(|_| !node.local) {
@@ -58,7 +58,7 @@ impl Mirror {
     pub(super) fn note_balanced(&mut self, delta: &Delta) {
         for (port, frontend) in &delta.changed {
             let recipe = self.ports.get(port).and_then(|it| self.recipes.get(&it.id));
-            let balanced = recipe.map(|recipe| Balanced {
+            let balanced = recipe.map(|recipe| FrontendSnapshot {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,
                 frontend: Arc::clone(frontend),

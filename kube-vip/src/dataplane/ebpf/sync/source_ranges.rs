@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use kube_vip_common::address::Address;
 use kube_vip_common::source::{Source, bits};
 
-use super::{Mirror, SyncError, ignore_missing, map_error};
+use super::{MapSync, SyncError, ignore_missing, map_error};
 use crate::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
@@ -16,7 +16,7 @@ pub(super) type Range = (u32, Source);
 
 const NAME: &str = "SOURCE_RANGES";
 
-impl Mirror {
+impl MapSync {
     /// Adds the missing ranges, and returns all desired ones.
     pub(super) fn add_sources(
         &mut self,

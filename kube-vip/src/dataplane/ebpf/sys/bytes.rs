@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
-use super::elements::{Batch, BATCH_SIZE, NO_EXIST, NOT_SUPPORTED, Update};
+use super::elements::{BATCH_SIZE, Batch, NO_EXIST, NOT_SUPPORTED, Update};
 use super::{
     ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, map_info, number, owned, pinned,
 };

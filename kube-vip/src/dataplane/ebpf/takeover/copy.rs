@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 
-use kube_vip_common::table::USUAL_SLOTS;
+use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
 
 use super::TakeoverError;
 use crate::dataplane::ebpf::layout::{Conversion, Layout};
@@ -133,7 +133,7 @@ pub(super) fn reuse_tables(
     let (usual, sized) = (outer("TABLES")?, outer("TABLES_SIZED")?);
     let (from, to) = (old.tables(), TablePins::beside(new));
     for (_, frontend) in maps.frontends.iter().filter_map(Result::ok) {
-        let (id, is_usual) = (frontend.id, frontend.slots == USUAL_SLOTS);
+        let (id, is_usual) = (frontend.id, frontend.slots == DEFAULT_TABLE_SLOTS);
         let (old, map, name) = match is_usual {
             true => (&usual, &maps.tables, "TABLES"),
             false => (&sized, &maps.tables_sized, "TABLES_SIZED"),

@@ -10,7 +10,7 @@
 //! 7  replace the old pins with the new ones
 //! ```
 //!
-//! Between steps 4 and 5, flows that began after step 2 exist only in the old maps, so [`TAKES_OVER`] warns the
+//! Between steps 4 and 5, flows that began after step 2 exist only in the old maps, so [`MIGRATING_FLOWS`] warns the
 //! programs that entries may be missing. An interruption before step 4 leaves the old data plane intact. A later one
 //! leaves both, and the next agent takes over from both.
 
@@ -22,16 +22,16 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use kube_vip_common::client::PROGRAMS;
-use kube_vip_common::settings::TAKES_OVER;
+use kube_vip_common::settings::MIGRATING_FLOWS;
 use tracing::{info, warn};
 
 use self::copy::{Transfer, reuse_tables};
 use self::second_egress::{SecondEgress, filters};
 use super::attach::chain;
 use super::kernel::publish_xdp_program;
-use super::layout::{Layout, ConversionError};
+use super::layout::{ConversionError, Layout};
 use super::object::{Direction, Hook, LoadError, Object, layout_of};
-use super::pins::{XDP_HOOKS, Leftover, Pins, TCX_INGRESS};
+use super::pins::{Leftover, Pins, TCX_INGRESS, XDP_HOOKS};
 use super::sys::{self, RawMap, SysError, update_link};
 use super::xdp_chain::PROGRAM;
 use crate::config::Limits;
@@ -76,10 +76,7 @@ pub(crate) enum TakeoverError {
     #[error("no BTF found for map {0}")]
     Untyped(&'static str),
     #[error("failed to convert map {map}: {why}")]
-    Conversion {
-        map: &'static str,
-        why: ConversionError,
-    },
+    Conversion { map: &'static str, why: ConversionError },
     /// Maglev tables are reused, so their layout must match.
     #[error("the Maglev table layout has changed")]
     Tables,
@@ -162,7 +159,8 @@ pub(crate) fn take_over(
     let sockets = load_sockets(&mut object, left);
     round(&mut moving)?;
     // Attach as late as possible: the old balancer depends on the old egress program recording replies.
-    let ahead = SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
+    let ahead =
+        SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
 
     next.go_live()?;
     // There is no rollback from here on, so failures are only logged.
@@ -240,7 +238,7 @@ fn set_takeover_flag(object: &mut Object, missing: bool) -> Result<(), LoadError
     let error = |source| LoadError::Map { name: "SETTINGS", source };
     let settings = &mut object.maps.settings;
     let mut now = settings.get(&0, 0).map_err(error)?;
-    now.flags = now.flags & !TAKES_OVER | if missing { TAKES_OVER } else { 0 };
+    now.flags = now.flags & !MIGRATING_FLOWS | if missing { MIGRATING_FLOWS } else { 0 };
     settings.set(0, now, 0).map_err(error)
 }
 

@@ -13,7 +13,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{Ingress, Name, Service, Services, Slices};
 
 use super::cache::Cache;
-use super::claims::{Claims, AdmissionInputs};
+use super::claims::{AdmissionInputs, Claims};
 use super::fair_share::{self, Amounts, BACKENDS};
 use super::watches::{Delta, Snapshot};
 use super::{addresses, egress, network, services};
@@ -115,7 +115,8 @@ impl Catalog {
         let mut open: Vec<IpAddr> = dirty_addresses.to_vec();
         let mut changed = since.slices.clone();
         for change in since.services.changes(all) {
-            if changed.len() > MAX_INCREMENTAL_CHANGES || change.values().any(|it| affects_all(it)) {
+            if changed.len() > MAX_INCREMENTAL_CHANGES || change.values().any(|it| affects_all(it))
+            {
                 return None;
             }
             for address in change.old.into_iter().flat_map(|it| mentions(it, names)) {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::config::Backend;
 use crate::settings::{Manager, resolve};
-use crate::source::duplicates::{Answer, Answers, Questions};
+use crate::source::duplicates::{ProbeResult, ProbeResults, ProbeTargets};
 use crate::source::kubernetes::control_plane;
 use crate::source::links::Links;
 use crate::testing::link;
@@ -22,7 +22,7 @@ use crate::view::Mac;
 struct Agent {
     catalog: Catalog,
     claims: Claims,
-    asked: watch::Receiver<Questions>,
+    asked: watch::Receiver<ProbeTargets>,
     current: (Config, ServicePorts),
 }
 
@@ -82,7 +82,7 @@ impl Cluster {
 }
 
 impl Agent {
-    fn new(cluster: &Cluster, answers: &watch::Sender<Answers>) -> Self {
+    fn new(cluster: &Cluster, answers: &watch::Sender<ProbeResults>) -> Self {
         let (claims, asked) = Claims::detached(answers.subscribe());
         let current = (cluster.plain.clone(), ServicePorts::new());
         let mut agent = Self { catalog: Catalog::default(), claims, asked, current };
@@ -103,7 +103,8 @@ impl Agent {
         known: (&Services, &Slices),
         since: &Delta<'_>,
     ) -> bool {
-        let (terms, dirty_addresses) = (cluster.terms(&self.claims), self.claims.take_dirty_addresses());
+        let (terms, dirty_addresses) =
+            (cluster.terms(&self.claims), self.claims.take_dirty_addresses());
         if dirty_addresses.is_empty()
             && since.services == *known.0
             && let Some(ports) = self.catalog.follow_pods(known.1, &since.slices)
@@ -213,10 +214,10 @@ proptest! {
                     }
                 }
                 Event::Pods(number, pods) => slices.add(name(number), slice(number, pods)),
-                Event::Answer(number, answer) => answers.send_modify(|all: &mut Answers| {
+                Event::Answer(number, answer) => answers.send_modify(|all: &mut ProbeResults| {
                     match answer {
-                        Some(true) => all.insert(address(number), Answer::Somebody(Mac([2; 6]))),
-                        Some(false) => all.insert(address(number), Answer::Nobody),
+                        Some(true) => all.insert(address(number), ProbeResult::Somebody(Mac([2; 6]))),
+                        Some(false) => all.insert(address(number), ProbeResult::Nobody),
                         None => all.remove(&address(number)),
                     };
                 }),

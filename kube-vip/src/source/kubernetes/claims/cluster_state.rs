@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The cluster state that Service admission depends on.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::source::kubernetes) struct Facts {
+pub(in crate::source::kubernetes) struct ClusterState {
     /// The cluster's Service CIDRs and cluster IPs.
     pub(in crate::source::kubernetes) service_networks: ServiceNetworks,
     /// Namespaces with an allowed-networks annotation.
@@ -41,8 +41,8 @@ pub(super) fn follow(
     namespace: String,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
     mut named: watch::Receiver<BTreeSet<LeaseName>>,
-) -> watch::Receiver<Facts> {
-    let (sender, receiver) = watch::channel(Facts::default());
+) -> watch::Receiver<ClusterState> {
+    let (sender, receiver) = watch::channel(ClusterState::default());
     let mut service_networks = networks::follow_service_networks(server.clone());
     let mut namespaces = networks::follow_namespaces(server.clone());
     let server = server.clone();
@@ -64,13 +64,14 @@ pub(super) fn follow(
             lease_owners.retain(|lease, _| leases.contains(lease));
             let is_known = leases.iter().all(|lease| lease_owners.contains_key(lease));
             if !is_known || makers_due.is_some_and(|due| due <= now) {
-                (lease_owners, makers_due) = look_up_owners(&server, leases, &lease_owners, nodes.as_ref()).await;
+                (lease_owners, makers_due) =
+                    look_up_owners(&server, leases, &lease_owners, nodes.as_ref()).await;
             }
             sender.send_if_modified(|facts| {
                 let (networks, allowed) =
                     (service_networks.borrow_and_update(), namespaces.borrow_and_update());
                 let is_synced = networks.is_some() && allowed.is_some() && planes.is_some();
-                let new = Facts {
+                let new = ClusterState {
                     service_networks: networks.clone().unwrap_or_default(),
                     namespaces: allowed.clone().unwrap_or_default(),
                     control_planes: planes.clone().unwrap_or_default(),

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 
-use crate::config::{Trouble, VipInterface, is_network};
+use crate::config::{ServiceCondition, VipInterface, is_network};
 use crate::settings::Services;
-use crate::source::duplicates::{Answer, Answers, Questions, Segment};
+use crate::source::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::source::kubernetes::link_addresses::LinkAddresses;
 use crate::source::links::Links;
 use crate::view::Mac;
@@ -20,7 +20,7 @@ use crate::view::Mac;
 pub(super) struct ConflictCheck<'a> {
     rules: &'a Services,
     services: &'a Objects,
-    answers: &'a Answers,
+    answers: &'a ProbeResults,
     links: &'a Links,
     /// The first uplink.
     interface: &'a str,
@@ -35,7 +35,7 @@ impl<'a> ConflictCheck<'a> {
     pub(super) fn new(
         rules: &'a Services,
         services: &'a Objects,
-        answers: &'a Answers,
+        answers: &'a ProbeResults,
         (links, interface): (&'a Links, &'a str),
     ) -> Self {
         let (served, asked) = (OnceCell::new(), BTreeMap::new());
@@ -48,7 +48,7 @@ impl<'a> ConflictCheck<'a> {
         &mut self,
         service: &Arc<Service>,
         vips: &mut Vec<IpAddr>,
-    ) -> Result<Arc<Service>, Trouble> {
+    ) -> Result<Arc<Service>, ServiceCondition> {
         let published: Vec<IpAddr> = service.ingress.iter().filter_map(Ingress::address).collect();
         let mut pending = Vec::new();
         for vip in vips.iter().filter(|vip| !published.contains(vip)) {
@@ -59,20 +59,20 @@ impl<'a> ConflictCheck<'a> {
             self.asked.insert(*vip, place);
             match self.answers.get(vip) {
                 None => pending.push(*vip),
-                Some(Answer::Nobody) => {}
-                Some(Answer::Somebody(mac)) => {
+                Some(ProbeResult::Nobody) => {}
+                Some(ProbeResult::Somebody(mac)) => {
                     let why = format!(
                         "{vip} is taken: {mac} answers for it; set an unused address \
                          (annotation kube-vip.io/loadbalancerIPs)"
                     );
-                    return Err(Trouble::new("AddressRefused", why));
+                    return Err(ServiceCondition::new("AddressRefused", why));
                 }
             }
         }
         let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
         if pending.len() == vips.len() {
             let text = format!("waiting for duplicate address detection of {first}");
-            return Err(Trouble { reason: "AddressPending", text, waits: true });
+            return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
         }
         vips.retain(|vip| !pending.contains(vip));
         let mut rest = Service::clone(service);
@@ -87,13 +87,16 @@ impl<'a> ConflictCheck<'a> {
     }
 
     /// The addresses to probe, plus the node addresses needed to recognise replies from other agents.
-    pub(super) fn questions(self, nodes: &Nodes, published: &LinkAddresses) -> Questions {
+    pub(super) fn questions(self, nodes: &Nodes, published: &LinkAddresses) -> ProbeTargets {
         let addresses = self.asked;
         if addresses.is_empty() {
-            return Questions::default();
+            return ProbeTargets::default();
         }
         let own = nodes.values().flat_map(|node| &node.addresses);
-        Questions { addresses, nodes: own.chain(published.values().flatten()).copied().collect() }
+        ProbeTargets {
+            addresses,
+            nodes: own.chain(published.values().flatten()).copied().collect(),
+        }
     }
 
     fn served(&self) -> &HashSet<IpAddr> {
@@ -143,7 +146,7 @@ mod tests {
     }
 
     /// Returns the admitted addresses or the error reason, and the indices of the probed interfaces.
-    fn check(service: &Arc<Service>, vips: &[&str], answers: &Answers) -> (String, Vec<u32>) {
+    fn check(service: &Arc<Service>, vips: &[&str], answers: &ProbeResults) -> (String, Vec<u32>) {
         let usual = [("vip_arp", "true"), ("svc_enable", "true"), ("vip_nodename", "n1")];
         let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
         let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
@@ -161,7 +164,7 @@ mod tests {
 
     #[test]
     fn an_address_that_nobody_serves_yet_is_asked_for_where_it_will_be() {
-        let none = Answers::new();
+        let none = ProbeResults::new();
         let plain = service(&[], &["10.0.0.8"]);
         for (vips, expected, asked) in [
             (&["10.0.0.9"][..], "AddressPending", &[2][..]),
@@ -184,8 +187,8 @@ mod tests {
             assert_eq!(check(&far, &["10.1.0.9"], &none), ("AddressPending".to_owned(), vec![3]));
         }
         let vip = "10.0.0.9".parse().unwrap();
-        assert_eq!(check(&plain, &["10.0.0.9"], &[(vip, Answer::Nobody)].into()).0, "all");
-        let router = Answer::Somebody(Mac([2, 0, 0, 0, 0, 9]));
+        assert_eq!(check(&plain, &["10.0.0.9"], &[(vip, ProbeResult::Nobody)].into()).0, "all");
+        let router = ProbeResult::Somebody(Mac([2, 0, 0, 0, 0, 9]));
         assert_eq!(check(&plain, &["10.0.0.9"], &[(vip, router)].into()).0, "AddressRefused");
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kube_vip_kubernetes::services::Service;
 
-use crate::config::{Trouble, VipInterface};
+use crate::config::{ServiceCondition, VipInterface};
 use crate::settings::Services;
 use crate::text::quote;
 
@@ -12,7 +12,7 @@ use crate::text::quote;
 pub(in super::super) fn check(
     service: &Service,
     allowed: Option<&[String]>,
-) -> Result<(), Trouble> {
+) -> Result<(), ServiceCondition> {
     let named = service.annotations.get("serviceInterface").and_then(VipInterface::read);
     match (named, allowed) {
         (Some(VipInterface::Named(name)), Some(allowed)) if !allowed.contains(&name) => {
@@ -22,7 +22,7 @@ pub(in super::super) fn check(
                 quote(&name),
                 allowed.join(", ")
             );
-            Err(Trouble::new("InterfaceRefused", why))
+            Err(ServiceCondition::new("InterfaceRefused", why))
         }
         // `auto` is restricted to the allowed interfaces when it is resolved.
         _ => Ok(()),

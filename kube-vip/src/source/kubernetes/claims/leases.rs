@@ -7,7 +7,7 @@ use kube_vip_kubernetes::ownership::REGISTRY;
 use kube_vip_kubernetes::services::{Name, Service};
 use kube_vip_kubernetes::store::{DHCP_STORE, EGRESS_STORE};
 
-use crate::config::Trouble;
+use crate::config::ServiceCondition;
 use crate::settings::Services;
 
 /// Go kube-vip's default name for the control-plane Lease.
@@ -22,7 +22,7 @@ pub(super) fn check(
     (name, service): (&Name, &Service),
     lease_owners: &LeaseOwners,
     named: &mut BTreeSet<LeaseName>,
-) -> Result<(), Trouble> {
+) -> Result<(), ServiceCondition> {
     let Some(lease) = lease(rules, name, service) else { return Ok(()) };
     let whose = match lease_owners.get(&lease) {
         _ if lease.name == CONTROL_PLANE => Some("the control plane's".to_owned()),
@@ -33,7 +33,7 @@ pub(super) fn check(
         None => {
             let text = format!("looking up the owner of Lease {lease}");
             named.insert(lease);
-            return Err(Trouble { reason: "LeasePending", text, waits: true });
+            return Err(ServiceCondition { reason: "LeasePending", text, waits: true });
         }
     };
     let refused = whose.map(|whose| {
@@ -41,7 +41,7 @@ pub(super) fn check(
             "Lease {lease} is {whose}, and cannot be taken over; choose another name \
              (annotation kube-vip.io/leaseName)"
         );
-        Trouble::new("LeaseRefused", why)
+        ServiceCondition::new("LeaseRefused", why)
     });
     named.insert(lease);
     refused.map_or(Ok(()), Err)
@@ -50,7 +50,7 @@ pub(super) fn check(
 /// The Lease in the Service's `leaseName` annotation, if per-Service election applies.
 fn lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> {
     let annotation = |key: &str| service.annotations.get(key);
-    let asks = rules.elect_on_demand && annotation("forcePerServiceElection") == Some("true");
+    let asks = rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");
     let given = annotation("leaseName").filter(|text| !text.is_empty())?;
     let given = LeaseName::new(given, None, &name.namespace).ok()?;
     (rules.elect_each || asks).then_some(given)
@@ -60,6 +60,24 @@ fn lease(rules: &Services, name: &Name, service: &Service) -> Option<LeaseName> 
 mod tests {
     use super::*;
     use crate::settings::resolve;
+
+    #[test]
+    fn every_spelling_of_an_on_demand_election_is_checked() {
+        let variables = ["vip_arp", "svc_enable", "per_service_election_on_demand"]
+            .map(|it| (it.to_owned(), "true".to_owned()));
+        let rules =
+            resolve(&Vec::new(), &variables.into(), None).manager().unwrap().services.unwrap();
+        let name = Name { namespace: "shop".into(), name: "web".into() };
+        for value in ["true", "True", "1"] {
+            let annotations =
+                [("forcePerServiceElection", value), ("leaseName", CONTROL_PLANE)].into();
+            let service = Service { annotations, ..Service::default() };
+            assert!(
+                check(&rules, (&name, &service), &BTreeMap::new(), &mut BTreeSet::new()).is_err(),
+                "{value}"
+            );
+        }
+    }
 
     #[test]
     fn a_lease_that_another_program_has_made_is_refused() {

@@ -24,17 +24,17 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::warn;
 
-use self::admission::{Admission, AddressSources};
-pub(super) use self::cluster_state::Facts;
+use self::admission::{AddressSources, Admission};
+pub(super) use self::cluster_state::ClusterState;
 use self::in_use::ConflictCheck;
 use self::port_conflicts::{Reservation, ServiceRequest};
 use super::link_addresses::LinkAddresses;
 use super::watches::ClusterWatches;
 use super::{addresses, wireguard};
-use crate::config::{self, Config, ServicesByName, Trouble, VipInterface, WireGuard};
+use crate::config::{self, Config, ServiceCondition, ServicesByName, VipInterface, WireGuard};
 use crate::settings::{Manager, Services};
 use crate::source::dns::Names;
-use crate::source::duplicates::{self, Answers, Questions};
+use crate::source::duplicates::{self, ProbeResults, ProbeTargets};
 use crate::source::links::Links;
 
 /// How long startup waits for lookups and probes, which may never complete.
@@ -45,19 +45,19 @@ const RBAC_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Admits Services, and tracks the state needed to do so.
 pub(super) struct Claims {
-    facts: watch::Receiver<Facts>,
+    facts: watch::Receiver<ClusterState>,
     /// Leases that Services name.
     leases: watch::Sender<BTreeSet<LeaseName>>,
-    answers: watch::Receiver<Answers>,
+    answers: watch::Receiver<ProbeResults>,
     /// Addresses submitted for duplicate address detection.
-    questions: watch::Sender<Questions>,
+    questions: watch::Sender<ProbeTargets>,
     state: Mutex<State>,
 }
 
 /// A subscription to changes in the inputs of admission.
 pub(super) struct Subscription {
-    facts: watch::Receiver<Facts>,
-    answers: watch::Receiver<Answers>,
+    facts: watch::Receiver<ClusterState>,
+    answers: watch::Receiver<ProbeResults>,
 }
 
 #[derive(Default)]
@@ -67,7 +67,7 @@ struct State {
     /// The Services from the last evaluation.
     served: ServicesByName,
     /// The snapshot of probe results that admission uses.
-    answers: Answers,
+    answers: ProbeResults,
     /// Addresses whose port reservations have changed since their last admission.
     dirty_addresses: Vec<IpAddr>,
     /// Port reservations of Services that currently have no endpoints.
@@ -96,7 +96,7 @@ pub(super) struct AdmissionInputs<'a> {
 pub(super) struct AdmissionResult {
     services: Option<Objects>,
     refused: Vec<config::Service>,
-    lost: BTreeMap<Name, Vec<Trouble>>,
+    lost: BTreeMap<Name, Vec<ServiceCondition>>,
     /// The interfaces that Services may use; `None` allows any.
     interfaces: Option<Arc<[String]>>,
 }
@@ -113,9 +113,9 @@ impl Claims {
         let namespace = services.and_then(|it| super::lease_name(&it.lease).ok());
         let facts = match namespace {
             Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named),
-            None => watch::channel(Facts::default()).1,
+            None => watch::channel(ClusterState::default()).1,
         };
-        let (questions, asked) = watch::channel(Questions::default());
+        let (questions, asked) = watch::channel(ProbeTargets::default());
         let answers = duplicates::follow(asked);
         Self { facts, leases, answers, questions, state: Mutex::default() }
     }
@@ -123,10 +123,10 @@ impl Claims {
     /// An instance without an API server or network. The test receives the probe requests and supplies the results.
     #[cfg(test)]
     pub(super) fn detached(
-        answers: watch::Receiver<Answers>,
-    ) -> (Self, watch::Receiver<Questions>) {
-        let (facts, leases) = (watch::channel(Facts::default()).1, watch::Sender::default());
-        let (questions, asked) = watch::channel(Questions::default());
+        answers: watch::Receiver<ProbeResults>,
+    ) -> (Self, watch::Receiver<ProbeTargets>) {
+        let (facts, leases) = (watch::channel(ClusterState::default()).1, watch::Sender::default());
+        let (questions, asked) = watch::channel(ProbeTargets::default());
         (Self { facts, leases, answers, questions, state: Mutex::default() }, asked)
     }
 
@@ -157,9 +157,10 @@ impl Claims {
         let asked = self.questions.borrow().addresses.clone();
         let Subscription { mut facts, mut answers } = self.news();
         let all = async {
-            let are_known = |it: &Facts| named.iter().all(|lease| it.lease_owners.contains_key(lease));
+            let are_known =
+                |it: &ClusterState| named.iter().all(|lease| it.lease_owners.contains_key(lease));
             let _ = facts.wait_for(are_known).await;
-            let are_known = |it: &Answers| asked.keys().all(|vip| it.contains_key(vip));
+            let are_known = |it: &ProbeResults| asked.keys().all(|vip| it.contains_key(vip));
             let _ = answers.wait_for(are_known).await;
         };
         let _ = timeout(STARTUP_TIMEOUT, all).await;
@@ -167,7 +168,7 @@ impl Claims {
     }
 
     /// Subscribes to the cluster state.
-    pub(super) fn facts(&self) -> watch::Receiver<Facts> {
+    pub(super) fn facts(&self) -> watch::Receiver<ClusterState> {
         self.facts.clone()
     }
 
@@ -202,7 +203,8 @@ impl Claims {
         admission_inputs: &AdmissionInputs<'_>,
         only: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
-        let AdmissionInputs { rules, nodes, published, links, control_plane, names, .. } = *admission_inputs;
+        let AdmissionInputs { rules, nodes, published, links, control_plane, names, .. } =
+            *admission_inputs;
         let facts = self.facts.borrow();
         // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
         let none = LinkAddresses::new();
@@ -220,12 +222,13 @@ impl Claims {
         let admission = Admission::new(&estate, rules.networks.as_deref(), &facts.namespaces);
         let interfaces = interfaces::allowed(rules, admission_inputs.interface);
         let (mut leases, answers) = (BTreeSet::new(), self.state().answers.clone());
-        let mut taken = ConflictCheck::new(rules, services, &answers, (links, admission_inputs.interface));
+        let mut taken =
+            ConflictCheck::new(rules, services, &answers, (links, admission_inputs.interface));
         taken.exempt.clone_from(&self.state().leased);
         let mut check = |name: &Name, service: &Arc<Service>, vips: &mut Vec<IpAddr>| {
             if let Some(why) = vips.iter().find_map(|vip| admission.refusal(&name.namespace, *vip))
             {
-                return Err(Trouble::new("AddressRefused", why));
+                return Err(ServiceCondition::new("AddressRefused", why));
             }
             admission_inputs.wireguard.map_or(Ok(()), |it| wireguard::check(it, vips.iter()))?;
             interfaces::check(service, interfaces.as_deref())?;
@@ -329,7 +332,11 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
-pub(super) fn left_out(name: &Name, service: &Service, trouble: Trouble) -> config::Service {
+pub(super) fn left_out(
+    name: &Name,
+    service: &Service,
+    trouble: ServiceCondition,
+) -> config::Service {
     config::Service {
         name: name.clone(),
         uid: Arc::clone(&service.uid),

@@ -13,7 +13,9 @@ use super::super::placement::{common_lease, interface, own_lease};
 use super::identities::{self, Applicant, Identities};
 use super::request::DhcpRequest;
 use super::{Context, ddns};
-use crate::config::{Announce, Config, DhcpClient, Macvlan, Network, Owner, Trouble, VipInterface};
+use crate::config::{
+    Announce, Config, DhcpClient, Macvlan, Network, Owner, ServiceCondition, VipInterface,
+};
 use crate::view::Mac;
 
 /// All records must fit in the 256 KiB of one object's annotations.
@@ -57,7 +59,7 @@ impl<'a> Clients<'a> {
         name: &Name,
         service: &mut Service,
         request: DhcpRequest,
-    ) -> Result<Option<Trouble>, Trouble> {
+    ) -> Result<Option<ServiceCondition>, ServiceCondition> {
         let group = self.group(name, service, &request)?;
         let wanted = match request.dns_name {
             Some(_) => service.families.or(self.context.dhcp.families).wildcards().collect(),
@@ -101,11 +103,11 @@ impl<'a> Clients<'a> {
         name: &Name,
         service: &Service,
         request: &DhcpRequest,
-    ) -> Result<Group, Trouble> {
+    ) -> Result<Group, ServiceCondition> {
         let Context { rules, dhcp, leases, bindings, .. } = self.context;
         if rules.announce != Announce::Link {
             let text = "DHCP needs ARP mode, because a leased address belongs to one link; set a fixed address";
-            return Err(Trouble::new("DHCPRefused", text.to_owned()));
+            return Err(ServiceCondition::new("DHCPRefused", text.to_owned()));
         }
         let id = request
             .dns_name
@@ -116,7 +118,7 @@ impl<'a> Clients<'a> {
             let text = format!(
                 "macvlan {id} belongs to another namespace; change kube-vip.io/macvlanName"
             );
-            return Err(Trouble::new("DHCPRefused", text));
+            return Err(ServiceCondition::new("DHCPRefused", text));
         }
         if let Some(group) = self.groups.get(&id) {
             return Ok(group.clone());
@@ -164,7 +166,7 @@ impl<'a> Clients<'a> {
         running.find(|it| !link.is_empty() && it.link == link).map(|it| &*it.namespace)
     }
 
-    fn check_limits(&self, namespace: &str) -> Result<(), Trouble> {
+    fn check_limits(&self, namespace: &str) -> Result<(), ServiceCondition> {
         let limit = self.context.rules.dhcp_limit;
         let text = if self.by_key.len() >= MAX_CLIENTS {
             format!("the cluster has reached its limit of {MAX_CLIENTS} DHCP leases")
@@ -175,7 +177,10 @@ impl<'a> Clients<'a> {
         } else {
             return Ok(());
         };
-        Err(Trouble::new("TooMany", format!("{text}; share one with kube-vip.io/macvlanName")))
+        Err(ServiceCondition::new(
+            "TooMany",
+            format!("{text}; share one with kube-vip.io/macvlanName"),
+        ))
     }
 
     /// Adds the Service to its group's client of one IP version, and returns that client's address.
@@ -185,7 +190,7 @@ impl<'a> Clients<'a> {
         Group { template, scope }: &Group,
         ipv6: bool,
         hint: Option<IpAddr>,
-    ) -> Result<IpAddr, Trouble> {
+    ) -> Result<IpAddr, ServiceCondition> {
         let identity = Identity { ipv6, ..template.identity.clone() };
         let key = identities::key(&identity, scope);
         let mut client = DhcpClient { identity, hint, ..template.clone() };
@@ -199,7 +204,7 @@ impl<'a> Clients<'a> {
         client.services.push((name.clone(), Arc::clone(&service.uid)));
         client.address.ok_or_else(|| {
             let text = format!("waiting for a DHCPv{} lease", if ipv6 { 6 } else { 4 });
-            Trouble { reason: "DHCPPending", text, waits: true }
+            ServiceCondition { reason: "DHCPPending", text, waits: true }
         })
     }
 

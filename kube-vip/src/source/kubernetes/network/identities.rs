@@ -6,7 +6,7 @@ use kube_vip_dhcp::Identity;
 use sha2::{Digest as _, Sha256};
 
 use super::Context;
-use crate::config::{DhcpBinding, Macvlan, Trouble};
+use crate::config::{DhcpBinding, Macvlan, ServiceCondition};
 use crate::text::quote;
 use crate::view::Mac;
 
@@ -68,7 +68,7 @@ impl Identities {
         &mut self,
         identity: &Identity,
         applicant: Applicant<'_>,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), ServiceCondition> {
         let Context { rules, nodes, .. } = applicant.context;
         let (mac, label) = (Mac(identity.mac), first_label(&identity.hostname).to_lowercase());
         let mut names =
@@ -94,6 +94,6 @@ impl Identities {
             self.labels.insert(label);
             return Ok(());
         };
-        Err(Trouble::new("DHCPRefused", problem))
+        Err(ServiceCondition::new("DHCPRefused", problem))
     }
 }

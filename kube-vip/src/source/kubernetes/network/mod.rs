@@ -24,7 +24,7 @@ use self::dhcp::Clients;
 pub(super) use self::request::is_involved;
 use super::addresses;
 use super::claims::{interfaces, is_ours, left_out};
-use crate::config::{self, Announce, Config, DhcpBindings, Network, Trouble, Upnp, Vlan};
+use crate::config::{self, Announce, Config, DhcpBindings, Network, ServiceCondition, Upnp, Vlan};
 use crate::settings;
 
 /// Half of the eBPF programs' uplink capacity.
@@ -49,7 +49,7 @@ pub(super) struct Resolved {
     /// All Services, except those in `unserved`.
     pub(super) services: Services,
     unserved: Vec<config::Service>,
-    warnings: Vec<(Name, Trouble)>,
+    warnings: Vec<(Name, ServiceCondition)>,
     network: Network,
 }
 
@@ -79,7 +79,7 @@ impl Resolved {
         mut service: Service,
         clients: &mut Clients<'_>,
         Context { rules, interface, .. }: Context<'_>,
-    ) -> Result<Service, Trouble> {
+    ) -> Result<Service, ServiceCondition> {
         let (vlan, dhcp) = (request::vlan(&service)?, request::dhcp(name, &service)?);
         service.annotations.extend(vlan.as_ref().map(|(link, _)| ("serviceInterface", &**link)));
         interfaces::check(&service, interfaces::allowed(rules, interface).as_deref())?;
@@ -91,7 +91,7 @@ impl Resolved {
             warnings.extend(clients.add(name, &mut service, request)?);
         } else if service.annotations.is_on("ddns") {
             let text = "kube-vip.io/ddns needs DHCP; put a DNS name, 0.0.0.0 or :: in kube-vip.io/loadbalancerIPs";
-            warnings.push(Trouble::new("AnnotationUnclear", text.to_owned()));
+            warnings.push(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
         }
         if service.annotations.is_on("forwardUPNP") {
             warnings.extend(self.add_upnp(name, &service, rules));
@@ -100,13 +100,13 @@ impl Resolved {
         Ok(service)
     }
 
-    fn add_vlan(&mut self, link: String, vlan: Vlan) -> Result<&mut Vlan, Trouble> {
+    fn add_vlan(&mut self, link: String, vlan: Vlan) -> Result<&mut Vlan, ServiceCondition> {
         let vlans = &mut self.network.vlans;
         if vlans.len() >= MAX_VLANS && !vlans.contains_key(&link) {
             let text = format!(
                 "cannot add {link}: Services already use {MAX_VLANS} VLANs; use one of those"
             );
-            return Err(Trouble::new("TooMany", text));
+            return Err(ServiceCondition::new("TooMany", text));
         }
         Ok(vlans.entry(link).or_insert(vlan))
     }
@@ -117,11 +117,11 @@ impl Resolved {
         name: &Name,
         service: &Service,
         rules: &settings::Services,
-    ) -> Option<Trouble> {
+    ) -> Option<ServiceCondition> {
         if !rules.upnp || rules.announce != Announce::Link {
             let text =
                 "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
-            return Some(Trouble::new("AnnotationUnclear", text.to_owned()));
+            return Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()));
         }
         let (lease, warning) = request::upnp_lease(service);
         self.network

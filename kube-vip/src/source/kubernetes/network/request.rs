@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::services::{Name, Service};
 
-use crate::config::{Trouble, Vlan};
+use crate::config::{ServiceCondition, Vlan};
 use crate::source::kubernetes::quota::counted;
 use crate::text::{is_dns_name, quote, words};
 use crate::view::Mac;
@@ -57,7 +57,10 @@ fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>>
     (all.len() < 2 || all.len() == 2 && all[0].is_ipv4() != all[1].is_ipv4()).then_some(all)
 }
 
-pub(super) fn dhcp(name: &Name, service: &Service) -> Result<Option<DhcpRequest>, Trouble> {
+pub(super) fn dhcp(
+    name: &Name,
+    service: &Service,
+) -> Result<Option<DhcpRequest>, ServiceCondition> {
     let (words, ddns): (Vec<&str>, _) =
         (address_words(service).collect(), service.annotations.is_on("ddns"));
     let has_name = ddns && words.iter().any(|word| address(word).is_none());
@@ -102,7 +105,7 @@ pub(super) fn dhcp(name: &Name, service: &Service) -> Result<Option<DhcpRequest>
 }
 
 /// Parses `serviceVLAN` into the link name and its VLAN.
-pub(super) fn vlan(service: &Service) -> Result<Option<(String, Vlan)>, Trouble> {
+pub(super) fn vlan(service: &Service) -> Result<Option<(String, Vlan)>, ServiceCondition> {
     let expected =
         "PARENT.ID like eth0.10, with an ID from 1 to 4094 and at most 15 characters in all";
     parse(service, "serviceVLAN", expected, |text| {
@@ -116,7 +119,7 @@ pub(super) fn vlan(service: &Service) -> Result<Option<(String, Vlan)>, Trouble>
 }
 
 /// As in Go kube-vip, an invalid duration gives the default.
-pub(super) fn upnp_lease(service: &Service) -> (Duration, Option<Trouble>) {
+pub(super) fn upnp_lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
     match parse(
         service,
         "upnp-lease-duration",
@@ -143,13 +146,13 @@ fn parse<'a, T>(
     key: &str,
     expected: &str,
     read: impl FnOnce(&'a str) -> Option<T>,
-) -> Result<Option<T>, Trouble> {
+) -> Result<Option<T>, ServiceCondition> {
     let text = service.annotations.get(key).map(str::trim).filter(|it| !it.is_empty());
     text.map(|text| read(text).ok_or_else(|| invalid(key, text, expected))).transpose()
 }
 
-fn invalid(key: &str, text: &str, expected: &str) -> Trouble {
-    Trouble::new(
+fn invalid(key: &str, text: &str, expected: &str) -> ServiceCondition {
+    ServiceCondition::new(
         "InvalidAnnotation",
         format!("invalid kube-vip.io/{key} {}: expected {expected}", quote(text)),
     )

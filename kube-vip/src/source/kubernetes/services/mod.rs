@@ -1,6 +1,6 @@
 //! Converts Services of type LoadBalancer into VIPs, ports and backends.
 //!
-//! An invalid Service is skipped with a [`Trouble`], and does not affect the others.
+//! An invalid Service is skipped with a [`ServiceCondition`], and does not affect the others.
 //!
 //! These errors feed the log, status, metrics and Kubernetes events, since a Service's author usually sees only
 //! events.
@@ -18,7 +18,7 @@ use kube_vip_common::lease::LEASES;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::{
-    IngressPort, Lack, Name, Port, Service, Services as Objects, Slice, Slices,
+    IngressPort, Name, Omission, Port, Service, Services as Objects, Slice, Slices,
 };
 
 use super::cache::{Cache, CacheEntry};
@@ -29,7 +29,7 @@ use super::watches::Snapshot;
 use super::{addresses, annotations, fair_share, quota, routing, source_ranges};
 use crate::config::{
     self, Announce, Config, Forwarding, Holding, LoadBalancer, LocalClients, Owner, Protocol,
-    ServicePorts, TransportAddr, Trouble, Vip,
+    ServiceCondition, ServicePorts, TransportAddr, Vip,
 };
 use crate::settings::{Class, Services};
 use crate::source::dns::Names;
@@ -271,13 +271,13 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// Records that a capacity limit was hit, and returns the error.
-    fn full(&mut self, most: usize, what: &str, remedy: &str) -> Trouble {
+    fn full(&mut self, most: usize, what: &str, remedy: &str) -> ServiceCondition {
         self.is_full = true;
         let why = format!(
             "the limit of {most} {what} is reached, and namespaces that use fewer have \
              priority; {remedy}"
         );
-        Trouble::new("TooMany", why)
+        ServiceCondition::new("TooMany", why)
     }
 
     /// Registers each load balancer on all its VIPs.
@@ -298,8 +298,10 @@ impl<'a> Builder<'a, '_> {
         service: &Service,
         slices: &[Arc<Slice>],
         before: &[Arc<LoadBalancer>],
-    ) -> Result<Vec<Arc<LoadBalancer>>, Trouble> {
-        evaluated.troubles.extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
+    ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
+        evaluated
+            .troubles
+            .extend(quota::excess(service).into_iter().chain(annotations::warnings(service)));
         evaluated.troubles.extend(left_out(name, slices));
         evaluated.troubles.extend(self.attributes(service).1);
         let (vips, lost) = addresses::of(service, self.names)?;
@@ -309,7 +311,7 @@ impl<'a> Builder<'a, '_> {
                 "{vip} is the address of node {node}, which would be cut off; set an unused \
                  address (annotation kube-vip.io/loadbalancerIPs)"
             );
-            return Err(Trouble::new("AddressRefused", why));
+            return Err(ServiceCondition::new("AddressRefused", why));
         }
         match lost {
             Some(trouble) if vips.is_empty() => return Err(trouble),
@@ -318,7 +320,11 @@ impl<'a> Builder<'a, '_> {
         if vips.is_empty() {
             let text = "it has no address yet; set the annotation kube-vip.io/loadbalancerIPs, or \
              configure an address pool";
-            return Err(Trouble { reason: "NoAddress", text: text.to_owned(), waits: true });
+            return Err(ServiceCondition {
+                reason: "NoAddress",
+                text: text.to_owned(),
+                waits: true,
+            });
         }
         // By default, a Service without endpoints is not announced.
         let waits = service.is_served_without_endpoints();
@@ -330,16 +336,18 @@ impl<'a> Builder<'a, '_> {
                  kube-vip.io/allow-reconcile-without-endpoints: \"true\"",
                 all.join(", ")
             );
-            return Err(Trouble { reason: "NoEndpoints", text, waits: true });
+            return Err(ServiceCondition { reason: "NoEndpoints", text, waits: true });
         }
         let new = vips.iter().filter(|vip| !self.vips.contains_key(vip)).count();
         if self.vips.len() + new > LEASES {
             return Err(self.full(LEASES, "addresses", "several Services may share one"));
         }
         let (sources, wrong) = source_ranges::read(&service.source_ranges);
-        evaluated.troubles.extend(wrong.into_iter().map(|why| Trouble::new("SourceRangeRefused", why)));
+        evaluated
+            .troubles
+            .extend(wrong.into_iter().map(|why| ServiceCondition::new("SourceRangeRefused", why)));
         let (mut size, wrong) = table_size(service);
-        evaluated.troubles.extend(wrong.map(|why| Trouble::new("TableSizeRefused", why)));
+        evaluated.troubles.extend(wrong.map(|why| ServiceCondition::new("TableSizeRefused", why)));
         let each = sources.as_ref().map_or(0, Vec::len);
         let ranges = self.ranges + each * service.ports.len() * vips.len();
         if ranges > RANGES {
@@ -349,7 +357,11 @@ impl<'a> Builder<'a, '_> {
         let more = capacity::larger(size) * service.ports.len() * vips.len();
         if self.slots + more > MAX_EXTRA_SLOTS {
             let what = "extra table slots";
-            evaluated.troubles.push(self.full(MAX_EXTRA_SLOTS, what, "using the default table size"));
+            evaluated.troubles.push(self.full(
+                MAX_EXTRA_SLOTS,
+                what,
+                "using the default table size",
+            ));
             size = TABLE_SIZE;
         }
         let (mut balancers, mut ports) =
@@ -382,7 +394,7 @@ impl<'a> Builder<'a, '_> {
     }
 
     /// A Service's BGP path attributes and annotation errors. A shared address uses its oldest Service's attributes.
-    fn attributes(&self, service: &Service) -> (Attributes, Vec<Trouble>) {
+    fn attributes(&self, service: &Service) -> (Attributes, Vec<ServiceCondition>) {
         match self.rules.announce {
             Announce::Routers => routing::attributes(service),
             Announce::Link | Announce::Table | Announce::WireGuard => Default::default(),
@@ -439,14 +451,14 @@ impl<'a> Builder<'a, '_> {
         port: &Port,
         vips: &[IpAddr],
         made: impl FnOnce(Vec<IpAddr>, Protocol) -> Arc<LoadBalancer>,
-    ) -> Result<Option<Arc<LoadBalancer>>, Trouble> {
+    ) -> Result<Option<Arc<LoadBalancer>>, ServiceCondition> {
         let protocol = match port.protocol.as_str() {
             "TCP" => Protocol::Tcp,
             "UDP" => Protocol::Udp,
             "SCTP" => Protocol::Sctp,
             other => {
                 let why = format!("invalid protocol {}: expected TCP, UDP or SCTP", quote(other));
-                return Err(Trouble::new("ProtocolUnknown", why));
+                return Err(ServiceCondition::new("ProtocolUnknown", why));
             }
         };
         let mut free = Vec::new();
@@ -461,7 +473,7 @@ impl<'a> Builder<'a, '_> {
                         "{protocol} port {number} of {vip} is used by {other}; give one of \
                          the two another port or address"
                     );
-                    evaluated.troubles.push(Trouble::new("PortTaken", why));
+                    evaluated.troubles.push(ServiceCondition::new("PortTaken", why));
                 }
             }
         }
@@ -485,21 +497,21 @@ impl<'a> Builder<'a, '_> {
 }
 
 /// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.
-fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<Trouble> {
+fn left_out(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
     let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
-        Some(Lack::Sense(why)) => {
+        Some(Omission::Sense(why)) => {
             let why = format!("EndpointSlice {} is ignored: {why}", slice.name);
-            Some(Trouble::new("EndpointSliceRefused", why))
+            Some(ServiceCondition::new("EndpointSliceRefused", why))
         }
-        Some(Lack::Room) => {
+        Some(Omission::Room) => {
             let why = format!(
                 "EndpointSlice {} is ignored: this Service has too many slices, or namespace \
                  {} has too many endpoints",
                 slice.name, name.namespace
             );
-            Some(Trouble::new("TooMany", why))
+            Some(ServiceCondition::new("TooMany", why))
         }
-        Some(Lack::Unasked(_)) | None => None,
+        Some(Omission::Unasked(_)) | None => None,
     });
     warnings.min()
 }

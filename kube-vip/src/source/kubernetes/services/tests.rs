@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use kube_vip_kubernetes::nodes::{Node, Nodes};
-use kube_vip_kubernetes::services::{Lack, Services as Objects, Slices};
+use kube_vip_kubernetes::services::{Omission, Services as Objects, Slices};
 
 use super::*;
 use crate::config::{Backend, VipInterface};
@@ -272,14 +272,14 @@ fn a_slice_that_is_not_kept_is_its_services_trouble() {
     };
     let services =
         ["a", "b", "c", "d"].map(|it| (it, web(&format!("10.0.0.{}", it.as_bytes()[0]))));
-    let sense = || Lack::Sense("70000 is no port".into());
+    let sense = || Omission::Sense("invalid port 70000".into());
     let slices = [
         whole,
         odd("a", sense()),
         odd("b", sense()),
-        odd("c", Lack::Room),
+        odd("c", Omission::Room),
         slice("d", &[("10.1.1.2", "n1", '+')]),
-        odd("d", Lack::Unasked(None)),
+        odd("d", Omission::Unasked(None)),
     ];
     let (config, ports) = config(&manager(&[]), &services, &slices);
     assert_eq!(ports.len(), 2, "the others go on, and so does the rest of the same Service");
@@ -324,7 +324,11 @@ fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>
     }
     let mut memory = Cache::default();
     let found = again(&manager(&[]), &all, &slices, &mut memory);
-    assert_eq!(found, again(&manager(&[]), &all, &slices, &mut memory), "the cached result differs");
+    assert_eq!(
+        found,
+        again(&manager(&[]), &all, &slices, &mut memory),
+        "the cached result differs"
+    );
     let evaluated = |it: &Arc<config::Service>| {
         let troubles = it.troubles.iter().map(|trouble| trouble.reason).collect();
         let served = if it.vips.is_empty() { "-" } else { "+" };

@@ -299,7 +299,8 @@ impl Entry {
     }
 
     fn is_unresolved(&self) -> bool {
-        let may_resolve = self.neighbour == Neighbour::Incomplete || self.neighbour.needs_resolution();
+        let may_resolve =
+            self.neighbour == Neighbour::Incomplete || self.neighbour.needs_resolution();
         may_resolve && self.interface().is_some()
     }
 
@@ -316,9 +317,10 @@ impl Entry {
     fn mac(&self) -> Option<Mac> {
         match self.neighbour {
             Neighbour::Known(mac) | Neighbour::Fixed(mac) | Neighbour::Vanished(mac) => Some(mac),
-            Neighbour::Missing | Neighbour::Incomplete | Neighbour::Failed | Neighbour::Unusable => {
-                None
-            }
+            Neighbour::Missing
+            | Neighbour::Incomplete
+            | Neighbour::Failed
+            | Neighbour::Unusable => None,
         }
     }
 }

@@ -151,7 +151,17 @@ impl<'a> Admission<'a> {
 }
 
 fn addresses<'a>(estate: &AddressSources<'a>) -> HashMap<IpAddr, AddressOwner<'a>> {
-    let AddressSources { nodes, published, links, control_plane, others, server, services, class, .. } = *estate;
+    let AddressSources {
+        nodes,
+        published,
+        links,
+        control_plane,
+        others,
+        server,
+        services,
+        class,
+        ..
+    } = *estate;
     // Later entries take precedence.
     let mut all = HashMap::new();
     for (name, addresses) in published {

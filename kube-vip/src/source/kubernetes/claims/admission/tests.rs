@@ -31,7 +31,8 @@ fn links() -> Links {
 fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String {
     let (nodes, links) = (nodes(), links());
     let published = [("n1", vec!["fd00::11", "10.0.0.88"]), ("n2", vec!["10.1.0.12"])];
-    let published = published.map(|(node, all)| (node.to_owned(), all.into_iter().map(ip).collect())).into();
+    let published =
+        published.map(|(node, all)| (node.to_owned(), all.into_iter().map(ip).collect())).into();
     let network = |it: &str| it.parse::<IpNet>().unwrap();
     let own = Networks(vec![network("10.96.0.0/16"), network("fd96::/112")]);
     let name = |it: &str| Name { namespace: "other".into(), name: it.into() };

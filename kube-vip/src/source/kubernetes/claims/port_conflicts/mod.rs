@@ -13,7 +13,7 @@ use kube_vip_base::Change;
 use kube_vip_kubernetes::services::{IngressPort, Name, Port, Service};
 use tokio::time::Instant;
 
-use crate::config::{self, ServicesByName, Trouble};
+use crate::config::{self, ServiceCondition, ServicesByName};
 
 /// How long a Service keeps its ports after losing its last endpoint, so that another namespace cannot take them
 /// while its Pods restart.
@@ -55,7 +55,7 @@ struct Loss<'a> {
 pub(super) fn decide(
     requests: &mut [ServiceRequest<'_>],
     reservations: &BTreeMap<Name, Reservation>,
-) -> BTreeMap<Name, Vec<Trouble>> {
+) -> BTreeMap<Name, Vec<ServiceCondition>> {
     let (mut first, mut shared) = (HashMap::new(), BTreeMap::<IpAddr, Vec<usize>>::new());
     for (number, request) in requests.iter().enumerate() {
         for vip in &request.vips {
@@ -65,9 +65,11 @@ pub(super) fn decide(
             }
         }
     }
-    let lost: Vec<Loss<'_>> =
-        shared.iter().flat_map(|(vip, numbers)| contest(*vip, numbers, &*requests, reservations)).collect();
-    let mut troubles: BTreeMap<Name, Vec<Trouble>> = BTreeMap::new();
+    let lost: Vec<Loss<'_>> = shared
+        .iter()
+        .flat_map(|(vip, numbers)| contest(*vip, numbers, &*requests, reservations))
+        .collect();
+    let mut troubles: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
     for Loss { number, port, vip, holder } in lost {
         let request = &mut requests[number];
         let is_it = |it: &Port| (it.port, it.protocol) == (port.port, port.protocol);
@@ -76,7 +78,10 @@ pub(super) fn decide(
             "{} port {} of {vip} is used by {holder}; give one of the two another port or address",
             &*port.protocol, port.port
         );
-        troubles.entry(request.name.clone()).or_default().push(Trouble::new("PortTaken", why));
+        troubles
+            .entry(request.name.clone())
+            .or_default()
+            .push(ServiceCondition::new("PortTaken", why));
     }
     troubles
 }

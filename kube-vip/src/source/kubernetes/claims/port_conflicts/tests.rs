@@ -73,7 +73,7 @@ fn who_has_lost_its_last_pod_is_waited_for_a_while() {
             ports: vec![open(80)],
             last_owner: None,
             true_status: None,
-            troubles: troubles.iter().map(|it| Trouble::new(it, String::new())).collect(),
+            troubles: troubles.iter().map(|it| ServiceCondition::new(it, String::new())).collect(),
         });
         ServicesByName::from([(name("shop/web"), service)])
     };
