@@ -35,7 +35,7 @@ spec:
       periodSeconds: 20
       timeoutSeconds: 10
       failureThreshold: 3
-    # Most of it are maps, as large as `limits` in the configuration says.
+    # Mostly eBPF maps, sized by `limits` in the configuration.
     resources:
       requests:
         cpu: 100m
@@ -44,7 +44,7 @@ spec:
         memory: 512Mi
     securityContext:
       readOnlyRootFilesystem: true
-      # The usual profiles of AppArmor and SELinux let nobody pin or load programs.
+      # The default AppArmor and SELinux profiles forbid loading or pinning eBPF programs.
       appArmorProfile:
         type: Unconfined
       seLinuxOptions:
@@ -73,7 +73,7 @@ spec:
     # The status socket, and locks against other instances on this host.
     - name: run
       mountPath: /run/kube-vip
-    # What this host has promised to the others.
+    # Raft state.
     - name: state
       mountPath: /var/lib/kube-vip
   volumes:

@@ -39,7 +39,7 @@ pub(crate) fn table(figures: &Value) -> String {
         });
         let _ = writeln!(text, "| {name} | {v4} | {v6} | {target} | {instructions} | {calls} |");
     }
-    text += "\n| otherwise | median | target |\n|---|---|---|\n";
+    text += "\n| measurement | median | target |\n|---|---|---|\n";
     for row in OTHERS.into_iter().flat_map(rows) {
         let (what, unit) = (row["what"].as_str(), row["unit"].as_str());
         let median = row["median"].as_f64().unwrap_or(f64::NAN);

@@ -10,7 +10,7 @@ pub(crate) const PEER: Mac = Mac([2, 0, 0, 0, 0, 0x02]);
 pub(crate) const ROUTER: Mac = Mac([2, 0, 0, 0, 0, 0x0f]);
 pub(crate) const STRANGER: Mac = Mac([2, 0, 0, 0, 0, 0xee]);
 pub(crate) const BROADCAST: Mac = Mac([0xff; 6]);
-pub(crate) const NOBODY: Mac = Mac([0; 6]);
+pub(crate) const ZERO_MAC: Mac = Mac([0; 6]);
 
 pub(crate) const VIP4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 pub(crate) const HOST4: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
@@ -335,7 +335,7 @@ pub(crate) struct Arp {
 impl Arp {
     /// A broadcast request.
     pub(crate) fn request(sender: (Mac, Ipv4Addr), target: Ipv4Addr) -> Self {
-        let (to, from, target) = (BROADCAST, sender.0, (NOBODY, target));
+        let (to, from, target) = (BROADCAST, sender.0, (ZERO_MAC, target));
         Self { to, from, types: (1, 0x0800, 6, 4), operation: 1, sender, target }
     }
 

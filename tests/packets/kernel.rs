@@ -305,7 +305,7 @@ impl Kernel {
         (tc_verdict(value), out)
     }
 
-    /// Sends a frame into the TC egress program, as an agent with kernel programs sends what it announces.
+    /// Sends a frame into the TC egress program, as an agent with eBPF programs sends what it announces.
     pub(crate) fn announce(&mut self, frame: &[u8]) -> Outcome {
         // `priority` in `struct __sk_buff` (include/uapi/linux/bpf.h); what follows it is zero.
         let mut context = [0; 36];

@@ -12,7 +12,7 @@ fn translated(name: &str, has_set_retval: u8) -> String {
     let directory =
         std::env::var_os("KUBE_VIP_BPF_DIR").map_or_else(|| built.into(), PathBuf::from);
     let object =
-        std::fs::read(directory.join("kube-vip-ebpf.o")).expect("the kernel programs are built");
+        std::fs::read(directory.join("kube-vip-ebpf.o")).expect("the eBPF programs are built");
     let mut loader = EbpfLoader::new();
     loader.btf(None).override_global("HAS_SET_RETVAL", &has_set_retval, true);
     let mut programs = loader.load(&object).expect("maps are made");

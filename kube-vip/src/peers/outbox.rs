@@ -184,10 +184,10 @@ impl Outbox {
             inner.lag = since.elapsed();
         }
         inner.reached = true;
-        let anew = inner.life != Some(life);
+        let has_restarted = inner.life != Some(life);
         inner.life = Some(life);
-        inner.knows_no_sessions &= !anew;
-        anew
+        inner.knows_no_sessions &= !has_restarted;
+        has_restarted
     }
 
     /// Marks the table scan as complete.

@@ -30,7 +30,7 @@ env:
   # Leave the eBPF programs to the next container, so that an update breaks no connection.
   vip_keeponexit: by-profile # standard: "true"
   prometheus_server: ":2112"
-# The same with a source: `vip_nodename: {fieldRef: {fieldPath: spec.nodeName}}`.
+# Variables with a source: `vip_nodename: {fieldRef: {fieldPath: spec.nodeName}}`.
 envValueFrom: {}
 envFrom: []
 # Flags of `kube-vip manager`, as a map whose values may be templates: `{log: 4}`.
@@ -63,7 +63,7 @@ resources:
   requests:
     cpu: by-profile # standard: 100m
     memory: by-profile # standard: 128Mi
-  # An update may need the maps twice for a moment. No limit for the processor: an owner that is held up
+  # An update may briefly need the maps twice. There is no CPU limit, because a throttled owner
   # loses its addresses.
   limits:
     memory: by-profile # standard: 1Gi

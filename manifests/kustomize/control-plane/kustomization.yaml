@@ -1,5 +1,5 @@
-# The control plane's address, held by a DaemonSet on its nodes. An overlay says which address that is:
-# ../example has one. A name that leads nowhere stands for it here, and with that no node holds anything.
+# A DaemonSet for the control plane's VIP. An overlay must set the address, as ../example does.
+# The placeholder here never resolves, so no node holds a VIP until then.
 #
 # The manifests are what these commands print, and a test compares them:
 #   kube-vip manifest rbac --controlplane --address control-plane.invalid --arp --leaderElection \
@@ -11,7 +11,7 @@ kind: Kustomization
 resources:
 - rbac.yaml
 - daemonset.yaml
-# Names of its own, so that one overlay can have ../services too.
+# Distinct names let one overlay include ../services too.
 nameSuffix: -control-plane
 labels:
 - pairs:

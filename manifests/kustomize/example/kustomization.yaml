@@ -1,5 +1,5 @@
 # An overlay with an address, an interface and an image. Copy this directory beside the others, write your
-# own, and run `kubectl apply -k` on it. Who wants Services alone leaves out ../control-plane and its patch.
+# own, and run `kubectl apply -k` on it. For Services only, remove ../control-plane and its patch.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -26,7 +26,7 @@ patches:
             env:
             - name: address
               value: 192.168.0.40
-# For both. Without it they take the interface of the default route.
+# Applies to both DaemonSets. Default: the interface of the default route.
 - target:
     kind: DaemonSet
   patch: |

@@ -8,7 +8,7 @@ kind: Kustomization
 resources:
 - rbac.yaml
 - daemonset.yaml
-# Names of its own, so that one overlay can have ../control-plane too.
+# Distinct names let one overlay include ../control-plane too.
 nameSuffix: -services
 labels:
 - pairs:

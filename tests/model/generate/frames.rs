@@ -13,7 +13,7 @@ const CLIENTS: [Mac; 3] = [[2, 0, 0, 0, 0, 0xc1], [2, 0, 0, 0, 0, 0xc2], [2, 0, 
 const STRANGER: Mac = [2, 0, 0, 0, 0, 0xee];
 const BROADCAST: Mac = [0xff; 6];
 const GROUP: Mac = [0x33, 0x33, 0, 0, 0, 1];
-const NOBODY: Mac = [0; 6];
+const ZERO_MAC: Mac = [0; 6];
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
@@ -240,7 +240,7 @@ impl Traffic {
         if fits && random.percent(15) {
             ip.carries = vanishing(source, backend, ports, (ports.0, target));
         }
-        frame(NOBODY, NOBODY, Body::Ip(ip))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(ip))
     }
 
     /// To a VIP, not to a frontend.
@@ -250,7 +250,7 @@ impl Traffic {
         let protocol = random.one_of(&[TCP, UDP]);
         let port = if random.percent(50) { any_port(random) } else { client_port(random) };
         let carries = transport(protocol, (client_port(random), port), random);
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(source, vip, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(source, vip, carries)))
     }
 
     fn echo(&self, random: &mut Random) -> Frame {
@@ -262,7 +262,7 @@ impl Traffic {
         let code = random.weighted(&[(10, 0), (1, 1)]);
         let word = [0x11, 0x22, 0x33, random.next() as u8];
         let carries = Payload::Icmp { kind, code, word, data: data(random) };
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(client(v4, random), vip, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(client(v4, random), vip, carries)))
     }
 
     /// Straight to a backend, or anything else at its address.
@@ -271,7 +271,7 @@ impl Traffic {
         let port = if random.percent(85) { port } else { any_port(random) };
         let source = client(to.is_ipv4(), random);
         let carries = transport(protocol, (client_port(random), port), random);
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(source, to, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(source, to, carries)))
     }
 
     /// An error about a packet of a frontend or backend, or of a client's.
@@ -296,7 +296,7 @@ impl Traffic {
             2 | 3 => address(HOSTS + 1, v4),
             _ => to,
         };
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(source, vip, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(source, vip, carries)))
     }
 
     /// Other protocols, to addresses of ours.
@@ -311,7 +311,7 @@ impl Traffic {
                 Payload::Inner(Box::new(inner))
             }
         };
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(source, vip, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(source, vip, carries)))
     }
 
     /// To an address that is not ours.
@@ -319,7 +319,7 @@ impl Traffic {
         let v4 = random.percent(50);
         let to = client(v4, random);
         let carries = tcp((client_port(random), any_port(random)), random);
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(client(v4, random), to, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(client(v4, random), to, carries)))
     }
 
     /// A packet for a frontend in a packet between hosts.
@@ -339,7 +339,7 @@ impl Traffic {
             return self.elsewhere(random);
         }
         let carries = Payload::Inner(Box::new(inner));
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(address(from, v4), to, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(address(from, v4), to, carries)))
     }
 
     /// A health probe from another agent.
@@ -364,7 +364,7 @@ impl Traffic {
         let ports = (random.one_of(&[10000, 40000]), port);
         let from = address(random.below(HOSTS + 3), v4);
         let carries = Payload::Udp { ports, checked: true, data };
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(from, address(host, v4), carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(from, address(host, v4), carries)))
     }
 
     fn foreign(&self, host: usize, random: &mut Random) -> Frame {
@@ -400,7 +400,7 @@ impl Traffic {
             operation: random.weighted(&[(12, 1), (6, 2), (1, 3)]),
             sender: (said, who(random)),
             target: (
-                NOBODY,
+                ZERO_MAC,
                 if random.percent(80) { octets(random.one_of(&v4s)) } else { who(random) },
             ),
         };
@@ -509,7 +509,7 @@ impl Traffic {
         if fits && random.percent(15) {
             carries = vanishing(vip, to, ports, (balanced, ports.1));
         }
-        frame(NOBODY, NOBODY, Body::Ip(Ip::new(from, to, carries)))
+        frame(ZERO_MAC, ZERO_MAC, Body::Ip(Ip::new(from, to, carries)))
     }
 }
 

@@ -291,3 +291,14 @@ fn verdicts_are_traced_only_on_request() -> Result<()> {
         })
     })
 }
+
+#[test]
+fn a_healthy_quorum_starts_without_warnings() -> Result<()> {
+    lab::electing_in(lab::Lab::bridge(3, 2)?, web)?.explain(|cluster| {
+        for node in ["n1", "n2", "n3"] {
+            let log = cluster.agents.on(node).log();
+            ensure!(!log.contains(" WARN ") && !log.contains("Some("), "{log}");
+        }
+        Ok(())
+    })
+}

@@ -451,8 +451,8 @@ fn addresses_are_listed_again_where_somebody_else_may_have_changed_them() {
     assert!(!is_foreign(&[]));
     assert!(!is_foreign(&[(Event::Comes, other), (Event::Goes, held)]));
     assert!(!is_foreign(&[(Event::Held, held), (Event::Held, held)]), "it has only moved");
-    assert!(is_foreign(&[(Event::Held, held)]), "somebody has removed it");
-    assert!(is_foreign(&[(Event::Held, other)]), "somebody has added it");
+    assert!(is_foreign(&[(Event::Held, held)]), "another program has removed it");
+    assert!(is_foreign(&[(Event::Held, other)]), "another program has added it");
     assert!(is_foreign(&[(Event::LinkDown, held)]));
 
     let mut left = known.clone();
