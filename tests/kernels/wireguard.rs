@@ -51,20 +51,20 @@ fn go_is_replaced_and_rolled_back() -> Result<()> {
     {
         cluster.end_pods("n2")?;
         let pod = cluster.run_pod("n2", "web")?;
-        // Go kube-vip loses its rules if the endpoints change while it starts.
-        eventually(TIMEOUT, "the new endpoint", || {
-            let slices = cluster.admin.get("/apis/discovery.k8s.io/v1/endpointslices")?;
-            ensure!(slices.to_string().contains(&pod));
-            Ok(())
-        })?;
-        launch(&cluster, &guest, program, "--servicesElection")?;
         let target = (VIPS[0].parse::<IpAddr>()?, 80).into();
-        eventually(TIMEOUT, program, || {
-            ensure!(Connection::open(&hub.host, target)?.who()?.host == pod);
-            Ok(())
-        })
-        .with_context(|| logs(&guest))?;
-        guest.shell("kill -KILL $(cat /agent.pid)")?;
+        let run = |timeout| {
+            launch(&cluster, &guest, program, "--servicesElection")?;
+            let served = eventually(timeout, program, || {
+                ensure!(Connection::open(&hub.host, target)?.who()?.host == pod);
+                Ok(())
+            });
+            guest.shell("kill -KILL $(cat /agent.pid)").and(served).with_context(|| logs(&guest))
+        };
+        match program {
+            // Version 1.2.3 often cancels its own first election, and then panics or loses its rules.
+            "/bin/go" => eventually(TIMEOUT, "a start of Go kube-vip", || run(TIMEOUT / 10))?,
+            _ => run(TIMEOUT)?,
+        }
         println!("{program}: ok");
     }
     Ok(())

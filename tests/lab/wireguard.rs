@@ -26,8 +26,11 @@ impl Host {
         let mut command = self.command(program("wireguard-go")?);
         command.args(["-f", name]);
         let process = self.spawn(name, command)?;
-        eventually(TIMEOUT, "wireguard-go", || self.wg(&format!("show {name}")))
-            .with_context(|| process.log())?;
+        // `wg` would delete a socket that does not listen yet.
+        eventually(TIMEOUT, "wireguard-go", || {
+            self.shell(&format!("ss -xl | grep 'LISTEN.*/{name}.sock'"))
+        })
+        .with_context(|| process.log())?;
         Ok(process)
     }
 
