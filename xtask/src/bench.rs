@@ -37,7 +37,8 @@ pub(crate) struct Args {
 }
 
 /// Benchmark arguments that need an API server.
-const WITH_KUBERNETES: [&str; 5] = ["--kubernetes", "changes", "kubeProxy", "routers", "services"];
+const WITH_KUBERNETES: [&str; 6] =
+    ["--kubernetes", "changes", "egress", "kubeProxy", "routers", "services"];
 
 pub(crate) fn run(args: Args) -> Result<()> {
     let json = args.json.then(|| "--json".to_owned());

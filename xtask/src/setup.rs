@@ -297,7 +297,7 @@ fn survey_clippy(survey: &mut Survey) {
     }
     match toolchain.kind {
         Kind::Prebuilt => {
-            survey.lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()])
+            survey.lacks("clippy for the eBPF programs".to_owned(), ["rust-web-clippy".to_owned()]);
         }
         Kind::Nightly => {
             survey.lacks("clippy for the eBPF programs".to_owned(), []);

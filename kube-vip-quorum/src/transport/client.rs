@@ -207,7 +207,7 @@ impl Target {
                     error = unreachable(why);
                 }
                 Err(_) if !told => {
-                    error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"))
+                    error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"));
                 }
                 Ok(Err(_)) | Err(_) => {}
             }

@@ -51,7 +51,7 @@ impl Agent {
         let result = state.drivers.follow(&state.desired, &state.config, awaits_ipv6);
         result
             .inspect_err(|error| {
-                warn!("failed to update backends; falling back to a full resync: {error:#}")
+                warn!("failed to update backends; falling back to a full resync: {error:#}");
             })
             .is_ok()
     }

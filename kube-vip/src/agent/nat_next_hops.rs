@@ -56,7 +56,7 @@ pub(super) async fn follow(
                     Ok(Ok(0)) | Err(_) => {}
                     Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
                     Ok(Err(error)) => {
-                        debug!(%error, "failed to update the next hop of NAT replies")
+                        debug!(%error, "failed to update the next hop of NAT replies");
                     }
                 }
                 written = now;

@@ -80,7 +80,7 @@ impl SecretWatcher {
             match read(source) {
                 Ok(secrets) => exchange(keyring, secrets),
                 Err(error) => {
-                    warn!("failed to reload the secret; keeping the current one: {error:#}")
+                    warn!("failed to reload the secret; keeping the current one: {error:#}");
                 }
             }
         }

@@ -162,7 +162,7 @@ fn log_change(name: &str, old: &Resolution, new: &Resolution) {
             warn!(error = %why, "failed to resolve {name}; retrying every {PERIOD:?}");
         }
         Some(why) => {
-            warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses")
+            warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses");
         }
         None if old.addresses != new.addresses => info!(%addresses, "resolved {name}"),
         None => info!("resolved {name} again"),

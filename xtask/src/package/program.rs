@@ -6,12 +6,8 @@ use object::{Object as _, ObjectSegment as _};
 use super::target::Target;
 use crate::progress::size;
 
-/// Above 16 MiB the armv7 program would also crash at its start: GNU ld 2.40 then drops the Thumb bit of
-/// the IFUNC resolvers in the C library.
-const SIZE_LIMIT: usize = 15 << 20;
-
 pub(super) fn check(program: &[u8], target: Target) -> Result<()> {
-    check_size(program.len())?;
+    check_size(program.len(), target)?;
     let largest_page = match target {
         Target::Arm64 => 64 << 10,
         Target::Amd64 | Target::Armv7 => 4 << 10,
@@ -19,12 +15,17 @@ pub(super) fn check(program: &[u8], target: Target) -> Result<()> {
     check_alignment(program, largest_page)
 }
 
-fn check_size(bytes: usize) -> Result<()> {
+fn check_size(bytes: usize, target: Target) -> Result<()> {
+    let limit: usize = match target {
+        Target::Amd64 | Target::Arm64 => 20 << 20,
+        // Above 16 MiB, GNU ld 2.40 drops the Thumb bit of the C library's IFUNC resolvers, and the binary crashes.
+        Target::Armv7 => 15 << 20,
+    };
     ensure!(
-        bytes < SIZE_LIMIT,
+        bytes < limit,
         "its size is {} and must be under {}; see [profile.release] in Cargo.toml",
         size(bytes as u64),
-        size(SIZE_LIMIT as u64)
+        size(limit as u64)
     );
     Ok(())
 }
@@ -46,10 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_of_15_mib_is_refused() {
-        check_size((15 << 20) - 1).unwrap();
-        let error = check(&vec![0; 15 << 20], Target::Amd64).unwrap_err().to_string();
-        assert!(error.contains("must be under 15"), "{error}");
+    fn a_binary_at_the_size_limit_is_rejected() {
+        for (target, mib) in [(Target::Amd64, 20), (Target::Arm64, 20), (Target::Armv7, 15)] {
+            check_size((mib << 20) - 1, target).unwrap();
+            let error = check(&vec![0; mib << 20], target).unwrap_err().to_string();
+            assert!(error.contains(&format!("must be under {mib}")), "{error}");
+        }
     }
 
     #[test]

@@ -234,7 +234,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
             (ForwardingPath::Peer, None, None) => {}
             // An unusable peer is reached by NAT.
             (ForwardingPath::Nat(_), Some(words), Some(reason)) => {
-                assert!(reason.contains(words), "{reason}")
+                assert!(reason.contains(words), "{reason}");
             }
             (way, ..) => panic!("{probe:?}: {way:?}"),
         }
@@ -244,7 +244,7 @@ fn a_host_is_a_peer_while_its_data_plane_answers() {
         match (way_of(&direct, "10.0.0.2:80"), expected) {
             (ForwardingPath::Peer, None) => {}
             (ForwardingPath::None(reason), Some(words)) => {
-                assert!(reason.contains(words), "{reason}")
+                assert!(reason.contains(words), "{reason}");
             }
             (way, _) => panic!("{probe:?}: {way:?}"),
         }

@@ -325,7 +325,7 @@ impl Task {
                 session.close(Notification::SHUTDOWN);
             }
             Outcome::Stopped(ShutdownReason::Deconfigured) => {
-                session.close(Notification::DECONFIGURED)
+                session.close(Notification::DECONFIGURED);
             }
             _ => {}
         }

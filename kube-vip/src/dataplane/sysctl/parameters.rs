@@ -45,7 +45,7 @@ impl Sysctls {
             match write(&path, &old) {
                 Ok(()) => done.push(format!("restored {} to {old}", name(&path))),
                 Err(error) => {
-                    warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl")
+                    warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl");
                 }
             }
         }

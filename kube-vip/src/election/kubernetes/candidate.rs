@@ -184,10 +184,10 @@ async fn inspect(writer: Arc<Writer>, mut inspector: ShardChecker) {
         if rival != told {
             match &rival {
                 Some(reason) => {
-                    info!(%reason, "acquired a Lease, but not serving its addresses yet")
+                    info!(%reason, "acquired a Lease, but not serving its addresses yet");
                 }
                 None => {
-                    info!("no node with a different svc_leases owns Service addresses any more")
+                    info!("no node with a different svc_leases owns Service addresses any more");
                 }
             }
             told = rival;

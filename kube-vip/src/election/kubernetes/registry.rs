@@ -157,7 +157,7 @@ async fn run(
         match &notice {
             Some(notice) if is_new => warn!("{notice}"),
             None if is_new => {
-                info!("all addresses of this node's Leases are recorded in the address registry")
+                info!("all addresses of this node's Leases are recorded in the address registry");
             }
             _ => {}
         }
