@@ -85,6 +85,10 @@ impl Rebalancer {
         now: Instant,
     ) -> Participation {
         let is_ours = holder == Some(&self.services.node);
+        // A release takes time, during which the Lease still names this host.
+        if holder.is_none() && self.excess.contains_key(lease) {
+            self.given.insert(lease.clone());
+        }
         if holder.is_some() && self.given.remove(lease) && is_ours {
             self.keeps_until = Some(now + REBALANCE_BACKOFF);
         }
@@ -97,7 +101,6 @@ impl Rebalancer {
         if keeps || !at_once && now < since + RELEASE_DELAY {
             return Participation::Takes;
         }
-        self.given.insert(lease.clone());
         Participation::Leaves
     }
 
@@ -115,5 +118,34 @@ impl Rebalancer {
             !node.spared && (*name == host || peers.contains(*name) && is_there(node))
         });
         able.map(|(name, _)| name.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Participation::{Leaves, Takes, Waits};
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// The last decision of n1, which wants to release a Lease and sees these holders in turn.
+    fn decision(holders: &[Option<&str>]) -> Participation {
+        let lease = LeaseName { namespace: "kube-system".into(), name: "lock".into() };
+        let mut rebalancer = Rebalancer::new(ServiceElection {
+            leases: Shards { first: lease.clone(), number: 1 },
+            node: "n1".into(),
+            nodes: watch::channel(None).1,
+        });
+        holders.iter().fold(Takes, |_, holder| {
+            let wanted = if *holder == Some("n1") { Leaves } else { Waits };
+            rebalancer.settled(&lease, *holder, wanted, true, Instant::now())
+        })
+    }
+
+    #[test]
+    fn rebalancing_pauses_only_if_a_released_lease_comes_back() {
+        assert_eq!(decision(&[Some("n1"), Some("n1")]), Leaves);
+        assert_eq!(decision(&[Some("n1"), None, Some("n2"), Some("n1")]), Leaves);
+        assert_eq!(decision(&[Some("n1"), None, None, Some("n1")]), Takes);
     }
 }
