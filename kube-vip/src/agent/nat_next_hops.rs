@@ -18,12 +18,11 @@ use crate::source::links::Links;
 use crate::source::neighbours::{self, Hops};
 use crate::view::Hop;
 
-/// Time within which the kernel revalidates a cached neighbour.
-const VERIFY_PERIOD: Duration = Duration::from_secs(5);
+/// How long a client is tracked after its last report. Replacing a cached neighbour takes about 6 s: 2 s until the
+/// first probe, three unanswered probes, and a new resolution.
+const VERIFY_PERIOD: Duration = Duration::from_secs(10);
 /// Limits the rate of updates, because each scans all NAT flows and remote hosts can trigger it.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum number of clients verified at once. Clients behind one router count once.
-const MAX_CLIENTS: usize = 64;
 
 /// Each client's return path, and whether it goes through a router.
 type ReturnPaths = BTreeMap<IpAddr, (Link, bool)>;
@@ -44,10 +43,17 @@ pub(super) async fn follow(
                 continue;
             }
         };
-        let (end, mut written) = (Instant::now() + VERIFY_PERIOD, ReturnPaths::new());
-        while Instant::now() < end {
+        // The data plane sends at most ten reports a second, which bounds this map.
+        let mut reported = BTreeMap::from([(first, Instant::now())]);
+        let mut written = ReturnPaths::new();
+        while !reported.is_empty() {
             while let Ok(client) = moved.try_recv() {
-                wanted.send_if_modified(|all| all.len() < MAX_CLIENTS && all.insert(client));
+                reported.insert(client, Instant::now());
+                written.remove(&client);
+            }
+            reported.retain(|_, at| at.elapsed() < VERIFY_PERIOD);
+            if !wanted.borrow().iter().eq(reported.keys()) {
+                wanted.send_replace(reported.keys().copied().collect());
             }
             let now = paths(&hops.borrow(), &links.borrow());
             if now != written {

@@ -343,6 +343,26 @@ fn sixty_thousand_connections_at_once_to_one_backend() -> Result<()> {
 }
 
 #[test]
+fn one_packet_from_a_new_mac_replaces_a_cached_neighbour() -> Result<()> {
+    plain(1, |cluster| {
+        let client = cluster.host("c1").clone();
+        let request = || lab::ask_by_datagram(&client, (VIPS[0], 53).into(), 40_000);
+        request()?;
+        // Puts the old MAC address into the node's neighbour cache.
+        lab::ask_by_datagram(cluster.host("n1"), (client.v4(), 9).into(), 0).unwrap_err();
+        client.shell("ip link set dev eth0 address 02:00:00:00:99:01")?;
+        // A flow's next hop is checked once a second.
+        thread::sleep(Duration::from_secs(2));
+        ensure!(request().is_err(), "the new MAC address was accepted without verification");
+        eventually(Duration::from_secs(20), "the new next hop", || {
+            ensure!(cluster.agents.on("n1").log().contains("updated the next hop"));
+            Ok(())
+        })?;
+        request().map(drop)
+    })
+}
+
+#[test]
 fn replies_follow_a_client_that_has_another_network_card() -> Result<()> {
     plain(1, |cluster| {
         let client = cluster.host("c1").clone();
