@@ -19,7 +19,11 @@ mod tests {
         for test in super::tests() {
             let (module, function) = test.rsplit_once("::").unwrap();
             let module = module.replace("::", "/");
-            let files = [format!("tests/suites/{module}.rs"), format!("tests/{module}.rs")];
+            let files = [
+                format!("tests/suites/{module}.rs"),
+                format!("tests/suites/{module}/mod.rs"),
+                format!("tests/{module}.rs"),
+            ];
             let source =
                 files.iter().find_map(|it| fs::read_to_string(paths::root().join(it)).ok());
             let is_there =

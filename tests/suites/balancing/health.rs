@@ -84,7 +84,7 @@ fn a_server_that_stops_is_left_out_until_it_is_back() -> Result<()> {
             because(&statuses, "n2", "connect: connection refused")?;
             for agent in cluster.agents.all() {
                 let log = agent.log();
-                let said = "connecting to 10.77.0.12:8080 has failed 3 times, the backend is down";
+                let said = "backend is down: connecting to 10.77.0.12:8080 failed 3 times";
                 ensure!(log.contains(said), "{log}");
             }
             served_by(cluster, &["n1", "n3"])?;

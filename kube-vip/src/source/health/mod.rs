@@ -157,13 +157,13 @@ async fn run_check(
         }
         match (change, &error) {
             (Some(Change::Down), Some(error)) if is_refused => {
-                warn!(%error, "{check} was refused, the backend is down");
+                warn!(%error, "backend is down: {check} was refused");
             }
             (Some(Change::Down), Some(error)) => {
-                warn!(%error, "{check} has failed {} times, the backend is down", check.how.fall);
+                warn!(%error, "backend is down: {check} failed {} times", check.how.fall);
             }
             (Some(Change::Up), _) => {
-                info!("{check} has passed {} times, the backend is up again", check.how.rise);
+                info!("backend is up: {check} succeeded {} times", check.how.rise);
             }
             _ => {}
         }
