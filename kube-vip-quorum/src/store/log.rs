@@ -107,6 +107,7 @@ impl State {
         payloads
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries.values()
     }

@@ -9,7 +9,9 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use super::attributes::{all, data, find, number, text};
-use super::ruleset::{Bounds, join_intervals, read_elements};
+use super::ruleset::Bounds;
+#[cfg(feature = "testing")]
+use super::ruleset::{join_intervals, read_elements};
 
 /// The size of `struct nft_regs`.
 const REGISTER_BYTES: usize = 80;

@@ -28,6 +28,7 @@ pub use dump::dump;
 pub use egress::EgressStatus;
 pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
+#[cfg(feature = "testing")]
 pub(crate) use lock::holder_of;
 pub use lock::{InstanceLock, LockError, VipLocks};
 pub use network::{DhcpStatus, UpnpStatus};

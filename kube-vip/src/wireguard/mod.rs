@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 pub use self::device::PeerStats;
+#[cfg(feature = "testing")]
 pub(crate) use self::userspace::parse_stats;
 use crate::config::{LinkGroups, Tunnel};
 use crate::plan::{OwnedTunnel, TunnelDevice, WireGuardPlan};

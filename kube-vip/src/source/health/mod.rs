@@ -21,6 +21,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
+#[cfg(feature = "testing")]
 pub(crate) use self::http::status as http_status;
 use self::probe::{Outcome, Prober};
 use self::schedule::Schedule;

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use rtnetlink::MulticastGroup;
+#[cfg(feature = "testing")]
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sleep_until};
@@ -53,6 +54,7 @@ const RETRY: Duration = Duration::from_secs(1);
 pub type Hops = BTreeMap<IpAddr, Hop>;
 
 /// Parses a route or neighbour message and returns the result in `Debug` format.
+#[cfg(feature = "testing")]
 pub(crate) fn read(message: &RouteNetlinkMessage) -> Option<String> {
     match message {
         RouteNetlinkMessage::NewRoute(route) => Some(format!("{:?}", query::read_route(route))),
