@@ -32,9 +32,13 @@ pub(crate) struct Args {
 /// an explicit `--target`, or they would also apply to build scripts and proc macros.
 const RELEASE_FLAGS: [&str; 2] = ["-Ctarget-feature=+crt-static", "-Cforce-unwind-tables=no"];
 
-/// Identical code folding and packed relocations. They need lld, which Rust uses by default only on x86-64.
-const LLD_FLAGS: (&str, [&str; 2]) =
-    ("x86_64", ["-Clink-arg=-Wl,--icf=all", "-Clink-arg=-Wl,-z,pack-relative-relocs"]);
+/// Flags that shrink the binary, by architecture.
+const SIZE_FLAGS: [(&str, &[&str]); 2] = [
+    // These need lld, which Rust uses by default only on x86-64.
+    ("x86_64", &["-Clink-arg=-Wl,--icf=all", "-Clink-arg=-Wl,-z,pack-relative-relocs"]),
+    // rustc warns that the feature is unstable, but its Thumb target needs NEON, which some ARMv7 boards lack.
+    ("armv7", &["-Ctarget-feature=+thumb-mode"]),
+];
 
 /// Removes the unwind tables that LTO leaves. rustc runs in the root of the workspace.
 const LINKER: &str = "-Clinker=xtask/release-linker.sh";
@@ -125,8 +129,11 @@ pub(crate) fn agent_for(target: &str, linker: Option<&str>) -> Result<PathBuf> {
 
 /// Adds the release flags to a `cargo rustc` command.
 fn add_release_flags(cargo: &mut Command, target: &str, linker: Option<&str>) {
-    let folded = if target.starts_with(LLD_FLAGS.0) { &LLD_FLAGS.1[..] } else { &[] };
-    let flags = RELEASE_FLAGS.iter().chain(folded).map(|flag| (*flag).to_owned());
+    let for_size = SIZE_FLAGS.iter().filter(|(architecture, _)| target.starts_with(architecture));
+    let flags = RELEASE_FLAGS
+        .iter()
+        .chain(for_size.flat_map(|(_, flags)| *flags))
+        .map(|flag| (*flag).to_owned());
     let flags: Vec<String> = flags.chain(remap_path_flags()).collect();
     cargo.args(["--release", "--target", target]);
     cargo.arg("--config").arg(format!("target.{target}.rustflags = {flags:?}"));
