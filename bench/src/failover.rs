@@ -1,13 +1,10 @@
-//! Measures VIP downtime after loss of the owner (Raft leader or not) and during graceful handover. For comparison,
-//! host loss is also measured with keepalived.
+//! Measures VIP downtime after loss of the owner (Raft leader or not) and during graceful handover.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::{
-    Cluster, Host, Lab, OwnerPoller, Process, VIPS, electing, eventually, expect_one_answer, outage,
-};
+use lab::{Cluster, Host, Lab, OwnerPoller, VIPS, electing, eventually, expect_one_answer, outage};
 use serde_json::Value;
 
 use crate::measure::Samples;
@@ -47,7 +44,6 @@ struct Outages {
 pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let mut outages = Outages::default();
     electing(3)?.explain(|cluster| outages.measure(cluster, plan))?;
-    let peer = keepalived(plan.losses.min(50)).context("keepalived");
     let Outages { lost, lost_leader, ended, moved } = outages;
     let mut rows = Vec::new();
     for (what, samples) in
@@ -61,13 +57,7 @@ pub(crate) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         rows.push(Row::of(format!("{what}, median"), "ms", samples));
         rows.push(quantile(what, samples, 0.99, Some(HANDOVER_P99)));
     }
-    match peer {
-        Ok(peer) => {
-            rows.push(Row::of("keepalived, adverts of 100 ms, median", "ms", &peer));
-            rows.push(quantile("keepalived, adverts of 100 ms", &peer, 0.99, None));
-        }
-        Err(error) => progress(&format!("not measured: {error:#}")),
-    }
+    rows.extend(crate::vrrp::measure(plan.losses.min(50) as u32)?);
     Ok(rows)
 }
 
@@ -135,7 +125,11 @@ pub(crate) fn quantile(what: &str, samples: &Samples, part: f64, target: Option<
 }
 
 /// Returns the VIP's downtime during `happen`. Probes are 10 ms apart, so that is the minimum.
-fn during(host: &Host, vip: IpAddr, happen: impl FnOnce() -> Result<()>) -> Result<Duration> {
+pub(crate) fn during(
+    host: &Host,
+    vip: IpAddr,
+    happen: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
     let questions = OwnerPoller::start(host, vip)?;
     std::thread::sleep(Duration::from_millis(200));
     let from = Instant::now();
@@ -147,7 +141,7 @@ fn during(host: &Host, vip: IpAddr, happen: impl FnOnce() -> Result<()>) -> Resu
     outage(&questions, from, to)
 }
 
-fn other_owner(lab: &Lab, vip: IpAddr, than: &str) -> Result<()> {
+pub(crate) fn other_owner(lab: &Lab, vip: IpAddr, than: &str) -> Result<()> {
     eventually(TIMEOUT, "another owner", || {
         let owner = lab.owner_of(vip)?;
         ensure!(owner != than, "{owner} still owns {vip}");
@@ -188,51 +182,4 @@ fn whole(cluster: &mut Cluster) -> Result<()> {
         })?;
     }
     Ok(())
-}
-
-/// Measures downtime after host loss with keepalived on three hosts.
-fn keepalived(losses: usize) -> Result<Samples> {
-    let vip = VIPS[0];
-    let lab = Lab::bridge(3, 1)?;
-    let daemons: Vec<Process> = lab
-        .nodes()
-        .enumerate()
-        .map(|(at, node)| {
-            let file = node.directory().join("keepalived.conf");
-            std::fs::write(
-                &file,
-                format!(
-                    "global_defs {{\n  vrrp_version 3\n  vrrp_garp_master_delay 0\n}}\n\
-                     vrrp_instance v {{\n  state BACKUP\n  nopreempt\n  interface eth0\n  \
-                     virtual_router_id 51\n  priority {}\n  advert_int 0.1\n  \
-                     virtual_ipaddress {{\n    {vip}/32\n  }}\n}}\n",
-                    100 - 10 * at
-                ),
-            )?;
-            let mut command = node.command("keepalived");
-            let pid = node.directory().join("keepalived.pid");
-            let vrrp = node.directory().join("vrrp.pid");
-            command.args(["--dont-fork", "--log-console", "--vrrp", "--use-file"]).arg(&file);
-            command.arg("--pid").arg(pid).arg("--vrrp_pid").arg(vrrp);
-            node.spawn("keepalived", command)
-        })
-        .collect::<Result<_>>()?;
-    let said = || daemons.iter().map(Process::log).collect::<String>();
-    eventually(TIMEOUT, "an owner", || lab.owner_of(vip)).with_context(said)?;
-    let mut samples = Samples::default();
-    for round in 0..losses {
-        if round.is_multiple_of(10) {
-            progress(&format!("keepalived, loss {round} of {losses}"));
-        }
-        let owner = lab.owner_of(vip)?;
-        let outage = during(lab.host("c1"), vip, || {
-            lab.unplug(&owner)?;
-            other_owner(&lab, vip, &owner)
-        })?;
-        samples.add(milliseconds(outage));
-        lab.plug_in(&owner)?;
-        // Let the reconnected host receive the new owner's adverts.
-        std::thread::sleep(Duration::from_secs(2));
-    }
-    Ok(samples)
 }

@@ -25,6 +25,7 @@ mod swaps;
 mod tcp;
 mod updates;
 mod verifier;
+mod vrrp;
 mod ways;
 
 use std::cell::LazyCell;

@@ -61,6 +61,7 @@ resource!(
     "v1",
     "endpointslices"
 );
+resource!(Endpoints is "Endpoints", NamespaceResourceScope, "", "v1", "endpoints");
 resource!(Pod is "Pod", NamespaceResourceScope, "", "v1", "pods");
 resource!(ConfigMap is "ConfigMap", NamespaceResourceScope, "", "v1", "configmaps");
 resource!(Lease is "Lease", NamespaceResourceScope, "coordination.k8s.io", "v1", "leases");
@@ -241,6 +242,32 @@ pub(crate) struct EndpointConditions {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
+pub(crate) struct Endpoints {
+    #[serde(deserialize_with = "metadata::read")]
+    pub(crate) metadata: ObjectMeta,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) subsets: Vec<EndpointSubset>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct EndpointSubset {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) addresses: Vec<EndpointAddress>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ports: Vec<Port>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct EndpointAddress {
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) ip: String,
+    pub(crate) node_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub(crate) struct ConfigMap {
     #[serde(deserialize_with = "metadata::read")]
     pub(crate) metadata: ObjectMeta,
@@ -263,6 +290,9 @@ pub(crate) struct Pod {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodSpec {
     pub(crate) host_network: bool,
+    pub(crate) node_name: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) node_selector: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) containers: Vec<Container>,
 }

@@ -1,12 +1,14 @@
 //! Application messaging ([`Messenger`]) between hosts that do not form a quorum.
 //!
-//! Each process generates its own key pair. The caller supplies the peers and their public keys from a trusted
-//! source.
+//! Hosts either share a secret, or each process generates a key pair and the caller supplies the peers' public keys
+//! from a trusted source.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use blake2::{Blake2s256, Digest as _};
 
 use crate::cluster::NodeId;
 use crate::messaging::{Directory, Messenger, Receiver};
@@ -28,10 +30,17 @@ pub struct Mesh {
     server: Server,
 }
 
+#[derive(PartialEq)]
+struct Remote {
+    name: String,
+    addresses: Vec<SocketAddr>,
+}
+
 struct Inner {
     name: String,
     keys: Keys,
-    others: Mutex<BTreeMap<NodeId, (Host, Arc<Client>)>>,
+    protection: Protection,
+    others: Mutex<BTreeMap<NodeId, (Remote, Arc<Client>)>>,
     receiver: Arc<dyn Receiver>,
 }
 
@@ -47,8 +56,29 @@ impl Mesh {
         receiver: Arc<dyn Receiver>,
     ) -> io::Result<Self> {
         let keys = Keys::random().map_err(io::Error::other)?;
-        let protection = Protection::Keys(keys.clone());
-        let inner = Inner { name: name.to_owned(), keys, others: Mutex::default(), receiver };
+        Self::listen_with(Protection::Keys(keys), name, address, receiver).await
+    }
+
+    /// Like [`Self::listen`], with any protection.
+    pub async fn listen_with(
+        protection: Protection,
+        name: &str,
+        address: SocketAddr,
+        receiver: Arc<dyn Receiver>,
+    ) -> io::Result<Self> {
+        let keys = match &protection {
+            Protection::Keys(keys) => keys.clone(),
+            Protection::Secret(_) | Protection::Insecure => {
+                Keys::random().map_err(io::Error::other)?
+            }
+        };
+        let inner = Inner {
+            name: name.to_owned(),
+            keys,
+            protection: protection.clone(),
+            others: Mutex::default(),
+            receiver,
+        };
         let inner = Arc::new(inner);
         let server = Server::listen(address, protection, Limits::default(), Arc::clone(&inner));
         Ok(Self { server: server.await?, inner })
@@ -75,6 +105,22 @@ impl Mesh {
             hosts.into_iter().map(|host| (host.key.number(&host.name), host)).collect();
         let listed = hosts.iter().map(|(node, host)| (*node, (host.name.clone(), host.key)));
         self.inner.keys.list(listed.collect());
+        self.connect(
+            hosts
+                .into_iter()
+                .map(|(node, Host { name, addresses, .. })| (node, Remote { name, addresses }))
+                .collect(),
+        );
+    }
+
+    /// Like [`Self::know`], for hosts that share a secret.
+    pub fn know_by_name(&self, hosts: impl Iterator<Item = (String, Vec<SocketAddr>)>) {
+        self.connect(
+            hosts.map(|(name, addresses)| (id_of(&name), Remote { name, addresses })).collect(),
+        );
+    }
+
+    fn connect(&self, hosts: BTreeMap<NodeId, Remote>) {
         let mut others = self.inner.others();
         others.retain(|node, (known, _)| hosts.get(node) == Some(known));
         for (node, host) in hosts {
@@ -91,13 +137,17 @@ impl Mesh {
     }
 }
 
+fn id_of(name: &str) -> NodeId {
+    Blake2s256::digest(name).iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
+}
+
 impl Inner {
     fn client(&self, node: NodeId, addresses: &[SocketAddr]) -> Client {
-        let (own, protection) = (self.hello(), Protection::Keys(self.keys.clone()));
-        Client::new(addresses, Some(node), &protection, move || own.clone())
+        let own = self.hello();
+        Client::new(addresses, Some(node), &self.protection, move || own.clone())
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Host, Arc<Client>)>> {
+    fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Remote, Arc<Client>)>> {
         self.others.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -121,7 +171,10 @@ impl Handler for Inner {
         Hello {
             versions: VERSIONS,
             cluster: None,
-            node: self.keys.public().number(&self.name),
+            node: match self.protection {
+                Protection::Keys(_) => self.keys.public().number(&self.name),
+                Protection::Secret(_) | Protection::Insecure => id_of(&self.name),
+            },
             name: self.name.clone(),
             // Unused: a mesh holds no elections.
             lease: 0,

@@ -3,6 +3,7 @@
 //! No entry point may panic on any input.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 pub use kube_vip_bgp::fuzzing::{bfd, bgp};
 use kube_vip_common::probe::{Message, WORDS};
@@ -15,6 +16,7 @@ use rtnetlink::packet_route::RouteNetlinkMessage;
 
 use crate::config::Config;
 use crate::dataplane::ebpf::cgroup::root::mounts;
+use crate::file::{self, Overrides};
 use crate::host::frames;
 pub use crate::netfilter::{conntrack, rule};
 pub use crate::peers::fuzzing::peer;
@@ -38,6 +40,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("event", event),
     ("frame", frame),
     ("http", http),
+    ("import", import),
     ("lock", lock),
     ("mountinfo", mountinfo),
     ("netlink", netlink),
@@ -53,6 +56,7 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("status", status),
     ("stream", stream),
     ("upnp", upnp),
+    ("vrrp", vrrp),
     ("wireguard", wireguard),
 ];
 
@@ -67,6 +71,41 @@ pub fn answer(bytes: &[u8]) {
 pub fn config(bytes: &[u8]) {
     if let Err(error) = Config::parse_bytes(bytes, "f", "host") {
         assert!(!error.to_string().contains('\n'));
+    }
+}
+
+/// A keepalived or HAProxy file. Whatever is imported must be a valid configuration.
+pub fn import(bytes: &[u8]) {
+    struct OneFile<'a>(&'a [u8]);
+
+    impl file::import::Environment for OneFile<'_> {
+        fn read(&self, _: &Path) -> std::io::Result<Vec<u8>> {
+            Ok(self.0.to_vec())
+        }
+
+        fn glob(&self, pattern: &Path) -> Vec<PathBuf> {
+            vec![pattern.to_owned()]
+        }
+
+        fn resolve(&self, _: &str) -> Option<IpAddr> {
+            Some([192, 0, 2, 1].into())
+        }
+    }
+
+    if let Ok(imported) =
+        file::import::import(&["f".into()], &Overrides::default(), &OneFile(bytes))
+    {
+        Config::parse(&imported.yaml, "f", "host").expect(&imported.yaml);
+    }
+}
+
+/// A VRRP advertisement.
+pub fn vrrp(bytes: &[u8]) {
+    for host in [IpAddr::from([1u8; 4]), IpAddr::from([1u8; 16])] {
+        let decode = |bytes: &[u8]| kube_vip_vrrp::Advertisement::decode(bytes, host, host);
+        if let Ok(advertisement) = decode(bytes) {
+            assert_eq!(decode(&advertisement.encode(host, host)), Ok(advertisement));
+        }
     }
 }
 

@@ -111,7 +111,7 @@ fn settings_are_documented_as_their_table_has_them() {
 #[test]
 fn examples_are_configurations() {
     Config::parse(SAMPLE, "the sample", "host").expect("the sample");
-    for name in ["README.md", "docs/hosts.md"] {
+    for name in ["README.md", "docs/hosts.md", "docs/vrrp.md"] {
         let text = read(name);
         for example in text.split("```yaml\n").skip(1) {
             let example = between(example, "", "\n```");

@@ -24,6 +24,11 @@ pub fn garbage_collector(server: &ApiServer) -> Result<Process> {
     controller_manager(server, "garbage-collector", "garbage-collector-controller")
 }
 
+/// Starts the controller that writes Endpoints objects.
+pub fn endpoints_controller(server: &ApiServer) -> Result<Process> {
+    controller_manager(server, "endpoints-controller", "endpoints-controller")
+}
+
 fn controller_manager(server: &ApiServer, name: &str, controllers: &str) -> Result<Process> {
     let host = server.host();
     let mut command = kubernetes_command(host, "kube-controller-manager")?;

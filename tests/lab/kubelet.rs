@@ -36,6 +36,10 @@ pub fn container(manifest: &str, node: &Host, server: &ApiServer, admin: &Admin)
         let name = variable["name"].as_str().context("a variable without name")?;
         let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
             Some("spec.nodeName") => node.name(),
+            Some("metadata.name") => object["metadata"]["name"].as_str().context("no name")?,
+            Some("metadata.namespace") => {
+                object["metadata"]["namespace"].as_str().context("no namespace")?
+            }
             None => variable["value"].as_str().unwrap_or_default(),
             Some(other) => anyhow::bail!("{name} is from {other}"),
         };

@@ -52,6 +52,7 @@ mod http_backend;
 mod https;
 mod inspect;
 mod intervals;
+mod keepalived;
 mod kubelet;
 mod links;
 pub mod machine;
@@ -99,7 +100,9 @@ pub use config::{Balancer, Config, Peer, Transport, backends};
 pub use connection::{Attempt, BackendReply, Connection, ask_by_datagram};
 pub use contender::{ClientGo, Contender, ElectionSettings};
 pub use control_plane::{ControlPlane, LEASE, kubectl, managing};
-pub use controllers::{controllers, garbage_collector, kube_proxy, kube_proxy_with};
+pub use controllers::{
+    controllers, endpoints_controller, garbage_collector, kube_proxy, kube_proxy_with,
+};
 pub use credentials::{Credentials, User};
 pub use doc_commands::{Reader, commands};
 pub use election::{SECRET, STATE_DIR, by_quorum, electing, electing_in, electing_over};
@@ -115,6 +118,7 @@ pub use host::Host;
 pub use http_backend::Site;
 pub use inspect::{Counters, Entry, Snapshot};
 pub use intervals::{Interval, Intervals, expect_one_owner};
+pub use keepalived::Keepalived;
 pub use kubelet::container;
 pub use links::Stacked;
 pub use observer::{ProbeResult, WINDOW, Watch, owner, responders, who_has};

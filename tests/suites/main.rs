@@ -19,6 +19,7 @@ mod observability;
 mod routing_table;
 mod services;
 mod upnp;
+mod vrrp;
 mod wireguard;
 mod without_bpf;
 

@@ -59,7 +59,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
     }
     launch::build_and_exec(
         ("bench", Profile::Release),
-        &[Need::Toolchain, Need::Linker, Need::Peer],
+        &[Need::Toolchain, Need::Linker, Need::Lab],
         args.toolchain,
         &arguments,
         &variables,

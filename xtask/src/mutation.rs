@@ -165,7 +165,7 @@ pub(crate) fn build_variant(tools: &setup::Tools, file: &str) -> Result<PathBuf>
 }
 
 /// The directories that the agent is compiled from, without its eBPF programs.
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "kube-vip",
     "kube-vip-base",
     "kube-vip-bgp",
@@ -176,6 +176,7 @@ const SOURCES: [&str; 11] = [
     "kube-vip-plan",
     "kube-vip-quorum",
     "kube-vip-upnp",
+    "kube-vip-vrrp",
     "manifests",
 ];
 

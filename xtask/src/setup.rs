@@ -28,6 +28,8 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "nsenter", package: "util-linux", why: "enters lab hosts" },
     Program { name: "unshare", package: "util-linux", why: "makes lab hosts" },
     Program { name: "bpftool", package: "bpftool", why: "shows programs and maps" },
+    Program { name: "keepalived", package: "keepalived", why: "a VRRP peer" },
+    Program { name: "haproxy", package: "haproxy", why: "a load balancer to migrate from" },
     Program { name: "systemctl", package: "systemd", why: "tests the systemd unit" },
 ];
 
@@ -66,13 +68,6 @@ const KBUILD_PROGRAMS: &[Program] = &[
 /// Builds the Kubernetes binaries. Any version can download the required one.
 const GO: Program =
     Program { name: "go", package: "golang-go", why: "compiles the API server of the tests" };
-
-/// Alternatives that the benchmark compares against.
-const PEER_PROGRAMS: &[Program] = &[Program {
-    name: "keepalived",
-    package: "keepalived",
-    why: "the benchmark measures its failover too",
-}];
 
 /// Build dependencies of bpf-linker, apart from LLVM.
 const BUILD_PROGRAMS: &[Program] = &[
@@ -120,8 +115,6 @@ pub(crate) enum Need {
     Kbuild,
     /// Go of any version.
     Go,
-    /// Alternatives that the benchmark compares against.
-    Peer,
     /// Clippy for the eBPF toolchain.
     BpfClippy,
 }
@@ -261,9 +254,6 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
             Some(path) => survey.there.push(path.display().to_string()),
             None => survey.programs(&[GO]),
         }
-    }
-    if needs.contains(&Need::Peer) {
-        survey.programs(PEER_PROGRAMS);
     }
     if needs.contains(&Need::BpfClippy) {
         survey_clippy(&mut survey);

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use kube_vip_quorum::time::Timing;
 use kube_vip_quorum::transport::Secrets;
 
+use super::vrrp::{Group, Vrrp};
+
 /// How VIP owners are chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Election {
@@ -18,6 +20,8 @@ pub enum Election {
         /// The previous owner keeps the VIP on its interface until a new owner is known.
         keeps_address: bool,
     },
+    /// By VRRP, which gives two owners during a partition.
+    Vrrp(Box<Vrrp>),
 }
 
 impl Election {
@@ -30,12 +34,43 @@ impl Election {
         matches!(self, Self::Lease { .. })
     }
 
-    /// Whether a running agent can reload to `other`. Only the secret may change.
+    pub fn vrrp(&self) -> Option<&Vrrp> {
+        if let Self::Vrrp(vrrp) = self { Some(vrrp) } else { None }
+    }
+
+    pub fn vrrp_groups(&self) -> &[Group] {
+        self.vrrp().map_or(&[], |vrrp| &vrrp.groups)
+    }
+
+    /// The quorum's settings, if this host only votes.
+    pub fn witness(&self) -> Option<&Quorum> {
+        match self {
+            Self::Quorum(quorum) if quorum.witness => Some(quorum),
+            _ => None,
+        }
+    }
+
+    /// The secret that protects traffic between configured peers.
+    pub fn secret(&self) -> Option<&SecretSource> {
+        match self {
+            Self::Quorum(quorum) => Some(&quorum.secret),
+            Self::Vrrp(vrrp) => vrrp.secret.as_ref(),
+            Self::File | Self::Lease { .. } => None,
+        }
+    }
+
+    /// Whether a running agent can reload to `other`. Only the secret and VRRP groups may change.
     pub fn can_become(&self, other: &Self) -> bool {
-        let (Self::Quorum(old), Self::Quorum(new)) = (self, other) else { return self == other };
-        let is_insecure = |quorum: &Quorum| quorum.secret == SecretSource::Insecure;
-        let same = Quorum { secret: old.secret.clone(), ..(**new).clone() } == **old;
-        same && is_insecure(old) == is_insecure(new)
+        let is_insecure =
+            |election: &Self| election.secret().map(|it| *it == SecretSource::Insecure);
+        let is_same = match (self, other) {
+            (Self::Quorum(old), Self::Quorum(new)) => {
+                Quorum { secret: old.secret.clone(), ..(**new).clone() } == **old
+            }
+            (Self::Vrrp(_), Self::Vrrp(_)) => true,
+            _ => self == other,
+        };
+        is_same && is_insecure(self) == is_insecure(other)
     }
 }
 
@@ -53,12 +88,21 @@ pub struct Quorum {
     /// Peers are discovered rather than configured. An unlisted peer is then removed only if it is also unresponsive,
     /// and peer addresses may change at any time.
     pub discovered: bool,
+    /// This host only votes, and has no data plane.
+    pub witness: bool,
 }
 
 impl Quorum {
     /// The default configuration for discovered peers.
     pub fn discovered(secret: SecretSource, state_dir: PathBuf) -> Self {
-        Self { secret, state_dir, weight: 1, timing: Timing::default(), discovered: true }
+        Self {
+            secret,
+            state_dir,
+            weight: 1,
+            timing: Timing::default(),
+            discovered: true,
+            witness: false,
+        }
     }
 }
 

@@ -202,4 +202,9 @@ pub struct Peer {
 
 impl Peer {
     pub const DEFAULT_PORT: u16 = 10000;
+
+    /// Where the host's agent listens.
+    pub fn socket_addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.iter().map(|ip| SocketAddr::new(*ip, self.port)).collect()
+    }
 }

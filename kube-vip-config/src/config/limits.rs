@@ -43,7 +43,8 @@ impl RequiredEntries {
     pub(crate) fn of(vips: usize, own: usize, load_balancers: &[LoadBalancer]) -> Self {
         let mut needs = Self { frontends: 0, backends: 0 };
         for lb in load_balancers {
-            let addresses = if lb.bind_to_vip { vips } else { own.max(2) };
+            let addresses =
+                if lb.bind_to_vip { lb.vips.as_ref().map_or(vips, Vec::len) } else { own.max(2) };
             needs.frontends += addresses;
             needs.backends += addresses * lb.backends.len();
         }

@@ -14,6 +14,7 @@ mod routing;
 pub(crate) mod rules;
 mod service;
 mod vip;
+pub mod vrrp;
 mod wireguard;
 
 pub use balancer::{

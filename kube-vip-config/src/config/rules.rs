@@ -176,7 +176,7 @@ pub(crate) fn backend_notices(balancer: &LoadBalancer, vips: &[IpAddr]) -> Vec<S
     if backends.iter().all(|backend| backend.weight == 0) {
         notices.push("all backends have weight 0; connections will be refused".to_owned());
     }
-    for vip in vips.iter().filter(|_| balancer.bind_to_vip) {
+    for vip in balancer.vips.as_deref().unwrap_or(vips).iter().filter(|_| balancer.bind_to_vip) {
         if !backends.iter().any(|backend| backend.address.is_ipv4() == vip.is_ipv4()) {
             let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
             notices.push(format!("no {family} backend; connections to {vip} will be refused"));

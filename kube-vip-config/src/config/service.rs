@@ -103,7 +103,7 @@ impl Config {
                         .troubles
                         .push(ServiceCondition::new("NotOnThisNode", why));
                 }
-                None => self.notices.push(format!("skipping a VIP resolved from `address`: {why}")),
+                None => self.notices.push(format!("skipping a VIP: {why}")),
             }
             left_out.insert(vip);
         }

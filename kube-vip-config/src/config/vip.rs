@@ -26,7 +26,7 @@ pub struct Vip {
     pub macvlan: Option<Arc<Macvlan>>,
     /// Announce the VIP only while [`Config::local_server`](super::Config::local_server) is healthy.
     pub needs_local_server: bool,
-    /// The VIP was resolved from a control plane DNS name.
+    /// The VIP comes from a control plane DNS name or a ConfigMap, so it is skipped if this host cannot serve it.
     pub named: bool,
     /// Only Services use the VIP, so its owner records it in the address registry.
     pub of_service: bool,
@@ -48,7 +48,7 @@ impl Vip {
     pub fn lease(&self) -> Option<&LeaseName> {
         match &self.owner {
             Owner::Lease { name, .. } => name.as_ref(),
-            Owner::File | Owner::Hosts { .. } | Owner::Everyone => None,
+            Owner::File | Owner::Hosts { .. } | Owner::Vrrp | Owner::Everyone => None,
         }
     }
 
@@ -76,6 +76,8 @@ pub enum Owner {
         /// Leases of the other Services at the address. Go kube-vip answers under any of them.
         tied: BTreeSet<LeaseName>,
     },
+    /// The master of the VRRP group that lists the VIP.
+    Vrrp,
     /// All hosts at once: routers choose among them.
     Everyone,
 }
@@ -87,6 +89,7 @@ impl Owner {
             Election::File => Self::File,
             Election::Quorum(_) => Self::Hosts { prefer: Vec::new() },
             Election::Lease { .. } => Self::lease(None),
+            Election::Vrrp(_) => Self::Vrrp,
         }
     }
 

@@ -13,11 +13,12 @@ use crate::config::{
 };
 use crate::text::quote;
 
-pub(super) const KEYS: [&str; 18] = [
+pub(super) const KEYS: [&str; 19] = [
     "name",
     "type",
     "port",
     "bindToVip",
+    "vip",
     "backendPort",
     "backends",
     "tableSize",
@@ -75,7 +76,7 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
         let protocol = match kind(&entry) {
             Kind::Http => {
                 if let Some(lb) = http::read(&entry, defaults) {
-                    seen.check(&entry, &lb.name, (lb.bind_to_vip, Protocol::Tcp, lb.port));
+                    seen.check(&entry, &lb.name, (lb.bind_to_vip, Protocol::Tcp, lb.port), None);
                     found.proxied.push(lb);
                 }
                 continue;
@@ -84,7 +85,12 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
             Kind::Wrong => None,
         };
         if let Some(lb) = load_balancer(&entry, protocol, defaults) {
-            seen.check(&entry, &lb.name, (lb.bind_to_vip, lb.protocol, lb.port));
+            seen.check(
+                &entry,
+                &lb.name,
+                (lb.bind_to_vip, lb.protocol, lb.port),
+                lb.vips.as_deref(),
+            );
             found.balanced.push(lb);
         }
     }
@@ -95,11 +101,18 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
 #[derive(Default)]
 struct Seen {
     names: BTreeMap<String, String>,
-    frontends: BTreeMap<(bool, Protocol, u16), String>,
+    /// The load balancers of each port by VIP; `None` stands for all addresses.
+    frontends: BTreeMap<(bool, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
 }
 
 impl Seen {
-    fn check(&mut self, entry: &Section<'_>, name: &str, frontend: (bool, Protocol, u16)) {
+    fn check(
+        &mut self,
+        entry: &Section<'_>,
+        name: &str,
+        frontend: (bool, Protocol, u16),
+        vips: Option<&[IpAddr]>,
+    ) {
         if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
             entry.problem(
@@ -107,7 +120,13 @@ impl Seen {
                 format!("{shown} is already the name of {other}; names must be unique"),
             );
         }
-        if let Some(other) = self.frontends.insert(frontend, entry.path.clone()) {
+        let users = self.frontends.entry(frontend).or_default();
+        let mut other =
+            if vips.is_some() { users.get(&None) } else { users.values().next() }.cloned();
+        for vip in vips.map_or(vec![None], |vips| vips.iter().copied().map(Some).collect()) {
+            other = other.or(users.insert(vip, entry.path.clone()));
+        }
+        if let Some(other) = other {
             let (on_vip, protocol, port) = frontend;
             let place = if on_vip { "the VIP" } else { "the hosts" };
             let message = format!(
@@ -132,7 +151,11 @@ fn load_balancer(
     if !entry.has("port") {
         entry.missing("port", "missing; set the port clients connect to");
     }
-    let bind_to_vip = entry.boolean("bindToVip").unwrap_or(false);
+    let vips = entry.subset("vip", defaults.vips);
+    let bind_to_vip = entry.boolean("bindToVip").unwrap_or(vips.is_some());
+    if vips.is_some() && !bind_to_vip {
+        entry.problem("vip", "conflicts with `bindToVip: false`; remove one of them");
+    }
     let table_size = table_size(entry).unwrap_or(defaults.table_size);
     let affinity = affinity(entry);
     let bounds = Duration::from_secs(1)..=Duration::from_secs(86400);
@@ -156,7 +179,7 @@ fn load_balancer(
         protocol,
         port,
         bind_to_vip,
-        vips: None,
+        vips,
         table_size,
         affinity,
         affinity_timeout,

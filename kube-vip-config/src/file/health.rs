@@ -26,7 +26,7 @@ const HTTP_KEYS: [&str; 3] = ["path", "host", "status"];
 /// Keys valid only for type https.
 const TLS_KEYS: [&str; 2] = ["caFile", "insecureSkipVerify"];
 
-const MAX_THRESHOLD: u32 = 100;
+pub(super) const MAX_THRESHOLD: u32 = 100;
 /// The status codes that kubelet probes treat as healthy.
 const HEALTHY_STATUSES: (u16, u16) = (200, 399);
 const MAX_LEN: usize = 1024;
@@ -37,13 +37,17 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
         return (protocol? == Protocol::Tcp).then_some(HealthCheck::TCP);
     };
     let path = entry.path_of("healthCheck");
-    let section = Section::new(node, path, &KEYS, entry.diagnostics)?;
+    check(&Section::new(node, path, &KEYS, entry.diagnostics)?)
+}
+
+/// Parses the [`KEYS`] of a section.
+pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let kind = section.text("type");
     let kind = kind.as_ref().map_or("tcp", |kind| kind.value.as_str());
     let probe = match kind {
         "tcp" => Probe::Tcp,
-        "http" => Probe::Http(http(&section, None)),
-        "https" => Probe::Http(http(&section, Some(trust(&section)?))),
+        "http" => Probe::Http(http(section, None)),
+        "https" => Probe::Http(http(section, Some(trust(section)?))),
         "none" => return None,
         other => {
             let message = format!("{} is invalid: expected tcp, http, https or none", quote(other));
@@ -52,10 +56,10 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
         }
     };
     if kind == "tcp" {
-        without_effect(&section, &HTTP_KEYS, "http and https");
+        without_effect(section, &HTTP_KEYS, "http and https");
     }
     if kind != "https" {
-        without_effect(&section, &TLS_KEYS, "https");
+        without_effect(section, &TLS_KEYS, "https");
     }
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
     let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());

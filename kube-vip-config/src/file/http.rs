@@ -29,6 +29,9 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
         entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
     }
     source_ranges::refuse(entry);
+    if entry.has("vip") {
+        entry.problem("vip", "type http listens on all VIPs; use `bindToVip: true`");
+    }
     let port = entry.port("port");
     if !entry.has("port") {
         entry.missing("port", "missing; set the port clients connect to");

@@ -4,6 +4,7 @@ mod balancers;
 mod forwarding;
 mod health;
 mod http;
+pub mod import;
 mod limits;
 mod monitoring;
 mod overrides;
@@ -17,6 +18,7 @@ mod sample;
 mod source_ranges;
 mod top_level;
 mod uplinks;
+mod vrrp;
 
 pub use overrides::{Key, Overrides};
 pub use sample::{MANIFEST, SAMPLE};

@@ -16,7 +16,7 @@ pub(super) struct Peers {
     pub(super) remote: Vec<Peer>,
 }
 
-/// Parses the peers; `host` is the default peer id with `singleNode`.
+/// Parses the peers; `host` is the default peer id of a host without peers.
 pub(super) fn read(
     section: &Section<'_>,
     vips: &[IpAddr],
@@ -27,7 +27,7 @@ pub(super) fn read(
     let local = match section.get("localPeer") {
         Some(node) => Section::new(node, section.path_of("localPeer"), &KEYS, section.diagnostics)
             .and_then(|local| reader.peer(&local)),
-        None if single_node => {
+        None if single_node || section.has("vrrp") && section.is_blank("remotePeers") => {
             let (id, addresses, pods) = (host.to_owned(), Vec::new(), Vec::new());
             Some(Peer { id, addresses, port: Peer::DEFAULT_PORT, pods })
         }

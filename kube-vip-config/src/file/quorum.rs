@@ -11,12 +11,14 @@ use kube_vip_quorum::transport::SecretError;
 
 use super::peers::Peers;
 use super::reader::{Located, Section, address};
-use crate::config::{Election, Owner, Quorum, SecretSource, Vip, Vips, rules};
+use super::vrrp;
+use crate::config::vrrp::Vrrp;
+use crate::config::{Election, Owner, Quorum, SecretSource, Vip, VipInterface, Vips, rules};
 use crate::text::quote;
 use crate::text::yaml::Value;
 
-pub(super) const KEYS: [&str; 7] =
-    ["stateDir", "weight", "prefer", "heartbeat", "lease", "deadAfter", "election"];
+pub(super) const KEYS: [&str; 8] =
+    ["stateDir", "weight", "prefer", "heartbeat", "lease", "deadAfter", "election", "witness"];
 
 /// The default directory for Raft state.
 const STATE_DIR: &str = "/var/lib/kube-vip";
@@ -27,6 +29,8 @@ pub(super) struct ParsedElection {
     pub(super) election: Election,
     /// Preferred host ids, by VIP.
     preferences: BTreeMap<IpAddr, Vec<String>>,
+    /// The VIPs that are not on the primary interface.
+    pub(super) interfaces: BTreeMap<IpAddr, String>,
 }
 
 impl ParsedElection {
@@ -36,7 +40,11 @@ impl ParsedElection {
             Some(prefer) => Owner::Hosts { prefer: prefer.clone() },
             None => Owner::by(&self.election),
         };
-        addresses.iter().map(|address| (*address, Vip::new(owner(address)))).collect()
+        let interface = |address| self.interfaces.get(address).cloned().map(VipInterface::Named);
+        addresses
+            .iter()
+            .map(|it| (*it, Vip { interface: interface(it), ..Vip::new(owner(it)) }))
+            .collect()
     }
 }
 
@@ -49,9 +57,28 @@ pub(super) fn read(
 ) -> ParsedElection {
     let alone = single_node || peers.is_some_and(|peers| peers.remote.is_empty());
     let way = section.text("election");
+    let is_vrrp = way.as_ref().map(|it| it.value == "vrrp");
+    if section.has("vrrp") || is_vrrp == Some(true) {
+        let conflicts = [
+            ("election", is_vrrp == Some(false)),
+            ("singleNode", single_node),
+            ("quorum", section.has("quorum")),
+        ];
+        for (key, _) in conflicts.iter().filter(|(_, conflicts)| *conflicts) {
+            section.problem(key, "conflicts with `vrrp`; remove one of them");
+        }
+        return by_vrrp(section, vips);
+    }
     let (quorum, preferences) = quorum(section, peers, vips);
+    if quorum.witness && (alone || way.as_ref().is_some_and(|it| it.value == "file")) {
+        section.problem("quorum", "a witness needs `remotePeers` and `election: quorum`");
+    }
     let many = peers.map_or(1, |peers| peers.remote.len() + 1);
-    let by_quorum = ParsedElection { election: Election::Quorum(Box::new(quorum)), preferences };
+    let by_quorum = ParsedElection {
+        election: Election::Quorum(Box::new(quorum)),
+        preferences,
+        ..ParsedElection::default()
+    };
     let agreed = || {
         if let Some(warning) = even_number(many) {
             section.diagnostics.notice("remotePeers", &warning);
@@ -80,11 +107,18 @@ pub(super) fn read(
         }
         Some("quorum") => agreed(),
         Some(other) => {
-            let message = format!("{} is invalid: expected quorum or file", quote(other));
+            let message = format!("{} is invalid: expected quorum, vrrp or file", quote(other));
             section.problem("election", message);
             ParsedElection::default()
         }
     }
+}
+
+fn by_vrrp(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
+    let (groups, interfaces) = vrrp::read(section, vips);
+    let secret = Some(secret(section)).filter(|it| *it != SecretSource::Environment);
+    let election = Election::Vrrp(Box::new(Vrrp { groups, secret, discovered: false }));
+    ParsedElection { election, interfaces, ..ParsedElection::default() }
 }
 
 fn quorum(
@@ -102,6 +136,7 @@ fn quorum(
         weight: 1,
         timing,
         discovered: false,
+        witness: false,
     };
     let Some(written) = written else { return (quorum, BTreeMap::new()) };
     let bounds = Duration::from_millis(1)..=Duration::from_secs(60);
@@ -115,6 +150,7 @@ fn quorum(
     if let Err(error) = quorum.timing.checked() {
         written.problem(error.setting, format!("{:?} {}", error.value, error.problem));
     }
+    quorum.witness = written.boolean("witness").unwrap_or(false);
     quorum.weight = written.number("weight", 0, 1000).unwrap_or(1);
     if let Some(path) = path(&written, "stateDir") {
         quorum.state_dir = path;

@@ -1,6 +1,7 @@
 //! Typed getters for YAML maps. They record errors and continue, so that all are reported at once.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -249,6 +250,33 @@ impl<'a> Section<'a> {
                 Vec::new()
             }
         }
+    }
+
+    pub(super) fn address(&self, key: &str) -> Option<IpAddr> {
+        Some(address(&self.text(key)?, self.diagnostics)?.value)
+    }
+
+    pub(super) fn addresses(&self, key: &str) -> Vec<IpAddr> {
+        self.words(key)
+            .iter()
+            .filter_map(|word| Some(address(word, self.diagnostics)?.value))
+            .collect()
+    }
+
+    /// Reads a selection of `vips`; `None` if the key is blank.
+    pub(super) fn subset(&self, key: &str, vips: &[IpAddr]) -> Option<Vec<IpAddr>> {
+        if self.is_blank(key) {
+            return None;
+        }
+        let mut listed = BTreeSet::from_iter(self.addresses(key));
+        let subset = vips.iter().copied().filter(|vip| listed.remove(vip)).collect();
+        if let Some(other) = listed.first() {
+            self.problem(
+                key,
+                format!("{other} is not one of the configured VIPs; add it to `vip`"),
+            );
+        }
+        Some(subset)
     }
 
     /// Reads a YAML list or a comma-separated string.

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use super::overrides::Overrides;
 use super::top_level;
-use crate::config::ConfigError;
+use crate::config::{Config, ConfigError};
 use crate::text::host_name;
 use crate::text::yaml::{Entry, Node, Value};
 
@@ -26,15 +26,20 @@ impl Overrides {
         let config = top_level::read("", "the command line", &host_name(), self)?;
         let mut root = Node { line: 0, value: Value::Map(Vec::new()) };
         self.apply_to(&mut root);
-        let mut text = HEAD.to_owned();
-        if let Value::Map(entries) = &root.value {
-            keys(&mut text, entries, 0);
-        }
-        if !config.remote_peers.is_empty() {
-            text.push_str(SECRET);
-        }
-        Ok(text)
+        Ok(file(&root, &config))
     }
+}
+
+/// Renders `root`, from which `config` was read.
+pub(super) fn file(root: &Node, config: &Config) -> String {
+    let mut text = HEAD.to_owned();
+    if let Value::Map(entries) = &root.value {
+        keys(&mut text, entries, 0);
+    }
+    if config.election.secret().is_some() {
+        text.push_str(SECRET);
+    }
+    text
 }
 
 fn keys(text: &mut String, entries: &[Entry], depth: usize) {
@@ -57,6 +62,9 @@ fn keys(text: &mut String, entries: &[Entry], depth: usize) {
                         other => drop(writeln!(text, "{}", scalar(other))),
                     }
                 }
+            }
+            Value::Text(password) if key == "password" => {
+                let _ = writeln!(text, " {}", serde_json::json!(password));
             }
             other => drop(writeln!(text, " {}", scalar(other))),
         }

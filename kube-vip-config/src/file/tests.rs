@@ -335,7 +335,7 @@ fn every_mistake_is_named_with_its_value_and_the_way_out() {
         // Quorum.
         (with("quorum: {prefer: {10.0.0.9: [a]}}"), "f, line 6: quorum.prefer.10.0.0.9: 10.0.0.9 is not one of the configured VIPs".into()),
         (with("quorum: {prefer: {x: [a]}}"), r#"f, line 6: quorum.prefer.x: "x" is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"#.into()),
-        (with("election: raft"), r#"f, line 6: election: "raft" is invalid: expected quorum or file"#.into()),
+        (with("election: raft"), r#"f, line 6: election: "raft" is invalid: expected quorum, vrrp or file"#.into()),
         (head("remotePeers:\n- {id: b, address: 10.0.0.2}\n", "") + "election: quorum\n", "f, line 4: election: quorum requires peers: list them under remotePeers, or remove this key".into()),
         (with("secret: hunter2"), "f, line 6: secret: 7 characters do not encode 32 bytes (43 or 44 characters of base64, or 64 hexadecimal digits); use the output of `kube-vip secret`, not a password".into()),
         (with("secretFile: secret"), r#"f, line 6: secretFile: "secret" is invalid: expected an absolute path"#.into()),

@@ -16,7 +16,7 @@ use crate::text::yaml::{self, Value};
 use crate::text::{looks_like_a_name, quote};
 
 /// Keys that have an effect; [`retired::KEYS`] are known too.
-pub(super) const KEYS: [&str; 34] = [
+pub(super) const KEYS: [&str; 35] = [
     "vip",
     "interface",
     "uplinks",
@@ -46,6 +46,7 @@ pub(super) const KEYS: [&str; 34] = [
     "keepOnExit",
     "election",
     "quorum",
+    "vrrp",
     "secretFile",
     "insecurePeers",
     "prometheusServer",
@@ -70,9 +71,19 @@ pub(super) fn read(
         root.value = Value::Map(Vec::new());
     }
     given.apply_to(&mut root);
+    read_tree(&root, source, host, given)
+}
+
+/// Validates a tree to which `given` has been applied.
+pub(super) fn read_tree(
+    root: &yaml::Node,
+    source: &str,
+    host: &str,
+    given: &Overrides,
+) -> Result<Config, ConfigError> {
     let diagnostics = Diagnostics::default();
     let known: Vec<&str> = KEYS.into_iter().chain(retired::keys()).collect();
-    let config = Section::new(&root, String::new(), &known, &diagnostics)
+    let config = Section::new(root, String::new(), &known, &diagnostics)
         .and_then(|section| Some((config(&section, host)?, section)));
     let complete = config.map(|(config, section)| {
         retired::notices(&section);
@@ -84,7 +95,7 @@ pub(super) fn read(
     problems.extend(found.into_iter().map(|problem| given.name(problem)));
     match complete {
         Some(mut config) if problems.is_empty() => {
-            notices.extend(given.notices(&root));
+            notices.extend(given.notices(root));
             config.notices = notices;
             Ok(config)
         }
@@ -101,7 +112,12 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let nat_ports = forwarding::ports(section);
     let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
     let balancers = balancers::read(section, &defaults);
-    require_vip_or_balancer(section, &vips, &balancers);
+    let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
+    // A witness may use the other hosts' file, but needs neither VIPs nor an interface.
+    let is_witness = ownership.election.witness().is_some();
+    if !is_witness {
+        require_vip_or_balancer(section, &vips, &balancers);
+    }
     let Balancers { balanced: load_balancers, proxied: http_balancers } = balancers;
 
     let flag = |key, default| section.boolean(key).unwrap_or(default);
@@ -112,7 +128,13 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     let keep_on_exit = flag("keepOnExit", false);
     let xdp_mode = uplinks::xdp_mode(section);
     let reply_devices = uplinks::reply_devices(section);
-    let interfaces = uplinks::read(section);
+    let interfaces = if is_witness { Some(Default::default()) } else { uplinks::read(section) };
+    if is_witness && start_as_leader {
+        section.problem(
+            "startAsLeader",
+            "a witness cannot bootstrap a cluster; set this on another host",
+        );
+    }
     let local_clients = local_clients(section);
     let cgroup_root = cgroup_root(section);
     let instance = instance(section);
@@ -134,9 +156,13 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
              hosts' own addresses; set `bindToVip: true` to serve the VIP",
         );
     }
-    let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
     let Peers { local, remote } = peers?;
-    let (interface, uplinks) = interfaces?;
+    let (interface, mut uplinks) = interfaces?;
+    for name in ownership.interfaces.values() {
+        if !uplinks.contains(name) {
+            uplinks.push(name.clone());
+        }
+    }
     let defaults = Config::new(instance?, interface, local);
     Some(Config {
         uplinks,

@@ -45,6 +45,11 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
         list.always(&["vip_leaderelection", "vip_leasename", "vip_leaseduration"]);
         list.always(&["vip_renewdeadline", "vip_retryperiod"]);
     }
+    if settings.text("vip_leaderelectiontype") == "vrrp" {
+        list.always(&["vip_leaderelectiontype", "vrrp_id"]);
+        list.changed(&["vrrp_priority", "vrrp_interval", "vrrp_version"]);
+        list.changed(&["vrrp_password", "vrrp_preempt", "vrrp_peers"]);
+    }
     if is_raft(settings) {
         list.changed(&["vip_leaderelectiontype", "vip_startleader", "vip_peers", "vip_peerport"]);
         list.changed(&["vip_statedir"]);

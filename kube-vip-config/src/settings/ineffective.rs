@@ -31,6 +31,10 @@ impl Settings {
                 "{place}: has no effect with {agreement} election; run a separate agent for Services"
             ));
         }
+        if self.is_on("svc_enable") && !self.is_on("cp_enable") && agreement != "kubernetes" {
+            let place = self.value("vip_leaderelectiontype").place();
+            lines.push(format!("{place}: has no effect without cp_enable; Services use Leases"));
+        }
         let address = self.value("address");
         if self.is_on("svc_enable") && !self.is_on("cp_enable") && !address.text.is_empty() {
             let place = address.place();

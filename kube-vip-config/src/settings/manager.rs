@@ -12,7 +12,7 @@ use kube_vip_kubernetes::services::{Families, Name};
 use super::OtherFamily;
 use crate::config::{
     Announce, EgressSettings, Forwarding, Peer, Router, RoutingTable, SecretSource, Speaker,
-    VipInterface, XdpMode,
+    VipInterface, XdpMode, vrrp,
 };
 
 /// The validated settings of `kube-vip manager`.
@@ -178,6 +178,7 @@ pub enum ElectionBackend {
     Raft(Raft),
     /// etcd, with the configured Lease name and timers.
     Etcd(Endpoints),
+    Vrrp(Box<vrrp::Group>),
 }
 
 /// Raft settings for control plane nodes.
@@ -287,7 +288,7 @@ impl ControlPlane {
     pub fn raft(&self) -> Option<&Raft> {
         match &self.agreement {
             ElectionBackend::Raft(raft) => Some(raft),
-            ElectionBackend::Lease | ElectionBackend::Etcd(_) => None,
+            ElectionBackend::Lease | ElectionBackend::Etcd(_) | ElectionBackend::Vrrp(_) => None,
         }
     }
 }

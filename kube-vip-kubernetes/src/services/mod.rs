@@ -4,6 +4,7 @@ mod cluster_ip;
 mod endpoints;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
+pub mod keepalived_vip;
 mod service;
 mod slice_watch;
 mod slices;

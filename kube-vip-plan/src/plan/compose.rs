@@ -64,7 +64,7 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
             senders: nodes::senders(view),
             service_proxy_ports: frontends::service_proxy_ports(view, &vips),
             vips,
-            unlisted_owners: config.election.is_by_lease(),
+            unlisted_owners: config.election.is_by_lease() || config.election.vrrp().is_some(),
             hops,
             nat_ports: config.nat_ports.unwrap_or_default(),
             frontends,
@@ -137,9 +137,12 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
 /// Whether flows are replicated to peers, for failover. With Lease election, peers are known only if there is load
 /// balancing.
 fn replicates(config: &Config, has_ports: bool) -> bool {
-    match config.election {
+    match &config.election {
         Election::Quorum(_) => !config.single_node,
         Election::Lease { .. } => has_ports || !config.load_balancers.is_empty(),
+        Election::Vrrp(vrrp) => {
+            vrrp.secret.is_some() || vrrp.discovered && !config.load_balancers.is_empty()
+        }
         Election::File => false,
     }
 }

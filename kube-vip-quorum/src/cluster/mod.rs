@@ -46,6 +46,9 @@ pub struct Host {
     /// The host's configured VIPs; it can hold no others. Older releases send `None`, which allows all.
     #[serde(default)]
     pub vips: Option<BTreeSet<IpAddr>>,
+    /// The host only votes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
 }
 
 /// Placement settings of a VIP.

@@ -402,7 +402,8 @@ impl Inner {
             addresses: addresses.to_vec(),
             weight: settings.weight,
             drained: false,
-            vips: Some(self.configured_vips().into_keys().collect()),
+            vips: Some(self.configured_vips().into_keys().filter(|_| !settings.witness).collect()),
+            witness: settings.witness,
         }
     }
 }

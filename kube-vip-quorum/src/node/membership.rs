@@ -323,7 +323,7 @@ impl Inner {
         if !leads {
             return;
         }
-        let vips = self.configured_vips();
+        let vips = self.wanted_vips(&applied.cluster);
         if applied.cluster.vips != vips {
             let _ = self.write(Command::Vips(vips)).await;
         }

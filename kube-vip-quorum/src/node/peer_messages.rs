@@ -22,7 +22,11 @@ struct Hosts {
 impl Directory for Hosts {
     fn hosts(&self) -> BTreeMap<NodeId, String> {
         let applied = self.applied.borrow();
-        let others = applied.cluster.hosts.iter().filter(|(node, _)| **node != self.node);
+        let others = applied
+            .cluster
+            .hosts
+            .iter()
+            .filter(|(node, host)| **node != self.node && !host.witness);
         others.map(|(node, host)| (*node, host.name.clone())).collect()
     }
 

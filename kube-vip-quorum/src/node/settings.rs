@@ -31,6 +31,8 @@ pub struct Settings {
     pub addresses: Vec<SocketAddr>,
     /// This host's relative share of the VIPs.
     pub weight: u32,
+    /// The host only votes, and ignores `vips`.
+    pub witness: bool,
     pub peers: Vec<Peer>,
     pub vips: BTreeMap<IpAddr, Vip>,
     /// Authentication and encryption of peer traffic.
@@ -115,7 +117,7 @@ pub fn even_number(hosts: usize) -> Option<String> {
     match hosts {
         2 => Some(
             "two hosts: if either fails, the quorum is lost and no VIP has an owner; add a \
-             third host, even if it only votes"
+             third host, even if only as a witness (`quorum.witness`)"
                 .to_owned(),
         ),
         _ if hosts > 0 && hosts.is_multiple_of(2) => Some(format!(
@@ -147,6 +149,7 @@ mod tests {
             bootstrap: Bootstrap::Never,
             bootstrap_wait: Duration::ZERO,
             lookout: BootstrapProbe::default(),
+            witness: false,
         }
     }
 

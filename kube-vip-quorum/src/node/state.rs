@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use super::Inner;
-use crate::cluster::{NodeId, Vip};
+use crate::cluster::{Cluster, NodeId, Vip};
 use crate::transport::{ClusterId, Keyring};
 
 /// A host's Raft role.
@@ -29,6 +29,7 @@ pub struct MemberStatus {
     /// Relative share of the VIPs.
     pub weight: u32,
     pub drained: bool,
+    pub witness: bool,
     /// The VIPs assigned to this member.
     pub assigned: Vec<IpAddr>,
 }
@@ -109,6 +110,7 @@ impl Inner {
                 role: if *id == node { role } else { part(*id) },
                 weight: host.weight,
                 drained: host.drained,
+                witness: host.witness,
                 assigned: applied.cluster.of(*id).map(|(vip, _)| vip).collect(),
             })
             .collect();
@@ -126,7 +128,7 @@ impl Inner {
             _ => unknown.chain(unnamed).cloned().collect(),
         };
         let holding = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
-        let own = self.configured_vips();
+        let own = self.wanted_vips(&applied.cluster);
         let agreed = &applied.cluster.vips;
         let differing = own.keys().filter(|vip| !agreed.contains_key(vip));
         let differing = differing.chain(agreed.keys().filter(|vip| !own.contains_key(vip)));
@@ -160,6 +162,16 @@ impl Inner {
             *standing = next;
             changed
         });
+    }
+
+    /// The VIPs that this host would assign as the leader. A witness takes them from the other members.
+    pub(super) fn wanted_vips(&self, cluster: &Cluster) -> BTreeMap<IpAddr, Vip> {
+        if !self.settings.witness {
+            return self.configured_vips();
+        }
+        let all = || cluster.vips.keys().copied().collect();
+        let vips = cluster.hosts.values().flat_map(|host| host.vips.clone().unwrap_or_else(all));
+        vips.map(|vip| (vip, cluster.vips.get(&vip).cloned().unwrap_or_default())).collect()
     }
 
     /// The VIPs of this host's configuration.

@@ -114,6 +114,7 @@ impl Hosts {
                 bootstrap: if at == 0 { Bootstrap::Told } else { Bootstrap::Never },
                 bootstrap_wait: Duration::from_millis(300),
                 lookout: BootstrapProbe::default(),
+                witness: false,
                 name: name.clone(),
             };
             (name, settings)

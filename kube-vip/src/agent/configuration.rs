@@ -158,13 +158,18 @@ impl Agent {
         }
     }
 
-    /// Adds quorum members that the file does not list to the configured peers.
+    /// Adds quorum members that the file does not list to the configured peers, and removes witnesses.
     pub(super) fn add_members(&mut self, state: &mut State) {
         let unnamed =
             self.election.member().map(|it| it.unnamed(&self.written)).unwrap_or_default();
         let mut config = Arc::clone(&self.written);
         if !unnamed.is_empty() {
             Arc::make_mut(&mut config).remote_peers.extend(unnamed);
+        }
+        if let Some(member) = self.election.member()
+            && config.remote_peers.iter().any(|peer| member.is_witness(&peer.id))
+        {
+            Arc::make_mut(&mut config).remote_peers.retain(|peer| !member.is_witness(&peer.id));
         }
         if state.config != config {
             let before = std::mem::replace(&mut state.config, config);

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use super::preload::Preload;
 use super::signals::Signals;
 use super::start::{self, Setup};
-use super::{kubernetes, requests};
+use super::{kubernetes, requests, witness};
 use crate::config::{Config, Limits};
 use crate::host::run_dir;
 use crate::instance;
 use crate::publish::AgentSocket;
 use crate::settings::Manager;
 use crate::source::file::{self, Origin};
-use crate::source::kubernetes::least_limits;
+use crate::source::kubernetes::{keepalived_vip, least_limits};
 
 /// Runs on a plain host until SIGTERM or SIGINT, and leaves the host as it was found. With `keepOnExit` in the file, or
 /// `keep_on_exit`, SIGTERM leaves the data plane to the next agent.
@@ -22,7 +22,33 @@ use crate::source::kubernetes::least_limits;
 pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let source = file::watch(origin, config);
-    let setup = Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None };
+    if let Some(quorum) = source.config.election.witness().cloned() {
+        return witness::run(source, &quorum, &mut signals).await;
+    }
+    let setup =
+        Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None, api: None };
+    start::run(setup, &mut Preload::default(), &mut signals).await
+}
+
+/// Like [`run_file`], but in place of kube-keepalived-vip.
+pub async fn run_keepalived_vip(
+    manager: Manager,
+    options: keepalived_vip::Options,
+) -> anyhow::Result<()> {
+    let mut signals = Signals::listen()?;
+    let (api, keep_on_exit) = (kubernetes::api::access(&manager), manager.keeps_data_plane);
+    let source = tokio::select! {
+        source = keepalived_vip::follow(manager, options, &api) => source?,
+        _ = signals.end() => return Ok(()),
+    };
+    let setup = Setup {
+        source,
+        keep_on_exit,
+        candidacy: None,
+        discovery: None,
+        cluster: None,
+        api: Some(api),
+    };
     start::run(setup, &mut Preload::default(), &mut signals).await
 }
 

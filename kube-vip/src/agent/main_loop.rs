@@ -195,6 +195,12 @@ impl Agent {
             debug!(%address, %peer, protocol = claim.by, "peer announced the VIP");
             return;
         }
+        // A VRRP master need not be a peer, so a backup cannot recognise its MAC address.
+        if state.config.election.vrrp().is_some()
+            && state.drivers.dataplane.fence().remaining(&address).is_none()
+        {
+            return;
+        }
         let of_ours = peer.is_some();
         warn!(
             %address, %mac, interface = claim.interface,

@@ -32,5 +32,7 @@ mod start;
 mod state;
 mod status;
 mod takeover;
+mod witness;
 
-pub use launch::{run_file, run_manager};
+pub use launch::{run_file, run_keepalived_vip, run_manager};
+pub(crate) use start::check_file;

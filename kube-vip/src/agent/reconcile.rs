@@ -120,6 +120,7 @@ impl Agent {
     /// Advances the election and duplicate address detection.
     fn elect(&mut self, state: &mut State) -> Elected {
         state.quorum = self.election.member().map(|member| member.standing());
+        state.vrrp = self.election.vrrp().map(|it| it.status(&self.written)).unwrap_or_default();
         self.election.settle(&self.written);
         let mut standings = match self.phase {
             Phase::Preparing => VipRoles::default(),

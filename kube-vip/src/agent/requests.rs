@@ -42,10 +42,14 @@ pub(super) async fn reply(
         {
             return Reply::Now(answer);
         }
-        let why =
-            "this command requires a quorum; this agent uses `election: file`, a Lease or etcd";
+        let why = "this command requires a quorum; this agent uses `election: file`, VRRP, a Lease or etcd";
         return Reply::Now(Answer::Refused(why.to_owned()));
     };
+    submit(orders, order)
+}
+
+/// Passes an admin command to the quorum.
+pub(super) fn submit(orders: &watch::Receiver<Option<AdminClient>>, order: AdminCommand) -> Reply {
     let Some(orders) = orders.borrow().clone() else {
         let why = "this host is not a quorum member; see `kube-vip status` for the reason";
         return Reply::Now(Answer::Refused(why.to_owned()));

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
+use kube_vip_kubernetes::client::Access;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -31,13 +32,14 @@ use crate::dataplane::{Driver, Ipv6Upgrade, Sysctls};
 use crate::egress::Egress;
 use crate::election::fixed::Fixed;
 use crate::election::kubernetes::{Candidacy, Candidates, ElectionStore};
-use crate::election::quorum::{self, Member};
-use crate::election::{Election, LoopIteration, STALL_TIMEOUT};
+use crate::election::quorum::Member;
+use crate::election::vrrp::Groups;
+use crate::election::{self, Election, LoopIteration, STALL_TIMEOUT};
 use crate::host::{capabilities, descriptors, memory, run_dir};
 use crate::mirror::MirrorFilters;
 use crate::observe::conflicts::Claim;
 use crate::peers::{Discovery, Peers};
-use crate::preflight::{check_host, check_host_ports, mirror_error};
+use crate::preflight::{check_host, check_host_ports, mirror_error, use_primary_names};
 use crate::proxy::Proxies;
 use crate::publish::{AgentSocket, HttpQuery, HttpServer, VipLocks};
 use crate::settings::LinkDownPolicy;
@@ -66,6 +68,7 @@ pub(crate) struct Setup {
     /// Peer discovery, with Lease election.
     pub(crate) discovery: Option<Discovery>,
     pub(crate) cluster: Option<Cluster>,
+    pub(crate) api: Option<Access>,
 }
 
 /// Runs an agent until shutdown. A startup error leaves the host unchanged.
@@ -74,7 +77,7 @@ pub(super) async fn run(
     preload: &mut Preload,
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
-    let Setup { source, keep_on_exit, candidacy, discovery, cluster } = setup;
+    let Setup { source, keep_on_exit, candidacy, discovery, cluster, api } = setup;
     let Source { name, mut config, ports, changes } = source;
     capabilities::check()?;
     preload.resize(&config.limits);
@@ -140,7 +143,10 @@ pub(super) async fn run(
     let unlinked = cluster.as_ref().map(|cluster| cluster.manager.unlinked).unwrap_or_default();
     let mut election =
         election(&config, candidacy, unlinked, &dataplane, &sources, heartbeat.subscribe()).await?;
-    let peers = peers(election.member(), discovery, &mut dataplane);
+    let peers = match election.vrrp().filter(|_| config.election.secret().is_some()) {
+        Some(groups) => groups.replicate(&config, dataplane.travels()).await?.map(Arc::new),
+        None => peers(election.member(), discovery, &mut dataplane),
+    };
     if let Some(peers) = &peers {
         sources.said = peers.said();
     }
@@ -165,7 +171,7 @@ pub(super) async fn run(
 
     let has_many = ports.len() > PREBUILD_THRESHOLD;
     let view = View::beginning(Arc::clone(&config), ports, links);
-    let state = State::new(&name, view, sources.probes.clone(), drivers, cluster);
+    let state = State::new(&name, view, sources.probes.clone(), drivers, cluster, api);
     let (ask, questions) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
         state: Arc::new(Mutex::new(state)),
@@ -214,10 +220,21 @@ fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     if let Some(error) = mirror_error(config, links) {
         anyhow::bail!(error);
     }
-    if let config::Election::Quorum(quorum) = &config.election {
-        quorum::check(quorum)?;
+    check_secret(config)
+}
+
+fn check_secret(config: &Config) -> anyhow::Result<()> {
+    config.election.secret().map_or(Ok(()), |secret| election::protection(secret).map(drop))
+}
+
+/// Runs the startup checks of a plain host, and changes nothing.
+pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<()> {
+    if config.election.witness().is_some() {
+        return check_secret(&config);
     }
-    Ok(())
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    use_primary_names(&mut config, &links);
+    check(&config, &links)
 }
 
 fn parameters(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
@@ -243,6 +260,7 @@ async fn election(
         (config::Election::Quorum(quorum), _) => {
             Box::new(Member::start(config, quorum, fence, unlinked, heartbeat).await?)
         }
+        (config::Election::Vrrp(_), _) => Box::new(Groups::start(config, fence, heartbeat)?),
         (config::Election::Lease { .. }, Some(mut candidacy)) => {
             if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
                 settings.fenced = dataplane.unavailable.is_none()

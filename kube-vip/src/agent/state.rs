@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use kube_vip_kubernetes::client::Access;
 use kube_vip_quorum::node;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use crate::election::{Election, LoopIteration};
 use crate::observe::conflicts::Conflicts;
 use crate::observe::owners::Owners;
 use crate::plan::{self, Desired, Routing};
-use crate::publish::{HttpServer, VipLocks};
+use crate::publish::{HttpServer, VipLocks, VrrpStatus};
 use crate::report::PathEvents;
 use crate::view::{Probes, View};
 
@@ -80,12 +81,14 @@ pub(super) struct State {
     pub(super) probes: watch::Receiver<Probes>,
     pub(super) drivers: Drivers,
     pub(super) cluster: Option<Cluster>,
+    pub(super) api: Option<Access>,
     /// Errors of the last reconciliation.
     pub(super) failures: Vec<String>,
     /// Notices about VIPs that were on this host before the agent started.
     pub(super) foreign: Vec<String>,
     /// Raft state, with quorum election.
     pub(super) quorum: Option<node::NodeStatus>,
+    pub(super) vrrp: Vec<VrrpStatus>,
     /// Foreign claims to VIPs.
     pub(super) conflicts: Conflicts,
     /// How often VIPs have changed hands.
@@ -118,6 +121,7 @@ impl State {
         probes: watch::Receiver<Probes>,
         drivers: Drivers,
         cluster: Option<Cluster>,
+        api: Option<Access>,
     ) -> Self {
         Self {
             config_path: source.into(),
@@ -128,9 +132,11 @@ impl State {
             probes,
             drivers,
             cluster,
+            api,
             failures: Vec::new(),
             foreign: Vec::new(),
             quorum: None,
+            vrrp: Vec::new(),
             conflicts: Conflicts::default(),
             owners: Owners::default(),
             unserved: Vec::new(),

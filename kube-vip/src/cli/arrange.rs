@@ -1,4 +1,5 @@
-//! Accepts flags before the subcommand (`kube-vip --arp manager`), as Go kube-vip does.
+//! Accepts flags before the subcommand (`kube-vip --arp manager`), as Go kube-vip does, and kube-keepalived-vip's
+//! flags without any.
 
 use std::ffi::OsString;
 
@@ -21,6 +22,13 @@ pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString
     }
     arranged.extend(words);
     arranged.extend(early);
+    let starts_with =
+        |word: &OsString, prefix: &str| word.as_encoded_bytes().starts_with(prefix.as_bytes());
+    if arranged.get(1).is_some_and(|word| starts_with(word, "-"))
+        && arranged.iter().any(|word| starts_with(word, "--services-configmap"))
+    {
+        arranged.insert(1, "keepalived-vip".into());
+    }
     arranged
 }
 
@@ -38,6 +46,10 @@ mod tests {
             ),
             ("x --version --arp", "x --version --arp"),
             ("x --arp", "x --arp"),
+            (
+                "x --vrid 1 --services-configmap=a/b",
+                "x keepalived-vip --vrid 1 --services-configmap=a/b",
+            ),
             ("x", "x"),
         ] {
             let arranged = arrange(line.split(' ').map(OsString::from));

@@ -1,26 +1,35 @@
-//! `kube-vip check`: validates and prints the manager's settings.
+//! `kube-vip check`: validates the manager's settings, or a plain host's file.
 
 use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use serde_json::{Map, Value, json};
 
-use super::output;
+use super::{output, runtime};
+use crate::config::ConfigError;
+use crate::file::Overrides;
 use crate::publish::Style;
 use crate::publish::columns::{Cell, Table};
 use crate::settings::{self, Flags, Kind, Origin, Settings};
+use crate::{agent, source};
 
-/// Validate the flags, environment and configuration file for `kube-vip manager`
+/// Validate the settings of `kube-vip manager`, or the file of `kube-vip start`
 ///
 /// Prints each non-default setting with its source, then ignored settings, then errors. Starts nothing. Exits with 0
-/// if the manager would start.
+/// if the agent would start.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = settings::help("\
 Examples:
+  kube-vip check -c /etc/kube-vip/config.yaml
   kube-vip check --arp --controlplane --address 192.168.0.40
   kube-vip check --config-file kube-vip.yaml --all          Include defaults
   kube-vip check -o json | jq .settings.vip_leaseduration   For scripts"))]
 pub(super) struct Check {
+    /// Check this plain host's file, also against its interfaces, secret and commands
+    #[arg(short = 'c', long = "config", value_name = "FILE")]
+    file: Option<PathBuf>,
+
     /// Output format; json and yaml include defaults
     #[arg(short, long, value_enum, default_value_t)]
     output: Format,
@@ -46,6 +55,9 @@ const SECRET: &str = "(secret)";
 
 impl Check {
     pub(super) fn run(self) -> anyhow::Result<()> {
+        if let Some(path) = &self.file {
+            return check_file(path, self.output);
+        }
         let mut settings = settings::load(&self.flags);
         let mut notices = Vec::new();
         // Legacy manifests use `start`, which implies the control plane.
@@ -87,6 +99,39 @@ impl Check {
             return Ok(());
         }
         Err(output::all(problems.iter().map(|problem| anyhow!("{problem}"))))
+    }
+}
+
+fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
+    let mut given = Overrides::default();
+    given.add_variables(|name| std::env::var(name).ok());
+    let origin = source::file::Origin { file: Some(path.to_owned()), given };
+    let (config, name) = (origin.load(), origin.name());
+    let notices = config.as_ref().map(|it| it.notices.clone()).unwrap_or_default();
+    let result =
+        config.map_err(anyhow::Error::from).and_then(|it| runtime::run(agent::check_file(it)));
+    let problems = match result.map_err(anyhow::Error::downcast::<ConfigError>) {
+        Ok(()) => Vec::new(),
+        Err(Ok(error)) => error
+            .problems()
+            .iter()
+            .map(|it| ConfigError::new(&name, vec![it.clone()]).to_string())
+            .collect(),
+        Err(Err(error)) => vec![format!("{error:#}")],
+    };
+    let report = json!({ "notices": notices, "problems": problems });
+    output::print(match format {
+        Format::Json => format!("{report:#}\n"),
+        Format::Yaml => crate::manifest::to_yaml(&[report]),
+        Format::Table => {
+            notices.iter().for_each(|notice| output::warning(notice));
+            if problems.is_empty() { format!("{name} is valid\n") } else { String::new() }
+        }
+    })?;
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(output::all(problems.into_iter().map(anyhow::Error::msg)))
     }
 }
 

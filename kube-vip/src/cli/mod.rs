@@ -7,7 +7,9 @@ mod completion;
 mod drain;
 mod explain;
 mod flags;
+mod import;
 mod instance;
+mod keepalived_vip;
 mod man;
 mod manager;
 mod manifest;
@@ -51,6 +53,7 @@ enum Command {
     Manager(Box<manager::Manager>),
     #[command(hide = true)]
     Service(Box<manager::Service>),
+    KeepalivedVip(Box<keepalived_vip::KeepalivedVip>),
     Check(Box<check::Check>),
     Manifest(manifest::Manifest),
     Kubeadm(manifest::Kubeadm),
@@ -74,6 +77,7 @@ pub fn main() -> ExitCode {
         Command::Start(command) => command.run(),
         Command::Manager(command) => command.run(),
         Command::Service(command) => command.run(),
+        Command::KeepalivedVip(command) => command.run(),
         Command::Check(command) => command.run(),
         Command::Manifest(command) => command.run(),
         Command::Kubeadm(command) => command.run(),
@@ -125,6 +129,9 @@ mod tests {
             "start --kubeConfig /etc/kubernetes/admin.conf --inCluster --leaderElection=true",
             "sample config --vip 10.0.0.1 --lbPort=6443",
             "sample manifest",
+            "sample config --from a --from b --interface eth1",
+            "check -c f -o json",
+            "keepalived-vip --services-configmap a/b --use-unicast=True --release-vips -v=2 --v 3",
             "status",
             "status -o wide --instance x",
             "explain tcp 10.0.0.7:40000 10.0.0.100:80",

@@ -93,7 +93,7 @@ fn text(quorum: &QuorumStatus) -> String {
     let mut text = String::new();
     let width = quorum.hosts.iter().map(|host| host.id.len()).max().unwrap_or(0);
     for host in &quorum.hosts {
-        let QuorumHostStatus { id, addresses, role, weight, drained, assigned } = host;
+        let QuorumHostStatus { id, addresses, role, weight, drained, witness, assigned } = host;
         let role = match role {
             QuorumRole::Leader => "leader ",
             QuorumRole::Voter => "voter  ",
@@ -104,6 +104,9 @@ fn text(quorum: &QuorumStatus) -> String {
         let _ = write!(text, "{id:width$}  {role}  {}", addresses.join(" "));
         if *weight != 1 {
             let _ = write!(text, "  weight {weight}");
+        }
+        if *witness {
+            text.push_str("  witness");
         }
         if *drained {
             text.push_str("  drained");
@@ -131,6 +134,7 @@ mod tests {
     #[test]
     fn who_takes_part_is_told_line_by_line() {
         let host = |id: &str, role, drained| QuorumHostStatus {
+            witness: false,
             id: id.to_owned(),
             addresses: vec![([10, 77, 0, 11], 10000).into()],
             role,

@@ -1,9 +1,11 @@
 //! `kube-vip sample`: prints sample files.
 
+use std::path::PathBuf;
+
 use kube_vip_config::file::{MANIFEST, Overrides, SAMPLE};
 
 use super::flags::Flags;
-use super::output;
+use super::{import, output};
 
 /// Print a sample configuration or manifest
 #[derive(Debug, clap::Args)]
@@ -11,6 +13,7 @@ use super::output;
 Examples:
   kube-vip sample config > config.yaml     With comments
   kube-vip sample config --vip 10.0.0.100 --interface eno1 > config.yaml
+  kube-vip sample config --from keepalived.conf --from haproxy.cfg > config.yaml
   kube-vip sample manifest > /etc/kubernetes/manifests/kube-vip.yaml")]
 pub(super) struct Sample {
     #[command(subcommand)]
@@ -20,7 +23,14 @@ pub(super) struct Sample {
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// Print a commented configuration for three hosts that share a VIP, or one generated from the flags
-    Config(Box<Flags>),
+    Config {
+        /// Convert this keepalived or HAProxy file, and warn about each line that is not carried over (repeatable)
+        #[arg(long, value_name = "FILE")]
+        from: Vec<PathBuf>,
+
+        #[command(flatten)]
+        flags: Box<Flags>,
+    },
     /// Print a static Pod that runs kube-vip with a configuration file from the host
     Manifest,
 }
@@ -28,8 +38,13 @@ enum Action {
 impl Sample {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match &self.action {
-            Action::Config(flags) if flags.is_empty() => output::print(SAMPLE),
-            Action::Config(flags) => {
+            Action::Config { from, flags } if !from.is_empty() => {
+                let mut given = Overrides::default();
+                flags.add_to(&mut given, false);
+                import::run(from, &given)
+            }
+            Action::Config { flags, .. } if flags.is_empty() => output::print(SAMPLE),
+            Action::Config { flags, .. } => {
                 let mut given = Overrides::default();
                 flags.clone().or_sample().add_to(&mut given, false);
                 output::print(given.render()?)

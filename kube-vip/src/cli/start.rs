@@ -76,7 +76,10 @@ impl Start {
              example) or use flags (see `kube-vip start --help`)"
         );
         let config = origin.load()?;
-        privileges::give_up(!can_pin());
+        match config.election.witness() {
+            Some(_) => privileges::drop_all(),
+            None => privileges::give_up(!can_pin()),
+        }
         runtime::run(agent::run_file(origin, config, self.keep_on_exit))
     }
 

@@ -21,7 +21,7 @@ pub(super) struct Carrier {
 #[derive(Clone, Copy, Debug)]
 struct Down {
     since: Instant,
-    patience: Duration,
+    grace: Duration,
 }
 
 impl Carrier {
@@ -36,17 +36,16 @@ impl Carrier {
             self.down = None;
             return true;
         }
-        let patience = if was_up { self.unlinked.patience } else { Duration::ZERO };
-        let down = *self.down.get_or_insert(Down { since: now, patience });
+        let grace = if was_up { self.unlinked.patience } else { Duration::ZERO };
+        let down = *self.down.get_or_insert(Down { since: now, grace });
         let time = now.duration_since(down.since);
-        time < down.patience
-            || self.unlinked.alone && !others && time >= down.patience + NO_CARRIER_DELAY
+        time < down.grace || self.unlinked.alone && !others && time >= down.grace + NO_CARRIER_DELAY
     }
 
     /// Time until a timeout may change this host's eligibility.
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        let Down { since, patience } = self.down?;
-        let times = [patience, patience + NO_CARRIER_DELAY];
+        let Down { since, grace } = self.down?;
+        let times = [grace, grace + NO_CARRIER_DELAY];
         times
             .iter()
             .filter_map(|time| (since + *time).checked_duration_since(now))

@@ -9,6 +9,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use tokio::time::Instant;
 
 use super::quorum::Member;
+use super::vrrp::Groups;
 use crate::config::{Config, ServicePorts};
 use crate::view::{Check, Health, Link, VipRoles};
 
@@ -64,6 +65,11 @@ pub trait Election: Send + Sync {
 
     /// The quorum member; `None` for other election backends.
     fn member(&mut self) -> Option<&mut Member> {
+        None
+    }
+
+    /// The VRRP groups; `None` for other election backends.
+    fn vrrp(&mut self) -> Option<&mut Groups> {
         None
     }
 }

@@ -11,9 +11,7 @@ use futures_util::future::BoxFuture;
 use kube_vip_quorum::cluster::Vip;
 use kube_vip_quorum::grant::Lease;
 use kube_vip_quorum::messaging::{Messenger, Receiver};
-use kube_vip_quorum::node::{
-    self, AdminClient, AdminCommand, AdminError, Bootstrap, Node, Settings,
-};
+use kube_vip_quorum::node::{self, AdminClient, AdminCommand, Bootstrap, Node, Settings};
 use kube_vip_quorum::raft::Applied;
 use kube_vip_quorum::readiness::CheckResult;
 use kube_vip_quorum::time::{Boot, Clock};
@@ -25,6 +23,7 @@ use tokio::time::Instant;
 use super::absent_members::Absences;
 use super::bootstrap_probe::{self, LastClaim};
 use super::carrier::Carrier;
+use super::membership::{change_hosts, describe};
 use super::secret::{self, SecretWatcher};
 use super::watchdog::watch_over;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
@@ -87,7 +86,7 @@ impl Member {
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         let protection = secret::protection(&quorum.secret)?;
-        let addresses = addresses(&config.local_peer);
+        let addresses = config.local_peer.socket_addresses();
         let mut listen = *addresses.first().context("localPeer has no address to listen at")?;
         if quorum.discovered {
             // Listen on all addresses, because peers may have discovered a different one.
@@ -103,6 +102,7 @@ impl Member {
             listen,
             addresses: addresses.clone(),
             weight: quorum.weight,
+            witness: quorum.witness,
             peers: config.remote_peers.iter().map(peer).collect(),
             vips: vips(config),
             protection,
@@ -200,6 +200,11 @@ impl Member {
             .collect();
         unnamed.sort_by(|a, b| a.id.cmp(&b.id));
         unnamed
+    }
+
+    /// Whether a host only votes.
+    pub fn is_witness(&self, id: &str) -> bool {
+        self.applied.borrow().cluster.hosts.values().any(|host| host.witness && host.name == id)
     }
 
     /// Watches the handle for admin commands.
@@ -420,34 +425,6 @@ fn missing<'a>(named: &'a Config, other: &'a Config) -> impl Iterator<Item = Str
     named.remote_peers.iter().map(|peer| &peer.id).filter(missing).cloned()
 }
 
-/// Describes a membership change for the log.
-fn describe(order: &AdminCommand) -> String {
-    match order {
-        AdminCommand::Admit { host } => format!("add {host}"),
-        AdminCommand::Remove { host } | AdminCommand::Retire { host } => format!("remove {host}"),
-        _ => "update".to_owned(),
-    }
-}
-
-/// Applies membership changes. Every agent submits them for its own configuration, so most find them already done.
-async fn change_hosts(orders: AdminClient, changes: Vec<AdminCommand>) {
-    for order in changes {
-        let change = describe(&order);
-        match orders.give(order).await {
-            Ok(()) => tracing::info!(change, "changed quorum membership"),
-            Err(AdminError::Refused(reason)) => {
-                tracing::info!(change, %reason, "skipped a quorum membership change");
-            }
-            Err(error) => {
-                tracing::error!(
-                    change, %error,
-                    "failed to change quorum membership; retry with `kube-vip peers`"
-                );
-            }
-        }
-    }
-}
-
 fn eligibility_setter(node: &Arc<Node>) -> impl Fn(bool) + Send + use<> {
     let node = Arc::clone(node);
     move |eligible| node.set_eligible(eligible)
@@ -483,12 +460,8 @@ fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
     elected.collect()
 }
 
-fn addresses(peer: &Peer) -> Vec<SocketAddr> {
-    peer.addresses.iter().map(|ip| SocketAddr::new(*ip, peer.port)).collect()
-}
-
 fn peer(peer: &Peer) -> node::Peer {
-    node::Peer { name: peer.id.clone(), addresses: addresses(peer) }
+    node::Peer { name: peer.id.clone(), addresses: peer.socket_addresses() }
 }
 
 /// Checks the secret, before anything is changed on the host.

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// The secret is missing or invalid.
-pub(super) fn protection(source: &SecretSource) -> anyhow::Result<Protection> {
+pub(crate) fn protection(source: &SecretSource) -> anyhow::Result<Protection> {
     match source {
         SecretSource::Insecure => Ok(Protection::Insecure),
         source => Ok(Protection::Secret(read(source)?.into())),

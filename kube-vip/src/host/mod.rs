@@ -10,6 +10,7 @@ mod netlink_message;
 mod packet_socket;
 pub(crate) mod poll;
 pub(crate) mod privileges;
+pub(crate) mod root_owned;
 pub(crate) mod run_dir;
 pub(crate) mod secret_file;
 pub(crate) mod tc_filters;

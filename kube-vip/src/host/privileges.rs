@@ -23,27 +23,35 @@ const NEEDED: [Capability; 8] = [
 /// Drops unneeded capabilities in this thread and those that it spawns. Set `keep_sys_admin` if the kernel may
 /// require `CAP_SYS_ADMIN` despite the narrower ones.
 pub(crate) fn give_up(keep_sys_admin: bool) {
-    if let Err(error) = try_give_up(keep_sys_admin) {
+    let mut needed: HashSet<Capability> = NEEDED.into();
+    if keep_sys_admin || !caps::runtime::thread_all_supported().contains(&Capability::CAP_BPF) {
+        needed.insert(Capability::CAP_SYS_ADMIN);
+    }
+    keep_only(&needed);
+}
+
+pub(crate) fn drop_all() {
+    keep_only(&HashSet::new());
+}
+
+fn keep_only(needed: &HashSet<Capability>) {
+    if let Err(error) = try_keep_only(needed) {
         // Not fatal: the process keeps the capabilities that it started with.
         debug!(%error, "failed to drop capabilities");
     }
 }
 
-fn try_give_up(keep_sys_admin: bool) -> Result<(), caps::errors::CapsError> {
+fn try_keep_only(needed: &HashSet<Capability>) -> Result<(), caps::errors::CapsError> {
     let supported = caps::runtime::thread_all_supported();
-    let mut needed: HashSet<Capability> = NEEDED.into();
-    if keep_sys_admin || !supported.contains(&Capability::CAP_BPF) {
-        needed.insert(Capability::CAP_SYS_ADMIN);
-    }
     // Shrink the bounding set first, because that needs `CAP_SETPCAP`. A process without it is already restricted.
-    for other in supported.difference(&needed) {
+    for other in supported.difference(needed) {
         let _ = caps::drop(None, CapSet::Bounding, *other);
     }
     for set in [CapSet::Ambient, CapSet::Inheritable] {
         caps::clear(None, set)?;
     }
-    let kept = &caps::read(None, CapSet::Permitted)? & &needed;
-    let effective = &caps::read(None, CapSet::Effective)? & &needed;
+    let kept = &caps::read(None, CapSet::Permitted)? & needed;
+    let effective = &caps::read(None, CapSet::Effective)? & needed;
     caps::set(None, CapSet::Effective, &effective)?;
     caps::set(None, CapSet::Permitted, &kept)
 }

@@ -12,13 +12,18 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
     );
     anyhow::ensure!(
         old.election.can_become(&new.election),
-        "election, quorum, insecurePeers: changing these requires a restart"
+        "election, quorum, insecurePeers: changing these, or adding or removing a secret, requires a restart"
     );
     // With discovery, peers advertise their own addresses, so those may change.
     let elects = matches!(&new.election, Election::Quorum(quorum) if !quorum.discovered);
     anyhow::ensure!(
         !elects || new.local_peer == old.local_peer,
         "localPeer: changing a quorum member requires a restart"
+    );
+    anyhow::ensure!(
+        new.election.vrrp().is_none_or(|vrrp| vrrp.secret.is_none())
+            || new.local_peer == old.local_peer,
+        "localPeer: changing a host that replicates flows requires a restart"
     );
     anyhow::ensure!(
         !elects

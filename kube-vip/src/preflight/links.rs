@@ -80,6 +80,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
             refuse("loadBalancers", format!("caFile of {name:?}: {error}"));
         }
     }
+    super::vrrp::errors(config, links).into_iter().for_each(|message| refuse("vrrp", message));
     if problems.is_empty() { Ok(()) } else { Err(ConfigError::new("", problems)) }
 }
 

@@ -5,6 +5,7 @@ mod interfaces;
 mod links;
 mod mirror;
 mod ports;
+mod vrrp;
 
 pub use change::check_change;
 pub(crate) use interfaces::{find_vip_interfaces, keep_uplinks, primary_name, use_primary_names};

@@ -133,6 +133,7 @@ impl Dump {
             let kind = match plane.agreement {
                 ElectionBackend::Lease => "kubernetes",
                 ElectionBackend::Raft(_) => "raft",
+                ElectionBackend::Vrrp(_) => "vrrp",
                 ElectionBackend::Etcd(_) => "etcd",
             };
             self.line("Leader Election Type", kind);

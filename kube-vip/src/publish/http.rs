@@ -218,7 +218,8 @@ impl Source {
             return refusal;
         }
         match (request.uri().path(), endpoints) {
-            ("/healthz", _) => self.verdict(|verdict| verdict.broken, None).await,
+            // kube-keepalived-vip's manifests probe `/health`.
+            ("/healthz" | "/health", _) => self.verdict(|verdict| verdict.broken, None).await,
             ("/readyz", _) => {
                 let busy = "the agent is busy with a change";
                 self.verdict(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await

@@ -117,6 +117,8 @@ metrics! {
     QuorumRole = Gauge "kube_vip_quorum_role" ["role"],
     /// Current Raft term.
     QuorumTerm = Gauge "kube_vip_quorum_term" [],
+    /// This host's priority in a VRRP group.
+    VrrpPriority = Gauge "kube_vip_vrrp_priority" ["group", "interface", "state"],
     /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
     PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
     /// Delay in replicating NAT flows to a peer.
@@ -213,6 +215,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         ([it.id.clone(), it.address.to_string()], truth(it.degraded.is_some()))
     };
     page.put(Metric::PathDegraded, status.peers.iter().map(path))?;
+    page.put(
+        Metric::VrrpPriority,
+        status.vrrp.iter().map(|it| ([&it.name, &it.interface, &it.state], it.priority.into())),
+    )?;
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     api(&page, status)?;
@@ -511,7 +517,8 @@ mod tests {
             obstacles: Vec::new(),
         };
         let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
-        let page = page(&Status { routing, ..example() }, true).unwrap();
+        let page =
+            page(&Status { routing, vrrp: vec![Default::default()], ..example() }, true).unwrap();
         assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
         assert_eq!(names(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
     }

@@ -21,6 +21,7 @@ mod stale_files;
 mod status;
 mod stream;
 mod table;
+mod vrrp;
 mod wireguard;
 
 pub use columns::Style;
@@ -50,6 +51,7 @@ pub use status::{
 };
 pub use stream::{LongStatus, Parts};
 pub use table::render;
+pub use vrrp::{TrackerStatus, VrrpStatus};
 pub use wireguard::TunnelStatus;
 
 #[deprecated = "renamed to `HttpServer`"]

@@ -11,10 +11,11 @@ use super::network::{DhcpStatus, UpnpStatus};
 use super::proxies::ProxyStatus;
 use super::routing::{RouteStatus, RoutingStatus};
 use super::services::ServiceStatus;
+use super::vrrp::VrrpStatus;
 use super::wireguard::TunnelStatus;
 
 /// The status of one instance.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     pub instance: String,
     /// Version of the agent.
@@ -41,6 +42,8 @@ pub struct Status {
     /// `None` without quorum election.
     #[serde(default)]
     pub quorum: Option<QuorumStatus>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vrrp: Vec<VrrpStatus>,
     /// `None` without flow replication.
     #[serde(default)]
     pub replication: Option<ReplicationStatus>,
@@ -82,7 +85,7 @@ pub struct Status {
 }
 
 /// The active configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigStatus {
     pub path: String,
     /// Why the latest configuration was rejected. The previous one stays active.
@@ -232,7 +235,7 @@ pub enum PeerPath {
 }
 
 /// How processes of this host reach the virtual addresses.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientsStatus {
     /// The configured scope: `host`, `all` or `none`.
     pub processes: String,
@@ -244,12 +247,13 @@ pub struct ClientsStatus {
 }
 
 /// How sockets of this host get to a backend.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientsPath {
     /// eBPF programs redirect the socket on connect or send.
     Led,
     /// Through the VIP's owner, like a remote client.
+    #[default]
     Owner,
 }
 
@@ -284,6 +288,9 @@ pub struct QuorumHostStatus {
     pub weight: u32,
     /// Set by `kube-vip drain`: the host may own no VIP.
     pub drained: bool,
+    /// The host only votes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// The VIPs assigned to the host.
     pub assigned: Vec<IpAddr>,
 }

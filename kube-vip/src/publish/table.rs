@@ -24,6 +24,7 @@ pub fn render(status: &Status, style: Style) -> String {
     let mut out = String::new();
     head(&mut out, status, style);
     status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
+    super::vrrp::render(&mut out, &status.vrrp, style);
     vips(&mut out, status, style);
     wireguard::render(&mut out, &status.wireguard, style);
     peers(&mut out, status, style);
@@ -164,7 +165,12 @@ fn quorum(quorum: &QuorumStatus, style: Style) -> String {
     let voters = named(&|host| matches!(host.role, QuorumRole::Voter | QuorumRole::Leader));
     let learners = named(&|host| host.role == QuorumRole::Learner);
     let drained = named(&|host| host.drained);
-    for (hosts, what) in [(voters, "voters"), (learners, "learners"), (drained, "drained")] {
+    for (hosts, what) in [
+        (voters, "voters"),
+        (learners, "learners"),
+        (named(&|host| host.witness), "witness"),
+        (drained, "drained"),
+    ] {
         if !hosts.is_empty() {
             let _ = write!(text, "; {what} {}", hosts.join(" "));
         }

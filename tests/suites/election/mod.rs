@@ -10,3 +10,4 @@ pub(crate) mod members;
 pub(crate) mod ownership;
 pub(crate) mod quorum;
 pub(crate) mod silent_server;
+mod witness;

@@ -1,5 +1,6 @@
 //! Converts resolved settings to a typed [`Manager`], collecting all validation errors.
 
+mod election;
 mod network;
 mod routing;
 
@@ -8,17 +9,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use kube_vip_kubernetes::etcd::Endpoints;
 use kube_vip_kubernetes::services::Name;
 
 use super::manager::{
     Balancer, Class, ControlPlane, DnsMode, ElectionBackend, HealthCheck, Kubernetes, Lease,
-    LinkDownPolicy, Manager, Mode, Raft, Services,
+    LinkDownPolicy, Manager, Mode, Services,
 };
-use super::peers::named_peers;
 use super::resolve::{Origin, Problem, Settings};
 use crate::config::rules::MIN_HEALTH_PORT;
-use crate::config::{Forwarding, SecretSource, VipInterface, XdpMode};
+use crate::config::{Forwarding, VipInterface, XdpMode};
 use crate::text::hosts::listen_address;
 use crate::text::{host_name, looks_like_a_name, quote, words};
 
@@ -66,7 +65,7 @@ impl Reader<'_> {
         let s = self.settings;
         let mode = self.mode();
         let control_plane = s.is_on("cp_enable").then(|| self.control_plane(mode));
-        // Services need Kubernetes Leases, so Raft and etcd elections disable them.
+        // Services need Kubernetes Leases, so other elections disable them.
         let by_lease =
             control_plane.as_ref().is_none_or(|it| it.agreement == ElectionBackend::Lease);
         let services = (s.is_on("svc_enable") && by_lease).then(|| self.services(mode));
@@ -222,15 +221,17 @@ impl Reader<'_> {
 
     fn control_plane(&mut self, mode: Mode) -> ControlPlane {
         let s = self.settings;
-        let agreement = self.agreement();
+        let (vips, names) = self.vips();
+        let agreement = self.election(mode, &vips);
         let balances = match &agreement {
-            ElectionBackend::Lease => s.is_on("lb_enable") || mode == Mode::WireGuard,
+            ElectionBackend::Lease | ElectionBackend::Vrrp(_) => {
+                s.is_on("lb_enable") || mode == Mode::WireGuard
+            }
             // The Raft-elected owner's own API server may be down.
             ElectionBackend::Raft(_) => true,
             // etcd provides no node list to balance across.
             ElectionBackend::Etcd(_) => false,
         };
-        let (vips, names) = self.vips();
         ControlPlane {
             announce: mode.announce(),
             elected: self.elects_control_plane(),
@@ -306,63 +307,6 @@ impl Reader<'_> {
             self.refuse(setting, message);
         }
         lease
-    }
-
-    fn agreement(&mut self) -> ElectionBackend {
-        match self.settings.text("vip_leaderelectiontype") {
-            "raft" => ElectionBackend::Raft(self.raft()),
-            "etcd" => ElectionBackend::Etcd(self.etcd()),
-            _ => ElectionBackend::Lease,
-        }
-    }
-
-    fn etcd(&mut self) -> Endpoints {
-        let urls = words::list(self.settings.text("etcdEndpoints")).map(ToOwned::to_owned);
-        let urls: Vec<String> = urls.collect();
-        if urls.is_empty() {
-            let message = "missing; set the etcd endpoints, e.g. https://10.0.0.1:2379";
-            self.refuse("etcdEndpoints", message);
-        }
-        let file = |name| self.some(name).map(PathBuf::from);
-        let (certificate, key) = (file("etcdCert"), file("etcdKey"));
-        let authority = file("etcdCACert");
-        if certificate.is_some() != key.is_some() {
-            self.refuse("etcdCert", "must be set together with --etcdKey");
-        }
-        Endpoints { urls, authority, certificate, key }
-    }
-
-    fn raft(&mut self) -> Raft {
-        let s = self.settings;
-        let port = s.number("vip_peerport");
-        let peers = named_peers(s.text("vip_peers"), port).unwrap_or_else(|message| {
-            self.refuse("vip_peers", message);
-            Vec::new()
-        });
-        let state_dir = PathBuf::from(s.text("vip_statedir"));
-        if !state_dir.is_absolute() {
-            let message =
-                format!("{} is invalid: expected an absolute path", quote(s.text("vip_statedir")));
-            self.refuse("vip_statedir", message);
-        }
-        let secret = match s.text("vip_secret") {
-            "" => SecretSource::File(state_dir.join("secret")),
-            text => match text.parse() {
-                Ok(secret) => SecretSource::Text(secret),
-                Err(error) => {
-                    let error: kube_vip_quorum::transport::SecretError = error;
-                    let said = error.to_string();
-                    self.refuse("vip_secret", said.trim_start_matches("secret: "));
-                    SecretSource::Environment
-                }
-            },
-        };
-        let secret_object = self.some("vip_secretname").map(|text| match text.split_once('/') {
-            Some((namespace, name)) => (Some(namespace.to_owned()), name.to_owned()),
-            None => (None, text),
-        });
-        let first = s.is_on("vip_startleader");
-        Raft { first, peers, secret, secret_object, state_dir }
     }
 
     /// Validates the Lease timers: an owner must have time to retry, and must give up before others take over.

@@ -15,10 +15,10 @@ pub(super) const ELECTION: Group = Group {
             .flag("leaderElection")
             .key("enableLeaderElection")
             .does("Enable leader election; always on with --arp"),
-        setting(TYPE, Kind::Word(&["kubernetes", "raft", "etcd"]), "kubernetes")
+        setting(TYPE, Kind::Word(&["kubernetes", "raft", "etcd", "vrrp"]), "kubernetes")
             .flag("leaderElectionType")
             .key("leaderElectionType")
-            .does("Election backend: kubernetes (a Lease), raft or etcd"),
+            .does("Election backend: kubernetes (a Lease), raft, etcd or vrrp"),
         text("vip_leasename")
             .default("plndr-cp-lock")
             .flag("leaseName")
@@ -118,5 +118,48 @@ pub(super) const RAFT: Group = Group {
             .does("Shared secret from `kube-vip secret`; overrides the file and --secretName")
             .of(TYPE)
             .secret(),
+    ],
+};
+
+pub(super) const VRRP: Group = Group {
+    title: "VRRP election",
+    about: "With --leaderElectionType vrrp, a partition gives two owners.",
+    settings: &[
+        setting("vrrp_id", Kind::Number(1, 255), "51")
+            .flag("vrrpId")
+            .key("vrrpId")
+            .does("Virtual router ID, unique on the link")
+            .of(TYPE),
+        setting("vrrp_priority", Kind::Number(1, 254), "100")
+            .flag("vrrpPriority")
+            .key("vrrpPriority")
+            .does("The highest priority wins")
+            .of(TYPE),
+        setting("vrrp_interval", Kind::Duration, "1s")
+            .flag("vrrpInterval")
+            .key("vrrpInterval")
+            .does("Advertisement interval")
+            .of(TYPE),
+        setting("vrrp_version", Kind::Word(&["2", "3"]), "2")
+            .flag("vrrpVersion")
+            .key("vrrpVersion")
+            .does("Protocol version; IPv6 uses 3")
+            .of(TYPE),
+        setting("vrrp_password", Kind::Text, "")
+            .flag("vrrpPassword")
+            .key("vrrpPassword")
+            .does("Version 2 password")
+            .of(TYPE)
+            .secret(),
+        setting("vrrp_preempt", Kind::Bool, "true")
+            .flag("vrrpPreempt")
+            .key("vrrpPreempt")
+            .does("Take over from a lower priority")
+            .of(TYPE),
+        setting("vrrp_peers", Kind::List, "")
+            .flag("vrrpPeers")
+            .key("vrrpPeers")
+            .does("Unicast peers, instead of multicast")
+            .of(TYPE),
     ],
 };

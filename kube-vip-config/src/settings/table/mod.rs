@@ -16,13 +16,14 @@ pub use old::{NameKind, OLD, ObsoleteSetting};
 use super::setting::{Group, Setting};
 
 /// All setting groups, in display order.
-pub const GROUPS: [Group; 11] = [
+pub const GROUPS: [Group; 12] = [
     modes::MODES,
     control_plane::CONTROL_PLANE,
     balancer::BALANCER,
     balancer::HEALTH,
     election::ELECTION,
     election::RAFT,
+    election::VRRP,
     services::SERVICES,
     services::EGRESS,
     bgp::BGP,

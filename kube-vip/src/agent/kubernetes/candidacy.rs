@@ -10,7 +10,7 @@ use crate::election::kubernetes::{Candidacy, ElectionStore};
 use crate::settings::{ControlPlane, ElectionBackend, Lease, Manager};
 use crate::source::kubernetes::lease_name;
 
-/// Returns the election parameters; `None` with Raft, or if neither control plane nor Services are enabled.
+/// Returns the election parameters; `None` with Raft or VRRP, or if neither control plane nor Services are enabled.
 pub(super) async fn candidacy(
     manager: &Manager,
     server: &Access,
@@ -21,6 +21,7 @@ pub(super) async fn candidacy(
             raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
             return Ok(None);
         }
+        (Some(ControlPlane { agreement: ElectionBackend::Vrrp(_), .. }), _) => return Ok(None),
         (Some(ControlPlane { agreement: ElectionBackend::Etcd(endpoints), lease, .. }), _) => {
             // etcd reuses the Lease's name and timing.
             let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;

@@ -4,24 +4,21 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
-use kube_vip_kubernetes::client::{Access, ClientOptions};
+use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease;
 use kube_vip_kubernetes::pools::Allocator;
 use tracing::warn;
 
 use super::candidacy::{candidacy, services_leases};
-use super::{network, pools};
+use super::{api, network, pools};
 use crate::agent::start::Setup;
 use crate::dhcp::Dhcp;
 use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, ServiceElection};
 use crate::peers::Discovery;
-use crate::publish::{KubernetesStatus, RequestStatus, WatchStatus};
 use crate::report::Reporter;
 use crate::settings::Manager;
 use crate::source::kubernetes;
 use crate::upnp::Upnp;
-
-const DEFAULT_API_PORT: u16 = 6443;
 
 /// Time allowed for the last API writes at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +40,7 @@ pub(crate) struct Cluster {
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
 pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
-    let server = access(&manager);
+    let server = api::access(&manager);
     let mut candidacy = candidacy(&manager, &server).await?;
     let plane = manager.control_plane.as_ref();
     if plane
@@ -78,7 +75,8 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
             settings.annotations.extend([lease::control_plane_annotation(&vips)]);
         }
     }
-    let discovery = lease.as_ref().and(watches.nodes.clone()).map(|nodes| Discovery {
+    let discovers = lease.is_some() || source.config.election.vrrp().is_some();
+    let discovery = watches.nodes.clone().filter(|_| discovers).map(|nodes| Discovery {
         server: server.clone(),
         node: manager.node.clone(),
         key: if manager.services.is_some() { SERVICES_PEER } else { PEER },
@@ -91,42 +89,12 @@ pub(crate) async fn join(manager: Manager) -> anyhow::Result<Setup> {
     let allocator = pools::allocator(&manager, &server, watches.nodes, watches.reserved).await?;
     let reporter = Reporter::start(&manager, &server, watches.services);
     let keep_on_exit = manager.keeps_data_plane;
+    let api = Some(server.clone());
     let cluster = Some(Cluster { manager, lease, reporter, server, dhcp, upnp, allocator });
-    Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster })
+    Ok(Setup { source, keep_on_exit, candidacy, discovery, cluster, api })
 }
 
 impl Cluster {
-    pub(crate) fn status(&self) -> KubernetesStatus {
-        let counts = self.server.requests().counts().into_iter();
-        let requests = counts.map(|(kind, count)| RequestStatus {
-            verb: kind.verb.to_owned(),
-            resource: kind.resource,
-            code: kind.status,
-            count,
-        });
-        let watches = self.server.freshness().resources().into_iter();
-        let watches = watches.map(|(resource, stale)| WatchStatus {
-            resource,
-            stale_seconds: stale.as_ref().map_or(0, |it| it.duration.as_secs()),
-            error: stale.map(|it| it.error),
-        });
-        KubernetesStatus {
-            server: self.server.server(),
-            lease: self.lease.clone(),
-            requests: requests.collect(),
-            watches: watches.collect(),
-        }
-    }
-
-    /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.
-    pub(crate) fn staleness(&self) -> Option<String> {
-        let resources = self.server.freshness().resources().into_iter();
-        let (names, causes): (Vec<_>, Vec<_>) =
-            resources.filter_map(|(name, stale)| Some((name, stale?))).unzip();
-        let (error, names) = (causes.into_iter().max()?.error, names.join(", "));
-        Some(format!("stale view of {names}: failed to watch the API server: {error}"))
-    }
-
     /// Sends the last reports, and leaves the pools to another node.
     pub(crate) async fn leave(self) {
         let allocator = async {
@@ -136,19 +104,4 @@ impl Cluster {
         };
         tokio::join!(allocator, self.reporter.stop(SHUTDOWN_TIMEOUT));
     }
-}
-
-/// API client configuration. Each component creates its own client, so that elections never queue behind other
-/// requests.
-fn access(manager: &Manager) -> Access {
-    let plane = manager.control_plane.as_ref();
-    Access::new(ClientOptions {
-        kubeconfig: Some(manager.kubernetes.config.clone()),
-        address: manager.kubernetes.address.clone(),
-        control_plane: plane.is_some(),
-        detect: manager.kubernetes.detect,
-        port: plane.map_or(DEFAULT_API_PORT, |plane| plane.port),
-        vips: plane.map(|plane| plane.vips.clone()).unwrap_or_default(),
-        names: plane.map(|plane| plane.names.clone()).unwrap_or_default(),
-    })
 }

@@ -1,5 +1,6 @@
 //! Agent components that are used only in Kubernetes.
 
+pub(super) mod api;
 mod candidacy;
 mod cluster;
 mod egress;

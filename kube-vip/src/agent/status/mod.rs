@@ -1,6 +1,7 @@
 //! Builds the [`Status`] from the agent's state.
 
 mod egress;
+mod frontends;
 mod network;
 mod parts;
 mod peers;
@@ -10,32 +11,29 @@ mod services;
 mod wireguard;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::net::IpAddr;
 
 use tokio::time::Instant;
 
+use self::frontends::{all_down, frontends, proxies, proxy_down};
 pub(super) use self::parts::{in_parts, of_service};
-use super::kubernetes::Cluster;
+pub(super) use self::quorum::of_witness;
+use super::kubernetes::api;
 use crate::agent::state::State;
-use crate::config::{LocalClients, Protocol, TransportAddr};
+use crate::config::LocalClients;
 use crate::dataplane::{self, Attachment, Balancer, Egress, FenceMechanism, Ingress};
 use crate::observe::conflicts::{Claim, ClaimTimes};
 use crate::observe::owners::Changes;
 use crate::observe::process::{self, Usage};
 use crate::observe::reverse_path;
 use crate::peers::{Progress, Report};
-use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
-use crate::proxy::Traffic;
+use crate::plan;
 use crate::publish::{
-    AgentHealth, BackendPath, BackendState, BackendStatus, ClientsPath, ClientsStatus,
-    ConfigStatus, ConflictStatus, DataPlaneKind, DataPlaneStatus, EgressMode, FenceStatus,
-    FenceStrength, FrontendStatus, HealthStatus, LeaseStatus, ProcessStatus, ProxyBackendStatus,
-    ProxyStatus, ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus,
-    VipStatus, XdpMode,
+    AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, ConflictStatus, DataPlaneKind,
+    DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, LeaseStatus, ProcessStatus,
+    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus, VipStatus,
+    VrrpStatus, XdpMode,
 };
-use crate::view::Health;
 
 /// Builds the full status, reading counters from the kernel.
 pub(super) fn of(state: &State) -> Status {
@@ -53,7 +51,7 @@ fn head(state: &State) -> Status {
     let config = &state.config;
     let (reasons, announce_error) =
         (state.drivers.dataplane.reasons(), state.drivers.announce_error());
-    let stale = state.cluster.as_ref().and_then(Cluster::staleness);
+    let stale = state.api.as_ref().and_then(api::staleness);
     Status {
         instance: config.instance.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -74,8 +72,12 @@ fn head(state: &State) -> Status {
         clients: clients(state),
         peers: peers::peers(state),
         quorum: state.quorum.as_ref().map(quorum::status),
+        vrrp: state.vrrp.clone(),
         replication: state.drivers.peers.as_ref().map(|peers| replication(peers.report())),
-        kubernetes: state.cluster.as_ref().map(Cluster::status),
+        kubernetes: state
+            .api
+            .as_ref()
+            .map(|it| api::status(it, state.cluster.as_ref().and_then(|it| it.lease.clone()))),
         process: Some(process(process::usage())),
         routing: routing::routing(state),
         vips: Vec::new(),
@@ -92,6 +94,7 @@ fn head(state: &State) -> Status {
             .iter()
             .chain(wireguard::warnings(state))
             .cloned()
+            .chain(state.vrrp.iter().flat_map(VrrpStatus::problems))
             .collect(),
         notices: config
             .notices
@@ -134,7 +137,7 @@ pub(super) fn verdict(state: &State) -> AgentHealth {
             .or_else(beginning)
             .or_else(|| wireguard::unready(state))
             .or_else(|| state.drivers.announce_error())
-            .or_else(|| state.cluster.as_ref()?.staleness()),
+            .or_else(|| api::staleness(state.api.as_ref()?)),
     }
 }
 
@@ -350,150 +353,4 @@ fn conflicts(state: &State, vip: IpAddr) -> Vec<ConflictStatus> {
         heard_seconds: now.duration_since(heard.last).as_secs(),
     };
     state.conflicts.of(vip, now).map(of).collect()
-}
-
-fn frontends<'a>(
-    state: &State,
-    planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
-) -> Vec<FrontendStatus> {
-    planned
-        .map(|(port, frontend)| {
-            let traffic = state.drivers.dataplane.frontend_traffic(port);
-            FrontendStatus {
-                name: frontend.name.to_string(),
-                address: port.0,
-                port: port.1,
-                protocol: port.2.name().to_owned(),
-                packets: traffic.packets,
-                bytes: traffic.bytes,
-                backends: backends(state, port.2, frontend),
-            }
-        })
-        .collect()
-}
-
-/// A note on a frontend whose backends all fail their checks.
-fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
-    let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
-    let note = format!("{name} at {address}: all backends are unhealthy; failing open");
-    frontend.all_down.then_some(note)
-}
-
-/// A note on a proxy whose backends all fail their checks.
-fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
-    let (name, some) = (&proxy.name, !proxy.upstreams.is_empty());
-    let unavailable = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
-    match proxy.all_down {
-        true => Some(format!("{name} at {address}: all backends are unhealthy; failing open")),
-        false if some && unavailable => {
-            Some(format!("{name} at {address}: no backend available; clients get 503"))
-        }
-        false => None,
-    }
-}
-
-fn proxies(state: &State) -> Vec<ProxyStatus> {
-    let of = |(address, proxy): (&SocketAddr, &Proxy)| {
-        let traffic = state.drivers.proxies.traffic(address);
-        let count = |counter: fn(&Traffic) -> &AtomicU64| {
-            traffic.as_ref().map_or(0, |traffic| counter(traffic).load(Ordering::Relaxed))
-        };
-        let total: u32 = proxy.upstreams.iter().map(|it| u32::from(it.share())).sum();
-        ProxyStatus {
-            name: proxy.name.clone(),
-            address: address.ip(),
-            port: address.port(),
-            listening: traffic.is_some(),
-            connections: count(|traffic| &traffic.connections),
-            requests: count(|traffic| &traffic.requests),
-            failed: count(|traffic| &traffic.failed),
-            backends: proxy.upstreams.iter().map(|upstream| proxied(upstream, total)).collect(),
-        }
-    };
-    state.desired.proxies.iter().map(of).collect()
-}
-
-fn proxied(upstream: &Upstream, total: u32) -> ProxyBackendStatus {
-    let fails = upstream.health.as_ref().and_then(|health| health.error.clone());
-    ProxyBackendStatus {
-        url: upstream.backend.url(),
-        address: upstream.backend.address,
-        state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
-        reason: fails.filter(|_| upstream.excluded),
-        health: upstream.health.as_ref().map(health),
-        weight: upstream.backend.weight,
-        share: f64::from(upstream.share()) / f64::from(total.max(1)),
-    }
-}
-
-fn health(health: &Health) -> HealthStatus {
-    HealthStatus {
-        up: health.up,
-        for_seconds: health.since.elapsed().as_secs(),
-        error: health.error.clone(),
-    }
-}
-
-fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<BackendStatus> {
-    let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
-        ForwardingPath::None(_) => 0,
-        ForwardingPath::Here
-        | ForwardingPath::Peer
-        | ForwardingPath::Tunnel
-        | ForwardingPath::Link(_)
-        | ForwardingPath::Kernel(_)
-        | ForwardingPath::Nat(_) => u32::from(backend.share()),
-    };
-    let backends = frontend.served_by();
-    let total: u32 = backends.iter().map(weight_of).sum();
-    let unavailable = match state.drivers.dataplane.balancer() {
-        Balancer::Programs | Balancer::Rules => None,
-        Balancer::Nobody(reason) => Some(reason),
-    };
-    backends
-        .iter()
-        .map(|(address, backend)| {
-            let traffic =
-                state.drivers.dataplane.backend_traffic(&dataplane::server(protocol, *address));
-            let (way, reason) = match &backend.way {
-                ForwardingPath::Here => (BackendPath::Here, None),
-                ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
-                ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
-                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => (BackendPath::Nat, None),
-                ForwardingPath::None(reason) => (BackendPath::None, Some(reason.clone())),
-            };
-            let reason = reason.or_else(|| unavailable.clone());
-            let seen = backend.health.as_deref().filter(|health| !health.up);
-            let others = match state.quorum {
-                Some(_) => "reported down by a majority of hosts",
-                None => "reported down by the owner",
-            };
-            let fails = || match seen {
-                None if backend.agreed == Some(false) => Some(others.to_owned()),
-                _ => backend.health.as_deref()?.error.clone(),
-            };
-            let reason = reason.or_else(|| if backend.excluded { fails() } else { None });
-            let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
-            BackendStatus {
-                address: address.ip(),
-                port: address.port(),
-                node: backend.node.as_deref().map(str::to_owned),
-                way,
-                state: if reason.is_none() && !backend.excluded {
-                    BackendState::Ready
-                } else {
-                    BackendState::NotReady
-                },
-                reason,
-                health: backend.health.as_deref().map(health),
-                agreed: backend.agreed,
-                weight: backend.weight,
-                share,
-                packets: traffic.sent.packets,
-                bytes: traffic.sent.bytes,
-                reply_packets: traffic.replies.packets,
-                reply_bytes: traffic.replies.bytes,
-            }
-        })
-        .collect()
 }

@@ -2,7 +2,43 @@
 
 use kube_vip_quorum::node;
 
-use crate::publish::{QuorumHostStatus, QuorumRole, QuorumStatus};
+use crate::config::Config;
+use crate::election::Election as _;
+use crate::election::quorum::Member;
+use crate::observe::process;
+use crate::publish::{
+    ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus, QuorumHostStatus, QuorumRole,
+    QuorumStatus, Status,
+};
+
+pub(in crate::agent) fn of_witness(
+    config: &Config,
+    file: &ConfigStatus,
+    member: &Member,
+    notices: Vec<String>,
+) -> Status {
+    let (node, reason) = (member.standing(), Some("this host is a witness".to_owned()));
+    Status {
+        instance: config.instance.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        host: config.local_peer.id.clone(),
+        pid: std::process::id(),
+        ready: node.agreeing,
+        config: file.clone(),
+        data_plane: Some(DataPlaneStatus { kind: DataPlaneKind::None, reason, remedy: None }),
+        clients: ClientsStatus { processes: "none".to_owned(), ..ClientsStatus::default() },
+        quorum: Some(status(&node)),
+        process: Some(super::process(process::usage())),
+        notices: config
+            .notices
+            .iter()
+            .cloned()
+            .chain(notices)
+            .chain(member.summary().notice)
+            .collect(),
+        ..Status::default()
+    }
+}
 
 pub(super) fn status(standing: &node::NodeStatus) -> QuorumStatus {
     let host = |host: &node::MemberStatus| QuorumHostStatus {
@@ -11,6 +47,7 @@ pub(super) fn status(standing: &node::NodeStatus) -> QuorumStatus {
         role: role(host.role),
         weight: host.weight,
         drained: host.drained,
+        witness: host.witness,
         assigned: host.assigned.clone(),
     };
     QuorumStatus {

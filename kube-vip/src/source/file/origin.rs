@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use kube_vip_config::file::Overrides;
 use nix::fcntl::OFlag;
 
-use crate::config::{Config, ConfigError, Election, SecretSource};
-use crate::host::secret_file;
+use crate::config::{Config, ConfigError, SecretSource};
+use crate::host::{root_owned, secret_file};
 use crate::text::{MAX_FILE_BYTES, host_name, read_file};
 
 /// Where a configuration comes from.
@@ -47,9 +47,18 @@ impl Origin {
     /// Like [`Origin::load`], with `bytes` as the file's content.
     pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
         let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
-        if let Election::Quorum(quorum) = &config.election
-            && let (SecretSource::Text(_), Some(path)) = (&quorum.secret, &self.file)
+        let has_commands =
+            config.election.vrrp_groups().iter().any(|it| it.commands().next().is_some());
+        if let Some(Err(error)) =
+            self.file.as_deref().filter(|_| has_commands).map(root_owned::check)
         {
+            return Err(ConfigError::whole(
+                &self.name(),
+                None,
+                format!("contains commands, but {error}"),
+            ));
+        }
+        if let (Some(SecretSource::Text(_)), Some(path)) = (config.election.secret(), &self.file) {
             config.notices.extend(secret_file::exposure(path));
         }
         Ok(config)

@@ -23,9 +23,10 @@ use tracing::{info, warn};
 
 #[cfg(feature = "testing")]
 pub(crate) use self::http::status as http_status;
-use self::probe::{Outcome, Prober};
+pub(crate) use self::probe::{Outcome, Prober};
 use self::schedule::Schedule;
-use self::threshold::{Change, Threshold};
+use self::threshold::Change;
+pub(crate) use self::threshold::Threshold;
 use crate::view::{Check, Health};
 
 /// Each probe needs a socket, and the agent has about a thousand file descriptors. If thousands of backends hang at

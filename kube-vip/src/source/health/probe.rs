@@ -19,7 +19,7 @@ use crate::view::Check;
 
 /// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Passed,
     Failed(String),
     /// The connection was refused.
@@ -39,7 +39,7 @@ trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 /// Runs the probes of one health check.
-pub(super) struct Prober {
+pub(crate) struct Prober {
     address: SocketAddr,
     timeout: Duration,
     http: Option<Http>,
@@ -54,7 +54,7 @@ struct Http {
 }
 
 impl Prober {
-    pub(super) fn new(check: &Check) -> Self {
+    pub(crate) fn new(check: &Check) -> Self {
         let address = check.address();
         let http = match &check.how.probe {
             Probe::Tcp => None,
@@ -77,7 +77,7 @@ impl Prober {
         self.held = None;
     }
 
-    pub(super) async fn probe(&mut self) -> Outcome {
+    pub(crate) async fn probe(&mut self) -> Outcome {
         let settings = match self.http.as_mut().and_then(|http| http.tls.as_mut()) {
             None => None,
             Some((settings, name)) => match settings.get() {

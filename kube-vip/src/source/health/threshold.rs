@@ -2,14 +2,14 @@
 
 /// A health state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(crate) enum Change {
     Up,
     Down,
 }
 
 /// The state of one check.
 #[derive(Clone, Debug)]
-pub(super) struct Threshold {
+pub(crate) struct Threshold {
     up: bool,
     /// Consecutive results that contradict `up`.
     against: u32,
@@ -18,12 +18,12 @@ pub(super) struct Threshold {
 }
 
 impl Threshold {
-    pub(super) fn new(up: bool, fall: u32, rise: u32) -> Self {
+    pub(crate) fn new(up: bool, fall: u32, rise: u32) -> Self {
         Self { up, against: 0, fall, rise }
     }
 
     /// Records a probe result and returns the transition, if any.
-    pub(super) fn take(&mut self, passed: bool) -> Option<Change> {
+    pub(crate) fn take(&mut self, passed: bool) -> Option<Change> {
         if passed == self.up {
             self.against = 0;
             return None;
@@ -39,7 +39,7 @@ impl Threshold {
     }
 
     /// Marks the backend down immediately, bypassing the threshold.
-    pub(super) fn force_down(&mut self) -> Option<Change> {
+    pub(crate) fn force_down(&mut self) -> Option<Change> {
         self.against = 0;
         std::mem::replace(&mut self.up, false).then_some(Change::Down)
     }

@@ -10,12 +10,13 @@ use kube_vip_kubernetes::nodes::{Node, Nodes};
 use kube_vip_quorum::node::even_number;
 
 use super::routing;
+use crate::config::vrrp::{Group, Tracked, Tracker, Vrrp};
 use crate::config::{
     AllDown, Backend, Config, ConfigError, Election, HealthCheck, HttpProbe, LoadBalancer, Owner,
     Peer, Probe, Protocol, Quorum, Trust, Vip,
 };
 use crate::instance;
-use crate::settings::{Balancer, ControlPlane, Manager, Raft};
+use crate::settings::{Balancer, ControlPlane, ElectionBackend, Manager, Raft};
 use crate::source::dns::Names;
 
 /// The name of this source in messages.
@@ -63,11 +64,13 @@ pub(super) fn config(
         port: if has_peers { manager.peer_port } else { Peer::DEFAULT_PORT },
         pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
     };
-    let election = match raft {
-        Some(Raft { secret, state_dir, .. }) => {
+    let mut local_server = local_server(manager, host);
+    let election = match plane.map(|plane| &plane.agreement) {
+        Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
+        Some(ElectionBackend::Raft(Raft { secret, state_dir, .. })) => {
             Election::Quorum(Box::new(Quorum::discovered(secret.clone(), state_dir.clone())))
         }
-        None => Election::Lease { keeps_address: manager.keeps_address },
+        _ => Election::Lease { keeps_address: manager.keeps_address },
     };
     let vip = |address: &IpAddr| {
         let named = plane.is_some_and(|plane| !plane.vips.contains(address));
@@ -84,7 +87,7 @@ pub(super) fn config(
         remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
         start_as_leader: raft.is_some_and(|raft| may_bootstrap(manager, raft, nodes)),
         load_balancers: balancer.into_iter().collect(),
-        local_server: local_server(manager, host),
+        local_server,
         conflict_detection: manager.conflict_detection,
         announce_interval: manager.announce_interval,
         prometheus_server: manager.prometheus_server,
@@ -99,6 +102,22 @@ pub(super) fn config(
         config.notices.extend(even_number(config.remote_peers.len() + 1));
     }
     Ok(config)
+}
+
+/// A node whose API server is down becomes the last resort or, since that needs preemption, ineligible.
+fn vrrp(
+    group: &Group,
+    vips: &[IpAddr],
+    local_server: Option<(SocketAddr, HealthCheck)>,
+) -> Election {
+    let tracker = local_server.map(|(address, check)| Tracker {
+        name: "API server".to_owned(),
+        target: Tracked::Server(address, HealthCheck { held: false, ..check }),
+        weight: if group.preempt_delay.is_some() { -i16::from(group.priority) } else { 0 },
+    });
+    let group =
+        Group { vips: vips.to_vec(), track: tracker.into_iter().collect(), ..group.clone() };
+    Election::Vrrp(Box::new(Vrrp { groups: vec![group], secret: None, discovered: true }))
 }
 
 /// The other nodes that this one can reach, and the hosts of `vip_peers` that the API does not know.

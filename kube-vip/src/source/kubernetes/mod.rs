@@ -11,6 +11,7 @@ mod egress;
 mod fair_share;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
+pub mod keepalived_vip;
 mod lease_name;
 mod link_addresses;
 mod network;

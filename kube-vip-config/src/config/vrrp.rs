@@ -1,0 +1,241 @@
+//! VRRP groups, and the checks and commands attached to them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use kube_vip_vrrp::Advertisement;
+pub use kube_vip_vrrp::{Password, Version};
+
+use super::{HealthCheck, SecretSource};
+
+/// Advertisements must fit the minimum IPv6 MTU, or an 8-bit count.
+const MAX_ADVERTISED_IPV6: usize = 77;
+const MAX_ADVERTISED_IPV4: usize = 255;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vrrp {
+    pub groups: Vec<Group>,
+    /// Protects flow replication between configured peers; `None` disables it.
+    pub secret: Option<SecretSource>,
+    /// The peers are Kubernetes Nodes, so their list changes.
+    pub discovered: bool,
+}
+
+/// A virtual router: VIPs that move together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Group {
+    pub name: String,
+    pub id: u8,
+    pub version: Version,
+    pub priority: u8,
+    pub interval: Duration,
+    pub password: Option<Password>,
+    /// See [`Advertisement::pseudo_header`].
+    pub pseudo_header: bool,
+    /// `None` disables preemption.
+    pub preempt_delay: Option<Duration>,
+    /// Carries the advertisements; `None` is the primary uplink.
+    pub interface: Option<String>,
+    /// Overrides the advertisements' source address.
+    pub source: Option<IpAddr>,
+    /// Unicast destinations; empty for multicast.
+    pub peers: Vec<IpAddr>,
+    pub vips: Vec<IpAddr>,
+    /// The `vips` that advertisements omit.
+    pub unadvertised: Vec<IpAddr>,
+    pub track: Vec<Tracker>,
+    pub notify: Vec<Notify>,
+}
+
+/// A condition that changes a group's priority.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tracker {
+    pub name: String,
+    pub target: Tracked,
+    /// Added while passing if positive, and while failing if negative. With 0, a failure excludes the host.
+    pub weight: i16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Tracked {
+    Interface(String),
+    Server(SocketAddr, HealthCheck),
+    Command { command: Command, period: Duration, fall: u32, rise: u32 },
+}
+
+/// A program that runs without a shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Command {
+    pub program: String,
+    pub arguments: Vec<String>,
+    pub timeout: Duration,
+}
+
+/// A command that runs when a group changes state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notify {
+    /// `None` selects all states, and appends keepalived's four arguments.
+    pub state: Option<State>,
+    pub command: Command,
+}
+
+/// A host's state in a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum State {
+    /// Waiting for the data plane, or for the first results of its trackers.
+    #[default]
+    Init,
+    Backup,
+    Master,
+    Fault,
+    Stop,
+}
+
+impl State {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Init => "init",
+            Self::Backup => "backup",
+            Self::Master => "master",
+            Self::Fault => "fault",
+            Self::Stop => "stop",
+        }
+    }
+}
+
+impl Group {
+    /// A multicast group with keepalived's defaults.
+    pub fn new(id: u8, vips: Vec<IpAddr>) -> Self {
+        Self {
+            name: id.to_string(),
+            id,
+            version: Version::V2,
+            priority: 100,
+            interval: Duration::from_secs(1),
+            password: None,
+            pseudo_header: true,
+            preempt_delay: Some(Duration::ZERO),
+            interface: None,
+            source: None,
+            peers: Vec::new(),
+            vips,
+            unadvertised: Vec::new(),
+            track: Vec::new(),
+            notify: Vec::new(),
+        }
+    }
+
+    fn advertised(&self) -> impl Iterator<Item = IpAddr> {
+        self.vips.iter().copied().filter(|vip| !self.unadvertised.contains(vip))
+    }
+
+    /// Whether advertisements use IPv4, as those of dual-stack groups do.
+    pub fn is_ipv4(&self) -> bool {
+        self.advertised().any(|vip| vip.is_ipv4())
+    }
+
+    /// This host's advertisement. Only version 3 exists for IPv6.
+    pub fn advertisement(&self) -> Advertisement {
+        let is_ipv4 = self.is_ipv4();
+        let (version, max) = if is_ipv4 {
+            (self.version, MAX_ADVERTISED_IPV4)
+        } else {
+            (Version::V3, MAX_ADVERTISED_IPV6)
+        };
+        Advertisement {
+            version,
+            id: self.id,
+            priority: self.priority,
+            interval: self.interval,
+            addresses: self.advertised().filter(|vip| vip.is_ipv4() == is_ipv4).take(max).collect(),
+            password: self.password.filter(|_| version == Version::V2),
+            pseudo_header: version == Version::V3 && (self.pseudo_header || !is_ipv4),
+        }
+    }
+
+    pub fn commands(&self) -> impl Iterator<Item = &Command> {
+        let tracked = self.track.iter().filter_map(|tracker| match &tracker.target {
+            Tracked::Command { command, .. } => Some(command),
+            Tracked::Interface(_) | Tracked::Server(..) => None,
+        });
+        tracked.chain(self.notify.iter().map(|it| &it.command))
+    }
+
+    /// The priority, given whether each tracker passes. As in keepalived, weights neither reach nor change 255.
+    pub fn effective_priority(&self, passing: impl IntoIterator<Item = bool>) -> u8 {
+        if self.priority == u8::MAX {
+            return u8::MAX;
+        }
+        let applied =
+            self.track.iter().zip(passing).filter(|(it, passes)| (it.weight > 0) == *passes);
+        let change: i32 = applied.map(|(it, _)| i32::from(it.weight)).sum();
+        (i32::from(self.priority) + change).clamp(1, 254) as u8
+    }
+
+    /// The settings that contradict each other, by key.
+    pub(crate) fn conflicts(&self) -> Vec<(&'static str, String)> {
+        let mut errors = Vec::new();
+        // Addresses from DNS are not known yet.
+        let version =
+            if self.vips.is_empty() { self.version } else { self.advertisement().version };
+        let (unit, max) = version.interval_field();
+        if !self.interval.as_millis().is_multiple_of(unit.as_millis())
+            || !(unit..=unit * max).contains(&self.interval)
+        {
+            let expected = match version {
+                Version::V2 => "whole seconds from 1s to 255s; version 3 allows fractions",
+                Version::V3 => "a multiple of 10ms, up to 40950ms",
+            };
+            errors
+                .push(("interval", format!("{:?} is invalid: expected {expected}", self.interval)));
+        }
+        if self.password.is_some() && version == Version::V3 {
+            errors.push((
+                "password",
+                "version 3, which IPv6 requires, has no password; remove it".to_owned(),
+            ));
+        }
+        let addresses = self
+            .peers
+            .iter()
+            .map(|it| ("peers", it))
+            .chain(self.source.iter().map(|it| ("source", it)));
+        for (key, address) in addresses.filter(|_| !self.vips.is_empty()) {
+            if address.is_ipv4() != self.is_ipv4() || self.vips.contains(address) {
+                let family = if self.is_ipv4() { "IPv4" } else { "IPv6" };
+                errors.push((
+                    key,
+                    format!("{address} is invalid: expected a host's own {family} address"),
+                ));
+            }
+        }
+        errors
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_follow_keepaliveds_rules() {
+        let tracker = |weight| Tracker {
+            name: String::new(),
+            target: Tracked::Interface(String::new()),
+            weight,
+        };
+        let group = |priority| Group {
+            priority,
+            track: [2, -20, 0].map(tracker).into(),
+            ..Group::new(1, Vec::new())
+        };
+        for (priority, passing, failing) in
+            [(100, 102, 80), (254, 254, 234), (5, 7, 1), (255, 255, 255)]
+        {
+            assert_eq!(
+                [true, false].map(|all| group(priority).effective_priority([all; 3])),
+                [passing, failing]
+            );
+        }
+    }
+}

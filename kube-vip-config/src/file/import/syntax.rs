@@ -1,0 +1,228 @@
+//! Parses keepalived and HAProxy files into statements.
+
+use std::path::Path;
+use std::rc::Rc;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+
+use super::statement::Statement;
+use super::{Environment, MAX_BYTES};
+use crate::text::encoding;
+
+const MAX_FILES: usize = 256;
+const MAX_INCLUDE_DEPTH: usize = 8;
+const MAX_NESTING: usize = 16;
+const MAX_STATEMENTS: u64 = 20_000;
+
+const HAPROXY_SECTIONS: [&str; 15] = [
+    "global",
+    "defaults",
+    "frontend",
+    "backend",
+    "listen",
+    "userlist",
+    "peers",
+    "resolvers",
+    "mailers",
+    "cache",
+    "program",
+    "http-errors",
+    "ring",
+    "log-forward",
+    "crt-store",
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dialect {
+    Keepalived,
+    HaProxy,
+}
+
+pub(super) struct Parser<'a> {
+    environment: &'a dyn Environment,
+    bytes: usize,
+    files: usize,
+    statements: u64,
+    /// The open blocks, innermost last.
+    open: Vec<Statement>,
+    top_level: Vec<Statement>,
+}
+
+impl<'a> Parser<'a> {
+    pub(super) fn new(environment: &'a dyn Environment) -> Self {
+        Self {
+            environment,
+            bytes: 0,
+            files: 0,
+            statements: 0,
+            open: Vec::new(),
+            top_level: Vec::new(),
+        }
+    }
+
+    pub(super) fn parse(&mut self, path: &Path) -> Result<(Dialect, Vec<Statement>)> {
+        let text = self.read(path)?;
+        let is_section = |line: &str| {
+            line.split_whitespace().next().is_some_and(|it| HAPROXY_SECTIONS.contains(&it))
+        };
+        let dialect =
+            if text.lines().any(is_section) { Dialect::HaProxy } else { Dialect::Keepalived };
+        self.parse_text(&text, path, dialect, 0)?;
+        match self.open.last() {
+            Some(block) => Err(block.error("missing }")),
+            None => Ok((dialect, std::mem::take(&mut self.top_level))),
+        }
+    }
+
+    fn read(&mut self, path: &Path) -> Result<String> {
+        let shown = path.display();
+        let bytes =
+            self.environment.read(path).with_context(|| format!("failed to read {shown}"))?;
+        (self.bytes, self.files) = (self.bytes + bytes.len(), self.files + 1);
+        ensure!(
+            self.bytes <= MAX_BYTES && self.files <= MAX_FILES,
+            "{shown}: the input exceeds {} MiB or {MAX_FILES} files",
+            MAX_BYTES >> 20
+        );
+        // Both programs accept any bytes in comments. Elsewhere they are rejected later.
+        let text = encoding::decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes));
+        ensure!(!text.contains('\0'), "{shown}: not a text file; save it as UTF-8");
+        Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+    }
+
+    fn parse_text(
+        &mut self,
+        text: &str,
+        path: &Path,
+        dialect: Dialect,
+        depth: usize,
+    ) -> Result<()> {
+        let file: Rc<str> = path.display().to_string().into();
+        for (text, line) in text.lines().zip(1..) {
+            let error = |text: &str| anyhow!("{file}, line {line}: {text}");
+            let words = split(text, dialect).map_err(error)?;
+            let is_brace =
+                |word: &String| dialect == Dialect::Keepalived && (word == "{" || word == "}");
+            for part in words.split_inclusive(is_brace) {
+                let mut words = part.to_vec();
+                let brace = words.pop_if(|word| is_brace(word));
+                if !words.is_empty() {
+                    self.statements += 1;
+                    ensure!(
+                        self.statements <= MAX_STATEMENTS,
+                        error(&format!("more than {MAX_STATEMENTS} directives"))
+                    );
+                    let statement = Statement {
+                        id: self.statements,
+                        file: Rc::clone(&file),
+                        line,
+                        words,
+                        ..Statement::default()
+                    };
+                    match dialect {
+                        Dialect::Keepalived => self.add_keepalived(statement, path, depth)?,
+                        Dialect::HaProxy => self.add_haproxy(statement)?,
+                    }
+                }
+                brace.map_or(Ok(()), |brace| self.nest(brace == "{")).map_err(error)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn current_block(&mut self) -> &mut Vec<Statement> {
+        self.open.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
+    }
+
+    fn nest(&mut self, opens: bool) -> Result<(), &'static str> {
+        if opens {
+            let block = self.current_block().pop().ok_or("unexpected {")?;
+            self.open.push(block);
+        } else {
+            let block = self.open.pop().ok_or("unexpected }")?;
+            self.current_block().push(block);
+        }
+        if self.open.len() > MAX_NESTING { Err("blocks are nested too deeply") } else { Ok(()) }
+    }
+
+    fn add_keepalived(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
+        if statement.peek(0).starts_with(['@', '$', '~'])
+            || statement.words.iter().any(|it| it.starts_with("${"))
+        {
+            return Err(statement.error(
+                "conditions and parameters are not supported; write them out for this host",
+            ));
+        }
+        if !matches!(
+            statement.peek(0).strip_prefix("include"),
+            Some("" | "r" | "m" | "w" | "b" | "a")
+        ) {
+            self.current_block().push(statement);
+            return Ok(());
+        }
+        ensure!(
+            depth < MAX_INCLUDE_DEPTH,
+            statement.error(format!("more than {MAX_INCLUDE_DEPTH} levels of includes"))
+        );
+        let files = self.environment.glob(&path.with_file_name(statement.word(1)?));
+        if files.is_empty() {
+            statement.skip("no file matches");
+            self.top_level.push(statement);
+        }
+        files.iter().try_for_each(|file| {
+            let text = self.read(file)?;
+            self.parse_text(&text, file, Dialect::Keepalived, depth + 1)
+        })
+    }
+
+    fn add_haproxy(&mut self, statement: Statement) -> Result<()> {
+        ensure!(
+            statement.peek(0) != ".if",
+            statement.error("conditions are not supported; write them out for this host")
+        );
+        if HAPROXY_SECTIONS.contains(&statement.peek(0)) {
+            self.top_level.push(statement);
+        } else {
+            self.top_level
+                .last_mut()
+                .ok_or_else(|| statement.error("not in a section"))?
+                .children
+                .push(statement);
+        }
+        Ok(())
+    }
+}
+
+/// Splits a line into words. In both dialects a comment may begin inside a word.
+fn split(line: &str, dialect: Dialect) -> Result<Vec<String>, &'static str> {
+    let is_haproxy = dialect == Dialect::HaProxy;
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut characters = line.chars().peekable();
+    while let Some(character) = characters.next() {
+        let next = characters.peek().copied();
+        match character {
+            char::REPLACEMENT_CHARACTER => return Err("invalid character; save the file as UTF-8"),
+            '\\' if is_haproxy || quote.is_some() && next == quote => {
+                word.get_or_insert_default().extend(characters.next());
+            }
+            _ if quote == Some(character) => quote = None,
+            _ if quote.is_some() => word.get_or_insert_default().push(character),
+            '"' => quote = Some(character),
+            // keepalived honours single quotes only in commands.
+            '\'' if is_haproxy
+                || word.is_none() && words.first().is_some_and(|it| it != "auth_pass") =>
+            {
+                quote = Some(character);
+            }
+            '#' => break,
+            '!' if !is_haproxy => break,
+            '{' if !is_haproxy && next.is_none_or(char::is_whitespace) => {
+                words.extend(word.replace("{".to_owned()));
+            }
+            _ if character.is_whitespace() => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    words.extend(word);
+    if quote.is_some() { Err("missing closing quote") } else { Ok(words) }
+}

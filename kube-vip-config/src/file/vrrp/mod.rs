@@ -1,0 +1,163 @@
+//! Parses `vrrp`: one group, or a list of them.
+
+#[cfg(test)]
+mod tests;
+mod track;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::reader::Section;
+use crate::config::vrrp::{Group, Notify, Password, State, Version};
+use crate::text::yaml::Value;
+
+const KEYS: [&str; 22] = [
+    "id",
+    "name",
+    "version",
+    "priority",
+    "interval",
+    "password",
+    "pseudoHeader",
+    "preempt",
+    "preemptDelay",
+    "interface",
+    "source",
+    "peers",
+    "vip",
+    "vipInterfaces",
+    "unadvertised",
+    "track",
+    "notify",
+    "notifyMaster",
+    "notifyBackup",
+    "notifyFault",
+    "notifyStop",
+    "notifyTimeout",
+];
+
+/// In the order in which keepalived runs them.
+const NOTIFY_KEYS: [(&str, Option<State>); 5] = [
+    ("notifyMaster", Some(State::Master)),
+    ("notifyBackup", Some(State::Backup)),
+    ("notifyFault", Some(State::Fault)),
+    ("notifyStop", Some(State::Stop)),
+    ("notify", None),
+];
+
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
+const HOUR: Duration = Duration::from_secs(3600);
+const MAX_GROUPS: usize = 255;
+
+/// Returns the groups, and the interface of each VIP that names one.
+pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> (Vec<Group>, BTreeMap<IpAddr, String>) {
+    let nodes = match top.get("vrrp") {
+        Some(node) if !matches!(node.value, Value::List(_)) => vec![(node, top.path_of("vrrp"))],
+        _ => top.list("vrrp"),
+    };
+    if !(1..=MAX_GROUPS).contains(&nodes.len()) {
+        top.missing("vrrp", &format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`"));
+        return Default::default();
+    }
+    let primary = top.words("interface").into_iter().next().map(|it| it.value);
+    let (mut groups, mut interfaces) = (Vec::new(), BTreeMap::new());
+    let (mut unassigned, mut ids) = (BTreeSet::from_iter(vips), BTreeSet::new());
+    for (node, path) in nodes {
+        let Some(section) = Section::new(node, path, &KEYS, top.diagnostics) else { continue };
+        let mut group = group(&section, vips);
+        group.interface.take_if(|name| Some(&*name) == primary.as_ref());
+        if !ids.insert((group.id, group.interface.clone(), group.is_ipv4())) {
+            section.problem(
+                "id",
+                format!("{} is used twice on one interface; choose another", group.id),
+            );
+        }
+        if let Some(vip) = group.vips.iter().filter(|vip| !unassigned.remove(*vip)).min() {
+            section.problem(
+                "vip",
+                format!("{vip} is already in another group; list each group's own VIPs"),
+            );
+        }
+        if let Some(name) = &group.interface {
+            interfaces.extend(group.vips.iter().map(|vip| (*vip, name.clone())));
+        }
+        interfaces.extend(vip_interfaces(&section, &group.vips).into_iter().flatten());
+        groups.push(group);
+    }
+    if let Some(vip) = unassigned.first().filter(|_| !groups.is_empty()) {
+        top.problem("vrrp", format!("{vip} is in no group; add it to a group's `vip`"));
+    }
+    interfaces.retain(|_, name| Some(&*name) != primary.as_ref());
+    (groups, interfaces)
+}
+
+fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
+    if !section.has("id") {
+        section.missing("id", "missing; set the same number from 1 to 255 on all hosts");
+    }
+    let byte = |key| section.number(key, 1, 255).map(|number| number as u8);
+    let vips = section.subset("vip", all_vips).unwrap_or_else(|| all_vips.to_vec());
+    let default = Group::new(byte("id").unwrap_or(0), vips);
+    let preempt_delay = section.duration("preemptDelay", Duration::ZERO..=HOUR).unwrap_or_default();
+    let version = section.number("version", 2, 3);
+    let group = Group {
+        name: section.name("name").unwrap_or(default.name),
+        version: if version == Some(3) { Version::V3 } else { Version::V2 },
+        priority: byte("priority").unwrap_or(default.priority),
+        interval: section.duration("interval", Duration::ZERO..=HOUR).unwrap_or(default.interval),
+        password: password(section),
+        pseudo_header: section.boolean("pseudoHeader").unwrap_or(default.pseudo_header),
+        preempt_delay: section.boolean("preempt").unwrap_or(true).then_some(preempt_delay),
+        interface: section.text("interface").map(|it| it.value),
+        source: section.address("source"),
+        peers: section.addresses("peers"),
+        unadvertised: section.subset("unadvertised", &default.vips).unwrap_or_default(),
+        track: track::read(section),
+        notify: notify(section),
+        ..default
+    };
+    if group.advertisement().addresses.is_empty() {
+        section.problem("vip", "the group has no VIP to advertise; add one");
+    } else if version == Some(2) && !group.is_ipv4() {
+        section.problem("version", "2 does not support IPv6; use 3");
+    }
+    group.conflicts().into_iter().for_each(|(key, message)| section.problem(key, message));
+    group
+}
+
+fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Option<Vec<(IpAddr, String)>> {
+    let node = group.get("vipInterfaces")?;
+    let keys: Vec<String> = vips.iter().map(ToString::to_string).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let section = Section::new(node, group.path_of("vipInterfaces"), &keys, group.diagnostics)?;
+    Some(
+        vips.iter()
+            .zip(keys)
+            .filter_map(|(vip, key)| Some((*vip, section.text(key)?.value)))
+            .collect(),
+    )
+}
+
+fn password(section: &Section<'_>) -> Option<Password> {
+    // YAML reads 0x10 or 1_000 as a number, whose text would be another password.
+    let Value::Text(text) = &section.get("password")?.value else {
+        section.problem("password", "expected a string; put it in quotes");
+        return None;
+    };
+    if text.len() > Password::LENGTH {
+        section.diagnostics.notice(&section.path_of("password"), "only the first 8 bytes are used");
+    }
+    (!text.is_empty()).then(|| Password::new(text))
+}
+
+fn notify(section: &Section<'_>) -> Vec<Notify> {
+    let timeout = section.duration("notifyTimeout", Duration::from_millis(10)..=HOUR);
+    let read = |(key, state)| {
+        Some(Notify {
+            state,
+            command: track::command(section, key, timeout.unwrap_or(NOTIFY_TIMEOUT))?,
+        })
+    };
+    NOTIFY_KEYS.into_iter().filter_map(read).collect()
+}

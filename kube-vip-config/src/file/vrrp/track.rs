@@ -1,0 +1,111 @@
+//! Parses a VRRP group's trackers and commands.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use crate::config::HealthCheck;
+use crate::config::rules::CHECK_PERIODS;
+use crate::config::vrrp::{Command, Tracked, Tracker};
+use crate::file::health;
+use crate::file::reader::Section;
+use crate::text::quote;
+use crate::text::yaml::{Node, Value};
+
+const MAX_TRACKERS: usize = 64;
+
+type ReadTarget = fn(&Section<'_>) -> Option<(String, Tracked)>;
+
+pub(super) fn read(group: &Section<'_>) -> Vec<Tracker> {
+    let nodes = group.list("track");
+    if nodes.len() > MAX_TRACKERS {
+        group.problem("track", format!("has more than {MAX_TRACKERS} entries"));
+        return Vec::new();
+    }
+    nodes.into_iter().filter_map(|(node, path)| tracker(group, node, path)).collect()
+}
+
+fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
+    let has =
+        |key| matches!(&node.value, Value::Map(entries) if entries.iter().any(|it| it.is(key)));
+    let (mut keys, read_target): (Vec<&str>, ReadTarget) = if has("interface") {
+        (vec!["interface"], interface)
+    } else if has("command") {
+        (vec!["command", "period", "timeout", "fall", "rise"], script)
+    } else {
+        ([&["command", "interface", "address"], &health::KEYS[..]].concat(), server)
+    };
+    keys.extend(["name", "weight"]);
+    let section = Section::new(node, path, &keys, group.diagnostics)?;
+    let (name, target) = read_target(&section)?;
+    Some(Tracker {
+        name: section.name("name").unwrap_or(name),
+        target,
+        weight: weight(&section).unwrap_or(0),
+    })
+}
+
+fn interface(section: &Section<'_>) -> Option<(String, Tracked)> {
+    let name = section.required_text("interface", "set the interface's name")?.value;
+    Some((name.clone(), Tracked::Interface(name)))
+}
+
+fn script(section: &Section<'_>) -> Option<(String, Tracked)> {
+    let default = HealthCheck::TCP;
+    let period = section.duration("period", CHECK_PERIODS).unwrap_or(default.period);
+    let timeout = section.duration("timeout", CHECK_PERIODS).unwrap_or(period);
+    let fall = section.number("fall", 1, health::MAX_THRESHOLD).unwrap_or(default.fall);
+    let rise = section.number("rise", 1, health::MAX_THRESHOLD).unwrap_or(default.rise);
+    section.required_text("command", "set a program and its arguments")?;
+    let command = command(section, "command", timeout)?;
+    Some((command.program.clone(), Tracked::Command { command, period, fall, rise }))
+}
+
+fn server(section: &Section<'_>) -> Option<(String, Tracked)> {
+    if !section.has("port") {
+        section.missing("port", "missing; set a `port`, `command` or `interface` to track");
+    }
+    let check = health::check(section)?;
+    let address = SocketAddr::new(
+        section.address("address").unwrap_or(Ipv4Addr::LOCALHOST.into()),
+        check.port?,
+    );
+    Some((address.to_string(), Tracked::Server(address, check)))
+}
+
+fn weight(section: &Section<'_>) -> Option<i16> {
+    let text = section.text("weight")?.value;
+    let weight = text.parse().ok().filter(|weight| (-254..=254).contains(weight));
+    if weight.is_none() {
+        section.problem(
+            "weight",
+            format!("{} is invalid: expected an integer from -254 to 254", quote(&text)),
+        );
+    }
+    weight
+}
+
+/// Splits a command line at spaces, with a shell's quoting but none of its expansions.
+pub(super) fn command(section: &Section<'_>, key: &str, timeout: Duration) -> Option<Command> {
+    let text = section.text(key)?.value;
+    let is_operator =
+        |word: &String| ["|", "||", "&&", ";"].contains(&&**word) || word.starts_with(">/");
+    let words = shell_words::split(&text).unwrap_or_default();
+    let remedy = match words.split_first() {
+        None => "expected a program and its arguments, with balanced quotes",
+        Some((_, arguments)) if arguments.iter().any(is_operator) => {
+            "no shell is used; write sh -c '…'"
+        }
+        Some((program, _)) if program.contains('/') && !program.starts_with('/') => {
+            "expected an absolute path"
+        }
+        Some((program, arguments)) => {
+            return Some(Command {
+                program: program.clone(),
+                arguments: arguments.to_vec(),
+                timeout,
+            });
+        }
+    };
+    section.problem(key, format!("{} is invalid: {remedy}", quote(&text)));
+    None
+}

@@ -1,0 +1,147 @@
+//! The watches that kube-keepalived-vip's RBAC rules allow, which exclude EndpointSlices.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use kube::runtime::watcher::Config;
+use kube::{Api, ResourceExt as _};
+use tokio::sync::watch;
+
+use super::{Name, Port, Slice, api, exactly};
+use crate::cache::{self, Cached};
+use crate::client::{Access, LazyClient};
+use crate::{error, objects};
+
+/// `None` until the first list.
+pub type Watch<T> = watch::Receiver<Option<T>>;
+
+/// A ConfigMap's data.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Entries(pub BTreeMap<String, String>);
+
+/// The ports of a Service of any type.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Ports(pub Vec<Port>);
+
+/// The ready addresses of an Endpoints object, with a slice for each subset.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Subsets(pub Vec<Slice>);
+
+/// A Node's first external IP, or else its first internal one.
+#[derive(Debug, PartialEq, Eq)]
+pub struct NodeAddress(pub IpAddr);
+
+/// Where a Pod runs, and may run.
+pub struct Placement {
+    pub node: String,
+    /// The Pod's `nodeSelector`, as a label selector.
+    pub selector: String,
+}
+
+pub fn entries(server: Access, name: &Name) -> Watch<Option<Entries>> {
+    cache::follow::<Entries, _>(
+        server,
+        "the ConfigMap",
+        api(Some(&name.namespace)),
+        cache::named(&name.name),
+    )
+}
+
+pub fn ports(server: Access, namespace: Option<&str>) -> Watch<BTreeMap<Name, Ports>> {
+    cache::follow::<Ports, _>(server, "Services", api(namespace), Config::default())
+}
+
+pub fn endpoints(server: Access, namespace: Option<&str>) -> Watch<BTreeMap<Name, Subsets>> {
+    cache::follow::<Subsets, _>(server, "Endpoints", api(namespace), Config::default())
+}
+
+pub fn node_addresses(server: Access, selector: &str) -> Watch<BTreeMap<String, NodeAddress>> {
+    cache::follow::<NodeAddress, _>(server, "nodes", Api::all, Config::default().labels(selector))
+}
+
+/// # Errors
+/// The Pod could not be read.
+pub async fn placement(server: Access, pod: &Name) -> Result<Placement, String> {
+    let get = async {
+        api::<objects::Pod>(Some(&pod.namespace))(LazyClient::new(server).client().await?)
+            .get(&pod.name)
+            .await
+    };
+    let spec = get.await.map_err(|error| error::of_request(&error))?.spec;
+    let terms: Vec<String> =
+        spec.node_selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    Ok(Placement { node: spec.node_name.ok_or("it has no nodeName")?, selector: terms.join(",") })
+}
+
+impl Cached for Entries {
+    type Object = objects::ConfigMap;
+    type Name = ();
+
+    fn name(_: &Self::Object) {}
+
+    fn read(object: &Self::Object) -> Option<Self> {
+        Some(Self(object.data.clone()))
+    }
+}
+
+impl Cached for Ports {
+    type Object = objects::Service;
+    type Name = Name;
+
+    fn name(object: &Self::Object) -> Name {
+        Name::of(object)
+    }
+
+    fn read(object: &Self::Object) -> Option<Self> {
+        Some(Self(exactly(object.spec.ports.iter().filter_map(Port::read))))
+    }
+}
+
+impl Cached for Subsets {
+    type Object = objects::Endpoints;
+    type Name = Name;
+
+    fn name(object: &Self::Object) -> Name {
+        Name::of(object)
+    }
+
+    fn read(object: &Self::Object) -> Option<Self> {
+        let endpoint = |it: &objects::EndpointAddress| objects::Endpoint {
+            addresses: vec![it.ip.clone()],
+            node_name: it.node_name.clone(),
+            ..objects::Endpoint::default()
+        };
+        let slices = object.subsets.iter().enumerate().map(|(index, subset)| {
+            let mut slice = objects::EndpointSlice {
+                endpoints: Some(subset.addresses.iter().map(endpoint).collect()),
+                ports: Some(subset.ports.clone()),
+                ..objects::EndpointSlice::default()
+            };
+            slice.metadata.name = Some(format!("{}-{index}", object.name_any()));
+            slice.metadata.namespace = object.namespace();
+            Slice::read(&slice)
+        });
+        Some(Self(exactly(slices)))
+    }
+}
+
+impl Cached for NodeAddress {
+    type Object = objects::Node;
+    type Name = String;
+
+    fn name(object: &Self::Object) -> String {
+        object.name_any()
+    }
+
+    fn read(object: &Self::Object) -> Option<Self> {
+        let first = |kind| {
+            object
+                .status
+                .addresses
+                .iter()
+                .filter(|it| it.kind == kind)
+                .find_map(|it| it.address.parse().ok())
+        };
+        first("ExternalIP").or_else(|| first("InternalIP")).map(Self)
+    }
+}

@@ -1,0 +1,222 @@
+//! The wire format (RFC 3768 §5, RFC 9568 §5).
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+/// VRRP's IP protocol number.
+pub const PROTOCOL: u8 = 112;
+
+const TYPE_ADVERTISEMENT: u8 = 1;
+const AUTH_NONE: u8 = 0;
+/// RFC 2338 §5.3.6.2. RFC 3768 removed it, but keepalived kept it as `auth_type PASS`.
+const AUTH_PASSWORD: u8 = 1;
+
+/// The destination of multicast advertisements from `source`.
+pub fn multicast_group(source: IpAddr) -> IpAddr {
+    match source {
+        IpAddr::V4(_) => Ipv4Addr::new(224, 0, 0, 18).into(),
+        IpAddr::V6(_) => Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12).into(),
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Version {
+    V2 = 2,
+    V3 = 3,
+}
+
+impl Version {
+    /// The unit of the interval field, and its largest value.
+    pub fn interval_field(self) -> (Duration, u32) {
+        match self {
+            Self::V2 => (Duration::from_secs(1), 0xff),
+            Self::V3 => (Duration::from_millis(10), 0xfff),
+        }
+    }
+}
+
+/// A version 2 password. It is sent in clear text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Password([u8; Self::LENGTH]);
+
+impl Password {
+    pub const LENGTH: usize = 8;
+
+    /// Truncates or pads the text, as keepalived does.
+    pub fn new(text: &str) -> Self {
+        Self(std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0)))
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Password(..)")
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertisement {
+    pub version: Version,
+    /// The virtual router ID.
+    pub id: u8,
+    /// 0 means that the sender has stopped being the master.
+    pub priority: u8,
+    pub interval: Duration,
+    /// Of the packet's IP version. Only the first 255 are encoded.
+    pub addresses: Vec<IpAddr>,
+    pub password: Option<Password>,
+    /// The checksum covers an IP pseudo-header. For version 3 over IPv4, keepalived requires one, while RFC 9568 §5.2.8
+    /// forbids it.
+    pub pseudo_header: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    #[error("truncated packet")]
+    Truncated,
+    #[error("unsupported version and type {0:#04x}")]
+    Version(u8),
+    #[error("invalid checksum")]
+    Checksum,
+    #[error("invalid interval 0")]
+    Interval,
+    #[error("unsupported authentication type {0}")]
+    Authentication(u8),
+}
+
+impl Advertisement {
+    /// The virtual router ID of a packet that may be invalid.
+    pub fn peek_id(packet: &[u8]) -> Option<u8> {
+        packet.get(1).copied()
+    }
+
+    /// Returns the IP payload.
+    pub fn encode(&self, source: IpAddr, destination: IpAddr) -> Vec<u8> {
+        let (unit, max) = self.version.interval_field();
+        let interval = (self.interval.as_millis() / unit.as_millis()).clamp(1, max.into()) as u16;
+        let count = u8::try_from(self.addresses.len()).unwrap_or(u8::MAX);
+        let mut packet =
+            vec![(self.version as u8) << 4 | TYPE_ADVERTISEMENT, self.id, self.priority, count];
+        packet.extend(match self.version {
+            Version::V2 => [self.password.map_or(AUTH_NONE, |_| AUTH_PASSWORD), interval as u8],
+            Version::V3 => interval.to_be_bytes(),
+        });
+        packet.extend([0, 0]);
+        packet.extend(self.addresses.iter().take(count.into()).flat_map(|it| octets(*it)));
+        if self.version == Version::V2 {
+            packet.extend(self.password.map(|it| it.0).unwrap_or_default());
+        }
+        let sum = checksum(&packet, self.pseudo_header.then_some([source, destination]));
+        packet[6..8].copy_from_slice(&sum.to_be_bytes());
+        packet
+    }
+
+    /// Parses an IP payload.
+    pub fn decode(packet: &[u8], source: IpAddr, destination: IpAddr) -> Result<Self, DecodeError> {
+        let (&[kind, id, priority, count, high, low, _, _], rest) =
+            packet.split_first_chunk().ok_or(DecodeError::Truncated)?;
+        let (version, interval) = match (kind >> 4, kind & 0xf) {
+            (2, TYPE_ADVERTISEMENT) if source.is_ipv4() => (Version::V2, low.into()),
+            (3, TYPE_ADVERTISEMENT) => (Version::V3, u16::from_be_bytes([high & 0xf, low])),
+            _ => return Err(DecodeError::Version(kind)),
+        };
+        let length = usize::from(count) * octets(source).len();
+        let (addresses, rest) = rest.split_at_checked(length).ok_or(DecodeError::Truncated)?;
+        let pseudo_header =
+            version == Version::V3 && checksum(packet, Some([source, destination])) == 0;
+        if !pseudo_header && (source.is_ipv6() || checksum(packet, None) != 0) {
+            return Err(DecodeError::Checksum);
+        }
+        if interval == 0 {
+            return Err(DecodeError::Interval);
+        }
+        let password = match (version, high) {
+            (Version::V3, _) | (Version::V2, AUTH_NONE) => None,
+            (Version::V2, AUTH_PASSWORD) => {
+                Some(Password(*rest.first_chunk().ok_or(DecodeError::Truncated)?))
+            }
+            (Version::V2, other) => return Err(DecodeError::Authentication(other)),
+        };
+        let addresses = match source {
+            IpAddr::V4(_) => addresses.as_chunks::<4>().0.iter().map(|it| (*it).into()).collect(),
+            IpAddr::V6(_) => addresses.as_chunks::<16>().0.iter().map(|it| (*it).into()).collect(),
+        };
+        let interval = version.interval_field().0 * interval.into();
+        Ok(Self { version, id, priority, interval, addresses, password, pseudo_header })
+    }
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(v4) => v4.octets().into(),
+        IpAddr::V6(v6) => v6.octets().into(),
+    }
+}
+
+/// The Internet checksum (RFC 1071); 0 for a packet that includes a correct one.
+fn checksum(packet: &[u8], pseudo_header: Option<[IpAddr; 2]>) -> u16 {
+    let add = |bytes: &[u8]| -> u64 {
+        bytes.iter().zip([8, 0].iter().cycle()).map(|(byte, shift)| u64::from(*byte) << shift).sum()
+    };
+    let mut sum = add(packet);
+    if let Some(addresses) = pseudo_header {
+        sum += add(&addresses.map(octets).concat()) + u64::from(PROTOCOL) + packet.len() as u64;
+    }
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    !(sum as u16)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) fn version_2() -> Advertisement {
+        Advertisement {
+            version: Version::V2,
+            id: 51,
+            priority: 100,
+            interval: Duration::from_secs(1),
+            addresses: vec![[10, 0, 0, 100].into()],
+            password: Some(Password::new("42")),
+            pseudo_header: false,
+        }
+    }
+
+    #[test]
+    fn version_2_has_the_layout_of_the_rfc() {
+        let source = [10, 0, 0, 1].into();
+        assert_eq!(
+            version_2().encode(source, multicast_group(source)),
+            b"\x21\x33\x64\x01\x01\x01\x3b\x34\x0a\x00\x00\x6442\0\0\0\0\0\0"
+        );
+    }
+
+    #[test]
+    fn every_variant_round_trips_and_any_flipped_bit_is_detected() {
+        let interval = Duration::from_millis(40_950);
+        let v3 = Advertisement { version: Version::V3, password: None, interval, ..version_2() };
+        let keepalived = Advertisement { pseudo_header: true, ..v3.clone() };
+        let ipv6 =
+            Advertisement { addresses: vec!["fd00::1".parse().unwrap()], ..keepalived.clone() };
+        for sent in [version_2(), v3, keepalived, ipv6] {
+            let (source, group) = (sent.addresses[0], multicast_group(sent.addresses[0]));
+            let packet = sent.encode(source, group);
+            assert_eq!(Advertisement::decode(&packet, source, group), Ok(sent));
+            for bit in 0..8 * packet.len() {
+                let mut damaged = packet.clone();
+                damaged[bit / 8] ^= 1 << (bit % 8);
+                assert!(Advertisement::decode(&damaged, source, group).is_err(), "bit {bit}");
+                assert!(Advertisement::decode(&packet[..bit / 8], source, group).is_err());
+            }
+        }
+    }
+
+    #[test]
+    fn only_eight_bytes_of_a_password_count() {
+        assert_eq!(Password::new("12345678"), Password::new("123456789"));
+        assert_ne!(Password::new("1234567"), Password::new("12345678"));
+    }
+}

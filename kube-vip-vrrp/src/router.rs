@@ -1,0 +1,246 @@
+//! The state machine (RFC 9568 §6.4). It adds three rules that other routers need not know:
+//!
+//! * A master answers for the addresses only under a [`Lease`], which ends before any backup's timer.
+//! * A new master advertises before it answers, and waits for rival masters to resign.
+//! * A master that loses confirms it with priority 0.
+//!
+//! Times are offsets on a monotonic clock that includes suspension.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::Version;
+
+/// Backups wait for three intervals, so this tolerates one lost advertisement before a freeze.
+const LEASE_INTERVALS: u32 = 2;
+
+/// How long a new master listens for backups whose timers expired together with its own.
+const CONTENTION_WINDOW: Duration = Duration::from_millis(10);
+
+/// How long a new master waits for a rival to resign. keepalived yields without confirming it.
+const RESIGN_TIMEOUT: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Settings {
+    pub version: Version,
+    /// The source of this router's advertisements. Between equal priorities, the higher address wins.
+    pub address: IpAddr,
+    /// 1 to 255.
+    pub priority: u8,
+    pub interval: Duration,
+    /// How long to tolerate a master of lower priority; `None` disables preemption.
+    pub preempt_delay: Option<Duration>,
+}
+
+/// A valid advertisement from another router.
+#[derive(Clone, Copy, Debug)]
+pub struct Received {
+    pub source: IpAddr,
+    pub priority: u8,
+    pub interval: Duration,
+    /// The sender may discard this router's advertisements, so it always wins.
+    pub mismatched: bool,
+}
+
+/// Permission to answer for the addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// When this router became master.
+    pub since: Duration,
+    pub until: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Backup {
+        master: Option<IpAddr>,
+    },
+    /// Advertising, but not answering yet.
+    Claiming,
+    Master(Lease),
+}
+
+/// One member of a virtual router.
+///
+/// After each call, the caller ends a lease that [`Self::state`] no longer shows, *then* advertises the returned
+/// priority, if any, and then extends the lease. It passes in all queued advertisements before [`Self::poll`].
+#[derive(Clone, Debug)]
+pub struct Router {
+    /// May be changed at any time.
+    pub settings: Settings,
+    role: Role,
+}
+
+#[derive(Clone, Debug)]
+enum Role {
+    Backup(Backup),
+    Master(Master),
+}
+
+#[derive(Clone, Debug)]
+struct Backup {
+    master: Option<IpAddr>,
+    master_down_at: Duration,
+    /// Since when the master's priority has been lower than this router's.
+    outranks_since: Option<Duration>,
+}
+
+#[derive(Clone, Debug)]
+struct Master {
+    since: Duration,
+    advertised_at: Duration,
+    /// The interval in the last advertisement, on which the backups' timers are based.
+    interval: Duration,
+    /// The other masters that have yet to resign; `None` once this router answers.
+    rivals: Option<BTreeSet<IpAddr>>,
+}
+
+impl Router {
+    /// Starts as a backup.
+    pub fn new(settings: Settings, now: Duration) -> Self {
+        let master_down_at = now + settings.master_down(3, settings.interval);
+        Self {
+            settings,
+            role: Role::Backup(Backup { master: None, master_down_at, outranks_since: None }),
+        }
+    }
+
+    pub fn state(&self) -> State {
+        match &self.role {
+            Role::Backup(backup) => State::Backup { master: backup.master },
+            Role::Master(Master { rivals: Some(_), .. }) => State::Claiming,
+            Role::Master(master) => State::Master(master.lease()),
+        }
+    }
+
+    /// When to call [`Self::poll`].
+    pub fn deadline(&self) -> Duration {
+        match &self.role {
+            Role::Backup(backup) => backup.master_down_at,
+            Role::Master(master) => {
+                master.answers_at().unwrap_or(Duration::MAX).min(master.advertises_at())
+            }
+        }
+    }
+
+    /// Handles expired timers.
+    #[must_use]
+    pub fn poll(&mut self, now: Duration) -> Option<u8> {
+        self.restart_after_pause(now);
+        match &mut self.role {
+            Role::Backup(backup) => (now >= backup.master_down_at).then(|| self.claim(None, now)),
+            Role::Master(master) => {
+                if master.answers_at().is_some_and(|at| now >= at) {
+                    master.rivals = None;
+                }
+                (now >= master.advertises_at()).then(|| master.advertise(&self.settings, now))
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
+        self.restart_after_pause(now);
+        let (Received { source, priority, interval, mismatched }, own) = (received, self.settings);
+        let follower = Backup {
+            master: Some(source),
+            master_down_at: now + own.master_down(3, interval),
+            outranks_since: None,
+        };
+        match &mut self.role {
+            Role::Backup(backup) if priority == 0 => {
+                if backup.master.take_if(|master| *master == source).is_some() {
+                    backup.master_down_at = now + own.master_down(0, interval);
+                }
+                None
+            }
+            Role::Backup(backup) => {
+                let outranks = own.priority > priority && !mismatched;
+                let outranks_since = outranks.then(|| backup.outranks_since.unwrap_or(now));
+                *backup = Backup { outranks_since, ..follower };
+                // Preempt only in response to an advertisement: a frozen master could not resign. Never respond to the
+                // first one, which may have been queued for long.
+                let preempts_at = outranks_since? + own.preempt_delay?.max(interval / 2);
+                (now >= preempts_at).then(|| self.claim(Some(source), now))
+            }
+            Role::Master(_)
+                if priority > 0
+                    && (mismatched || (priority, source) > (own.priority, own.address)) =>
+            {
+                self.role = Role::Backup(follower);
+                Some(0)
+            }
+            Role::Master(master) => {
+                if let Some(rivals) = &mut master.rivals {
+                    if priority == 0 {
+                        rivals.remove(&source);
+                    } else {
+                        rivals.insert(source);
+                    }
+                }
+                Some(master.advertise(&own, now))
+            }
+        }
+    }
+
+    /// Leaves the group.
+    #[must_use]
+    pub fn stop(self) -> Option<u8> {
+        matches!(self.role, Role::Master(_)).then_some(0)
+    }
+
+    /// A process that was paused may have missed a takeover.
+    fn restart_after_pause(&mut self, now: Duration) {
+        let limit = match &self.role {
+            Role::Backup(backup) => backup.master_down_at + self.settings.interval,
+            Role::Master(master) => master.lease().until + master.interval / 2,
+        };
+        if now > limit {
+            *self = Self::new(self.settings, now);
+        }
+    }
+
+    fn claim(&mut self, rival: Option<IpAddr>, now: Duration) -> u8 {
+        let (interval, rivals) = (self.settings.interval, Some(rival.into_iter().collect()));
+        self.role = Role::Master(Master { since: now, advertised_at: now, interval, rivals });
+        self.settings.priority
+    }
+}
+
+impl Master {
+    fn lease(&self) -> Lease {
+        Lease { since: self.since, until: self.advertised_at + LEASE_INTERVALS * self.interval }
+    }
+
+    fn advertises_at(&self) -> Duration {
+        self.advertised_at + self.interval
+    }
+
+    fn answers_at(&self) -> Option<Duration> {
+        let is_alone = self.rivals.as_ref()?.is_empty();
+        Some(self.since + if is_alone { contention_window(self.interval) } else { RESIGN_TIMEOUT })
+    }
+
+    fn advertise(&mut self, settings: &Settings, now: Duration) -> u8 {
+        (self.advertised_at, self.interval) = (now, settings.interval);
+        settings.priority
+    }
+}
+
+impl Settings {
+    /// So many of the master's intervals, plus the skew time (§6.1 of both RFCs). The timer fires slightly early, so
+    /// that contention and adding the addresses do not extend the outage.
+    fn master_down(&self, intervals: u32, interval: Duration) -> Duration {
+        let max_skew = match self.version {
+            Version::V2 => Duration::from_secs(1),
+            Version::V3 => interval,
+        };
+        let skew = max_skew * (256 - u32::from(self.priority)) / 256;
+        (intervals * interval + skew).saturating_sub(2 * contention_window(interval))
+    }
+}
+
+fn contention_window(interval: Duration) -> Duration {
+    CONTENTION_WINDOW.min(interval / 8)
+}

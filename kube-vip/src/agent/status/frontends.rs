@@ -1,0 +1,162 @@
+//! The status of balanced and proxied ports, and their backends.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::agent::state::State;
+use crate::config::{Protocol, TransportAddr};
+use crate::dataplane::{self, Balancer};
+use crate::plan::{self, ForwardingPath, Frontend, Proxy, Upstream};
+use crate::proxy::Traffic;
+use crate::publish::{
+    BackendPath, BackendState, BackendStatus, FrontendStatus, HealthStatus, ProxyBackendStatus,
+    ProxyStatus,
+};
+use crate::view::Health;
+
+pub(super) fn frontends<'a>(
+    state: &State,
+    planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
+) -> Vec<FrontendStatus> {
+    planned
+        .map(|(port, frontend)| {
+            let traffic = state.drivers.dataplane.frontend_traffic(port);
+            FrontendStatus {
+                name: frontend.name.to_string(),
+                address: port.0,
+                port: port.1,
+                protocol: port.2.name().to_owned(),
+                packets: traffic.packets,
+                bytes: traffic.bytes,
+                backends: backends(state, port.2, frontend),
+            }
+        })
+        .collect()
+}
+
+/// A note on a frontend whose backends all fail their checks.
+pub(super) fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
+    let (address, name) = (SocketAddr::new(port.0, port.1), &frontend.name);
+    let note = format!("{name} at {address}: all backends are unhealthy; failing open");
+    frontend.all_down.then_some(note)
+}
+
+/// A note on a proxy whose backends all fail their checks.
+pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
+    let (name, some) = (&proxy.name, !proxy.upstreams.is_empty());
+    let unavailable = proxy.upstreams.iter().all(|upstream| upstream.share() == 0);
+    match proxy.all_down {
+        true => Some(format!("{name} at {address}: all backends are unhealthy; failing open")),
+        false if some && unavailable => {
+            Some(format!("{name} at {address}: no backend available; clients get 503"))
+        }
+        false => None,
+    }
+}
+
+pub(super) fn proxies(state: &State) -> Vec<ProxyStatus> {
+    let of = |(address, proxy): (&SocketAddr, &Proxy)| {
+        let traffic = state.drivers.proxies.traffic(address);
+        let count = |counter: fn(&Traffic) -> &AtomicU64| {
+            traffic.as_ref().map_or(0, |traffic| counter(traffic).load(Ordering::Relaxed))
+        };
+        let total: u32 = proxy.upstreams.iter().map(|it| u32::from(it.share())).sum();
+        ProxyStatus {
+            name: proxy.name.clone(),
+            address: address.ip(),
+            port: address.port(),
+            listening: traffic.is_some(),
+            connections: count(|traffic| &traffic.connections),
+            requests: count(|traffic| &traffic.requests),
+            failed: count(|traffic| &traffic.failed),
+            backends: proxy.upstreams.iter().map(|upstream| proxied(upstream, total)).collect(),
+        }
+    };
+    state.desired.proxies.iter().map(of).collect()
+}
+
+fn proxied(upstream: &Upstream, total: u32) -> ProxyBackendStatus {
+    let fails = upstream.health.as_ref().and_then(|health| health.error.clone());
+    ProxyBackendStatus {
+        url: upstream.backend.url(),
+        address: upstream.backend.address,
+        state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
+        reason: fails.filter(|_| upstream.excluded),
+        health: upstream.health.as_ref().map(health),
+        weight: upstream.backend.weight,
+        share: f64::from(upstream.share()) / f64::from(total.max(1)),
+    }
+}
+
+fn health(health: &Health) -> HealthStatus {
+    HealthStatus {
+        up: health.up,
+        for_seconds: health.since.elapsed().as_secs(),
+        error: health.error.clone(),
+    }
+}
+
+fn backends(state: &State, protocol: Protocol, frontend: &Frontend) -> Vec<BackendStatus> {
+    let weight_of = |(_, backend): (&SocketAddr, &plan::Backend)| match backend.way {
+        ForwardingPath::None(_) => 0,
+        ForwardingPath::Here
+        | ForwardingPath::Peer
+        | ForwardingPath::Tunnel
+        | ForwardingPath::Link(_)
+        | ForwardingPath::Kernel(_)
+        | ForwardingPath::Nat(_) => u32::from(backend.share()),
+    };
+    let backends = frontend.served_by();
+    let total: u32 = backends.iter().map(weight_of).sum();
+    let unavailable = match state.drivers.dataplane.balancer() {
+        Balancer::Programs | Balancer::Rules => None,
+        Balancer::Nobody(reason) => Some(reason),
+    };
+    backends
+        .iter()
+        .map(|(address, backend)| {
+            let traffic =
+                state.drivers.dataplane.backend_traffic(&dataplane::server(protocol, *address));
+            let (way, reason) = match &backend.way {
+                ForwardingPath::Here => (BackendPath::Here, None),
+                ForwardingPath::Peer | ForwardingPath::Link(_) => (BackendPath::Peer, None),
+                ForwardingPath::Tunnel => (BackendPath::Tunnel, None),
+                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => (BackendPath::Nat, None),
+                ForwardingPath::None(reason) => (BackendPath::None, Some(reason.clone())),
+            };
+            let reason = reason.or_else(|| unavailable.clone());
+            let seen = backend.health.as_deref().filter(|health| !health.up);
+            let others = match state.quorum {
+                Some(_) => "reported down by a majority of hosts",
+                None => "reported down by the owner",
+            };
+            let fails = || match seen {
+                None if backend.agreed == Some(false) => Some(others.to_owned()),
+                _ => backend.health.as_deref()?.error.clone(),
+            };
+            let reason = reason.or_else(|| if backend.excluded { fails() } else { None });
+            let share = f64::from(weight_of((address, backend))) / f64::from(total.max(1));
+            BackendStatus {
+                address: address.ip(),
+                port: address.port(),
+                node: backend.node.as_deref().map(str::to_owned),
+                way,
+                state: if reason.is_none() && !backend.excluded {
+                    BackendState::Ready
+                } else {
+                    BackendState::NotReady
+                },
+                reason,
+                health: backend.health.as_deref().map(health),
+                agreed: backend.agreed,
+                weight: backend.weight,
+                share,
+                packets: traffic.sent.packets,
+                bytes: traffic.sent.bytes,
+                reply_packets: traffic.replies.packets,
+                reply_bytes: traffic.replies.bytes,
+            }
+        })
+        .collect()
+}

@@ -1,0 +1,143 @@
+//! `kube-vip keepalived-vip`: accepts kube-keepalived-vip's flags.
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::{Arg, ArgAction};
+use kube_vip_kubernetes::services::{Name, boolean};
+use tracing::warn;
+
+use super::{output, runtime};
+use crate::config::Peer;
+use crate::dataplane::can_pin;
+use crate::host::privileges;
+use crate::source::kubernetes::keepalived_vip::{Options, entries};
+use crate::{agent, logging, settings};
+
+/// Run in place of kube-keepalived-vip
+///
+/// Serves the addresses in a ConfigMap, and elects their owner by VRRP. `--services-configmap` implies this
+/// subcommand, so existing manifests need only a new image. `POD_NAME` and `POD_NAMESPACE` must name the agent's Pod.
+#[derive(Debug, clap::Args)]
+#[command(args_override_self = true, args = ignored_flags(), after_help = "\
+Example:
+  kube-vip --services-configmap=default/vip-configmap --use-unicast")]
+pub(super) struct KeepalivedVip {
+    /// Maps each address to NAMESPACE/SERVICE, or to nothing
+    #[arg(long, value_name = "NAMESPACE/NAME", value_parser = entries::name)]
+    services_configmap: Name,
+
+    /// Virtual router ID
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(1..))]
+    vrid: u8,
+
+    /// Advertise to each node instead of by multicast
+    #[arg(long, go_boolean = ())]
+    use_unicast: Option<bool>,
+
+    /// Interface for the VIPs [default: the one with the node's address]
+    #[arg(long, value_name = "NAME")]
+    iface: Option<String>,
+
+    /// Serve only this namespace's Services
+    #[arg(long, value_name = "NAME")]
+    watch_namespace: Option<String>,
+
+    /// Override --watch-namespace
+    #[arg(long, go_boolean = ())]
+    watch_all_namespaces: Option<bool>,
+
+    /// API credentials [default: the Pod's service account]
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<String>,
+
+    /// API server address
+    #[arg(long, value_name = "URL")]
+    apiserver_host: Option<String>,
+
+    /// Port of /health
+    #[arg(long, default_value_t = 8080, value_name = "PORT")]
+    http_port: u16,
+
+    #[arg(long, hide = true, go_boolean = ())]
+    proxy_protocol_mode: Option<bool>,
+}
+
+trait GoBoolean {
+    /// Accepts `--flag` and `--flag=VALUE`. The parameter lets clap's attribute call this.
+    fn go_boolean(self, (): ()) -> Arg
+    where
+        Self: Into<Arg>,
+    {
+        let arg = self
+            .into()
+            .action(ArgAction::Set)
+            .value_name("BOOL")
+            .num_args(0..=1)
+            .require_equals(true);
+        arg.default_missing_value("true")
+            .value_parser(|text: &str| boolean(text).ok_or("expected true or false"))
+    }
+}
+
+impl GoBoolean for Arg {}
+
+/// glog's flags, and `--release-vips`: a backup always releases them.
+fn ignored_flags() -> impl Iterator<Item = Arg> {
+    let hidden = |name| Arg::new(name).long(name).hide(true);
+    let switches =
+        ["release-vips", "logtostderr", "alsologtostderr"].map(|name| hidden(name).go_boolean(()));
+    let values = ["stderrthreshold", "vmodule", "log_dir", "log_backtrace_at"].map(hidden);
+    switches.into_iter().chain(values).chain([hidden("v").short('v')])
+}
+
+impl KeepalivedVip {
+    pub(super) fn run(self) -> anyhow::Result<()> {
+        ensure!(
+            self.proxy_protocol_mode != Some(true),
+            "--proxy-protocol-mode is not supported: {}",
+            entries::PROXY_REMEDY
+        );
+        let variable = |name| {
+            std::env::var(name)
+                .ok()
+                .with_context(|| format!("{name} is not set; add it with the downward API"))
+        };
+        let options = Options {
+            config_map: self.services_configmap,
+            pod: Name {
+                name: variable("POD_NAME")?.into(),
+                namespace: variable("POD_NAMESPACE")?.into(),
+            },
+            namespace: self
+                .watch_namespace
+                .filter(|it| !it.is_empty() && self.watch_all_namespaces != Some(true)),
+            vrid: self.vrid,
+            unicast: self.use_unicast == Some(true),
+        };
+        let flags = [
+            ("arp", "true".to_owned()),
+            ("services", "true".to_owned()),
+            ("prometheusHTTPServer", String::new()),
+            // Several DaemonSets may share a node, each with its own VRID.
+            ("instanceName", format!("vrid-{}", self.vrid)),
+            ("peerPort", (Peer::DEFAULT_PORT + 100 + u16::from(self.vrid)).to_string()),
+            ("interface", self.iface.unwrap_or_default()),
+            ("k8sConfigPath", self.kubeconfig.unwrap_or_default()),
+        ];
+        let settings = settings::load(&settings::Flags(
+            flags.map(|(name, value)| (name.to_owned(), value)).into(),
+        ));
+        logging::init(logging::Format::default(), settings.log_level())?;
+        if std::env::var_os("KEEPALIVED_NOTIFY").is_some() {
+            warn!(
+                "KEEPALIVED_NOTIFY is ignored: commands come only from a root-owned configuration file"
+            );
+        }
+        let mut manager =
+            settings.manager().map_err(|all| output::all(all.iter().map(|it| anyhow!("{it}"))))?;
+        manager.health_check_port = Some(self.http_port).filter(|port| *port > 0);
+        manager.kubernetes.address =
+            self.apiserver_host.filter(|it| !it.is_empty()).or(manager.kubernetes.address);
+        privileges::give_up(!can_pin());
+        runtime::run(agent::run_keepalived_vip(manager, options))
+    }
+}

@@ -1,0 +1,54 @@
+//! Connects the configured peers for flow replication, since VRRP itself carries no state.
+
+use anyhow::Context as _;
+use kube_vip_quorum::mesh::Mesh;
+use tokio::sync::watch;
+
+use crate::config::{Config, SecretSource};
+use crate::dataplane::ReplicationMaps;
+use crate::election::secret::{self, SecretWatcher};
+use crate::peers::Peers;
+
+pub(super) struct Replication {
+    mesh: Mesh,
+    secret: SecretWatcher,
+}
+
+impl Replication {
+    pub(super) async fn start(
+        config: &Config,
+        source: &SecretSource,
+        maps: ReplicationMaps,
+    ) -> anyhow::Result<(Self, Peers)> {
+        let (protection, local) = (secret::protection(source)?, &config.local_peer);
+        let secret = SecretWatcher::new(source, &protection);
+        let address = *local
+            .socket_addresses()
+            .first()
+            .context("a secret needs `localPeer` and `remotePeers`")?;
+        let post = watch::Sender::new(None);
+        let peers = Peers::start(post.subscribe(), maps);
+        let mesh = Mesh::listen_with(protection, &local.id, address, peers.receiver())
+            .await
+            .with_context(|| format!("failed to listen on {address} (localPeer)"))?;
+        post.send_replace(Some(mesh.post()));
+        let mut replication = Self { mesh, secret };
+        replication.configure(config, config);
+        Ok((replication, peers))
+    }
+
+    pub(super) fn configure(&mut self, before: &Config, config: &Config) {
+        if let Some(source) =
+            config.election.secret().filter(|new| before.election.secret() != Some(new))
+        {
+            self.secret.set_source(source);
+        }
+        self.mesh.know_by_name(
+            config.remote_peers.iter().map(|peer| (peer.id.clone(), peer.socket_addresses())),
+        );
+    }
+
+    pub(super) fn notice(&self) -> Option<String> {
+        self.secret.exposed()
+    }
+}

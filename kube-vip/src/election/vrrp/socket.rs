@@ -1,0 +1,172 @@
+//! Raw sockets for one group's advertisements.
+
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
+use std::num::NonZeroU32;
+use std::os::fd::AsRawFd as _;
+
+use kube_vip_vrrp::{Advertisement, PROTOCOL, multicast_group};
+use nix::sys::socket::{
+    ControlMessageOwned, MsgFlags, SockaddrIn6, recv, recvmsg, setsockopt, sockopt,
+};
+use socket2::{Domain, InterfaceIndexOrAddress, SockAddr, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+use crate::host::poll::poll;
+
+/// Proves that a packet has crossed no router (RFC 9568 §5.1.1.3).
+const TTL: u8 = 255;
+
+/// DSCP CS6, network control (RFC 4594 §3.2).
+const TRAFFIC_CLASS: u32 = 0xc0;
+
+/// Fits 255 IPv6 addresses.
+const MAX_PACKET: usize = 4096;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Endpoint {
+    pub(super) interface: u32,
+    pub(super) source: IpAddr,
+}
+
+pub(super) struct Packet {
+    pub(super) source: IpAddr,
+    pub(super) destination: IpAddr,
+    pub(super) is_on_link: bool,
+    pub(super) payload: Vec<u8>,
+}
+
+pub(super) struct Sockets {
+    pub(super) endpoint: Endpoint,
+    /// Bound to the source address, so it would miss multicast.
+    sender: Socket,
+    receiver: AsyncFd<Socket>,
+}
+
+impl Endpoint {
+    fn socket(self) -> io::Result<Socket> {
+        let domain = if self.source.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
+        let socket =
+            Socket::new(domain, Type::RAW.nonblocking(), Some(i32::from(PROTOCOL).into()))?;
+        // `SO_BINDTOIFINDEX`, which serves both IP versions.
+        socket.bind_device_by_index_v4(NonZeroU32::new(self.interface))?;
+        Ok(socket)
+    }
+
+    fn scoped(self, address: IpAddr) -> SockAddr {
+        match address {
+            IpAddr::V4(_) => SocketAddr::new(address, 0).into(),
+            IpAddr::V6(v6) => SocketAddrV6::new(v6, 0, 0, self.interface).into(),
+        }
+    }
+}
+
+impl Sockets {
+    pub(super) fn open(endpoint: Endpoint) -> io::Result<Self> {
+        let (sender, receiver) = (endpoint.socket()?, endpoint.socket()?);
+        sender.bind(&endpoint.scoped(endpoint.source))?;
+        sender.set_recv_buffer_size(0)?;
+        match multicast_group(endpoint.source) {
+            IpAddr::V4(group) => {
+                sender.set_ttl_v4(TTL.into())?;
+                sender.set_multicast_ttl_v4(TTL.into())?;
+                sender.set_tos_v4(TRAFFIC_CLASS)?;
+                receiver.join_multicast_v4_n(
+                    &group,
+                    &InterfaceIndexOrAddress::Index(endpoint.interface),
+                )?;
+            }
+            IpAddr::V6(group) => {
+                sender.set_unicast_hops_v6(TTL.into())?;
+                sender.set_multicast_hops_v6(TTL.into())?;
+                sender.set_tclass_v6(TRAFFIC_CLASS)?;
+                receiver.join_multicast_v6(&group, endpoint.interface)?;
+                setsockopt(&receiver, sockopt::Ipv6RecvHopLimit, &true)?;
+                setsockopt(&receiver, sockopt::Ipv6RecvPacketInfo, &true)?;
+            }
+        }
+        Ok(Self { endpoint, sender, receiver: poll(receiver)? })
+    }
+
+    /// Sends to the peers, or by multicast if there are none. Fails only if every send does.
+    pub(super) fn send(&self, advertisement: &Advertisement, peers: &[IpAddr]) -> io::Result<()> {
+        let source = self.endpoint.source;
+        let group = peers.is_empty().then(|| multicast_group(source));
+        let send = |to: &IpAddr| match self
+            .sender
+            .send_to(&advertisement.encode(source, *to), &self.endpoint.scoped(*to))
+        {
+            // A full queue is packet loss, which the protocol tolerates.
+            Err(error) if !matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS)) => {
+                Err(error)
+            }
+            _ => Ok(()),
+        };
+        peers
+            .iter()
+            .chain(&group)
+            .filter(|to| **to != source)
+            .map(send)
+            .reduce(Result::or)
+            .unwrap_or(Ok(()))
+    }
+
+    /// Waits for a packet to arrive. The caller must then empty the queue.
+    pub(super) async fn readable(&self) {
+        if let Ok(mut guard) = self.receiver.readable().await {
+            guard.clear_ready();
+        }
+    }
+
+    /// The next queued packet. Bypasses Tokio's readiness, which lags behind the queue after a pause.
+    pub(super) fn receive(&self) -> Option<Packet> {
+        let mut buffer = [0; MAX_PACKET];
+        if self.endpoint.source.is_ipv4() {
+            self.receive_v4(&mut buffer)
+        } else {
+            self.receive_v6(&mut buffer)
+        }
+    }
+
+    /// Raw IPv4 sockets deliver the header, which the kernel has validated (raw(7)).
+    fn receive_v4(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
+        let length = recv(self.receiver.as_raw_fd(), buffer, MsgFlags::empty()).ok()?;
+        let address =
+            |at: usize| buffer[at..].first_chunk::<4>().map(|octets| IpAddr::from(*octets));
+        Some(Packet {
+            source: address(12)?,
+            destination: address(16)?,
+            is_on_link: buffer[8] == TTL,
+            payload: buffer.get(usize::from(buffer[0] & 0xf) * 4..length)?.to_vec(),
+        })
+    }
+
+    fn receive_v6(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
+        let mut control = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
+        let mut parts = [IoSliceMut::new(buffer)];
+        let message = recvmsg::<SockaddrIn6>(
+            self.receiver.as_raw_fd(),
+            &mut parts,
+            Some(&mut control),
+            MsgFlags::empty(),
+        )
+        .ok()?;
+        let (mut destination, mut is_on_link) = (None, false);
+        for control in message.cmsgs().ok()? {
+            match control {
+                ControlMessageOwned::Ipv6PacketInfo(info) => {
+                    destination = Some(info.ipi6_addr.s6_addr.into());
+                }
+                ControlMessageOwned::Ipv6HopLimit(limit) => is_on_link = limit == i32::from(TTL),
+                _ => {}
+            }
+        }
+        let (source, length) = (message.address?.ip().into(), message.bytes);
+        Some(Packet {
+            source,
+            destination: destination?,
+            is_on_link,
+            payload: buffer.get(..length)?.to_vec(),
+        })
+    }
+}

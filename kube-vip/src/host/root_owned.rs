@@ -1,0 +1,40 @@
+//! Checks that only root can change a file, before the agent runs it or the commands in it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{self, Path, PathBuf};
+
+/// The search path for commands.
+pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Finds a program that only root can change.
+pub(crate) fn program(name: &str) -> Result<PathBuf, String> {
+    let is_executable =
+        |path: &PathBuf| fs::metadata(path).is_ok_and(|it| it.is_file() && it.mode() & 0o111 != 0);
+    let path = PATH.split(':').map(|directory| Path::new(directory).join(name)).find(is_executable);
+    let path = path.ok_or_else(|| format!("{name} does not exist or is not executable"))?;
+    check(&path).map(|()| path)
+}
+
+/// Checks the file, and every directory and symbolic link on the way to it.
+pub(crate) fn check(path: &Path) -> Result<(), String> {
+    let failed = |error| format!("failed to inspect {}: {error}", path.display());
+    // This also rejects loops of links.
+    fs::metadata(path).map_err(failed)?;
+    let absolute = path::absolute(path).map_err(failed)?;
+    for part in Vec::from_iter(absolute.ancestors()).into_iter().rev() {
+        let (metadata, shown) = (fs::symlink_metadata(part).map_err(failed)?, part.display());
+        if metadata.uid() != 0 {
+            return Err(format!("{shown} is not owned by root; run `chown root {shown}`"));
+        }
+        let others =
+            if metadata.gid() == 0 { libc::S_IWOTH } else { libc::S_IWOTH | libc::S_IWGRP };
+        let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;
+        if metadata.is_symlink() {
+            check(&part.with_file_name(fs::read_link(part).map_err(failed)?))?;
+        } else if metadata.mode() & others != 0 && !is_sticky {
+            return Err(format!("{shown} is writable by other users; run `chmod go-w {shown}`"));
+        }
+    }
+    Ok(())
+}

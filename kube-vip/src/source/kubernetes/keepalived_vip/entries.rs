@@ -1,0 +1,57 @@
+//! Parses kube-keepalived-vip's ConfigMap: `ADDRESS: [NAMESPACE/SERVICE[:METHOD]]`.
+
+use std::net::IpAddr;
+
+use kube_vip_kubernetes::services::Name;
+
+use crate::config::unfit_as_vip;
+use crate::text::quote;
+
+pub(crate) const PROXY_REMEDY: &str = "kube-vip preserves client addresses without the PROXY protocol; disable it in the backends too";
+
+/// Parses `NAMESPACE/NAME`.
+pub(crate) fn name(text: &str) -> Result<Name, String> {
+    match text.split('/').collect::<Vec<_>>()[..] {
+        [namespace, name] if !namespace.is_empty() && !name.is_empty() => {
+            Ok(Name { namespace: namespace.into(), name: name.into() })
+        }
+        _ => Err(format!("{} is invalid: expected NAMESPACE/NAME", quote(text))),
+    }
+}
+
+/// Returns the VIP and its Service, if it has one.
+pub(super) fn parse(key: &str, value: &str) -> Result<(IpAddr, Option<Name>), String> {
+    let is_usable = |vip: &IpAddr| {
+        unfit_as_vip(*vip).is_none() && !vip.is_unspecified() && *vip != IpAddr::from([255; 4])
+    };
+    let vip =
+        key.parse().ok().filter(is_usable).ok_or("expected a unicast IP address as the key")?;
+    let (service, method) = value.split_once(':').unwrap_or((value, ""));
+    match method.trim().to_uppercase().as_str() {
+        "" if value.trim().is_empty() => Ok((vip, None)),
+        "" | "NAT" | "DR" => Ok((vip, Some(name(service.trim())?))),
+        "PROXY" => Err(format!(":PROXY is not supported: {PROXY_REMEDY}")),
+        _ => Err(format!("invalid method {}: expected NAT or DR", quote(method))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_name_a_service_or_nothing() {
+        let service =
+            |value| parse("10.0.0.1", value).map(|(_, name)| name.map(|it| it.to_string()));
+        for value in ["a/b", "a/b:NAT", " a/b:dr\r\n", "a/b:"] {
+            assert_eq!(service(value), Ok(Some("a/b".to_owned())), "{value:?}");
+        }
+        assert_eq!(service(" "), Ok(None));
+        ["b", "a/", "a/b/c", "a/b:80", "a/b:PROXY", ":NAT"]
+            .iter()
+            .for_each(|it| assert!(service(it).is_err(), "{it}"));
+        ["web", "0.0.0.0", "127.0.0.1", "224.0.0.1"]
+            .iter()
+            .for_each(|it| assert!(parse(it, "").is_err(), "{it}"));
+    }
+}
