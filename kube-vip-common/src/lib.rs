@@ -11,6 +11,7 @@ extern crate std;
 pub mod address;
 pub mod affinity;
 pub mod backend;
+pub mod capture;
 pub mod checksum;
 pub mod client;
 pub mod clock;

@@ -5,6 +5,7 @@ use aya::Pod;
 use crate::address::Address;
 use crate::affinity::Affinity;
 use crate::backend::Backend;
+use crate::capture::{CaptureControl, CapturedPacket};
 use crate::client::{ClientEnd, ClientKey};
 use crate::clock::Clock;
 use crate::device::{Device, Mirror};
@@ -48,6 +49,8 @@ pod!(
     Count,
     Device,
     Mirror,
+    CaptureControl,
+    CapturedPacket,
     Tunnels,
     Endpoint4,
     Endpoint6,

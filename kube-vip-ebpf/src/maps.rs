@@ -11,6 +11,7 @@ use aya_ebpf::macros::btf_map;
 use kube_vip_common::address::Address;
 use kube_vip_common::affinity::{self, Affinity};
 use kube_vip_common::backend::Backend;
+use kube_vip_common::capture::{CaptureControl, CapturedPacket};
 use kube_vip_common::client::{ClientEnd, ClientKey};
 use kube_vip_common::clock::Clock;
 use kube_vip_common::device::{Device, Mirror};
@@ -221,6 +222,18 @@ pub static FRONTEND_STATS: PerCpuArray<Traffic, 16> = PerCpuArray::new();
 /// Sent and reply traffic by backend id.
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<BackendTraffic, 16> = PerCpuArray::new();
+
+/// The switch of `kube-vip capture`.
+#[btf_map]
+pub static CAPTURE: Array<CaptureControl, 1> = Array::new();
+
+/// The record of the packet that is being captured; too large for the stack.
+#[btf_map]
+pub static CAPTURE_DRAFT: PerCpuArray<CapturedPacket, 1> = PerCpuArray::new();
+
+/// Packets for `kube-vip capture`.
+#[btf_map]
+pub static CAPTURED: RingBuf<CapturedPacket, 131_072> = RingBuf::new();
 
 /// Events for the agent.
 #[btf_map]

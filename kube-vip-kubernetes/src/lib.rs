@@ -15,6 +15,7 @@ pub mod events;
 pub mod freshness;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+pub mod inspect;
 pub mod label;
 pub mod lease;
 mod metadata;

@@ -10,10 +10,12 @@
 pub mod address;
 pub mod agent;
 pub mod announce;
+mod capture;
 pub mod cleanup;
 pub mod cli;
 pub mod dataplane;
 pub mod dhcp;
+mod doctor;
 pub mod egress;
 pub mod election;
 pub mod explain;
@@ -32,6 +34,7 @@ pub mod publish;
 pub mod report;
 pub mod source;
 pub mod sublinks;
+mod top;
 pub mod upnp;
 pub mod wireguard;
 

@@ -25,7 +25,7 @@ const LAYERS: [&[&str]; 8] = [
     ],
     // These read the data plane's maps.
     &["explain", "observe", "peers"],
-    &["cleanup", "election", "report"],
+    &["capture", "cleanup", "doctor", "election", "report", "top"],
     &["agent", "fuzzing"],
     &["cli", "lib", "main"],
 ];

@@ -20,7 +20,7 @@ use crate::{build, build_ebpf, child, links, lint_tables, paths};
 /// installed. Vulnerabilities are checked only with --advisories, which needs network access.
 ///
 /// All checks run even if one fails; the exit code is 0 only if none did. Needs no root,
-/// except to install the clippy package of a distribution's compiler.
+/// except to install missing linters.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cargo xtask lint
@@ -43,9 +43,9 @@ type Check<'a> = (&'a str, &'a str, Box<dyn Fn() -> Result<&'static str> + 'a>);
 const OK: &str = "ok";
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let needs = [Need::Toolchain, Need::Linker, Need::BpfClippy];
+    let needs = [Need::Toolchain, Need::Linker, Need::BpfClippy, Need::ScriptLinters];
     let tools = setup::ensure(&needs, args.toolchain)?;
-    let checks: [Check<'_>; 7] = [
+    let checks: [Check<'_>; 8] = [
         (
             "links",
             "in Markdown files, and from the source into them",
@@ -56,6 +56,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         ("rustfmt", "eBPF programs", Box::new(|| format(args.fix, "kube-vip-ebpf/Cargo.toml"))),
         ("clippy", "user space, all targets", Box::new(clippy)),
         ("clippy", "eBPF programs", Box::new(|| bpf_clippy(&tools))),
+        ("eslint, tsc", "the status page", Box::new(script)),
         ("cargo-deny", "licences, bans, sources", Box::new(|| deny(args.advisories))),
     ];
     let mut failed = Vec::new();
@@ -77,7 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// Starts `cargo xtask lint` in the background.
 pub(crate) fn start(toolchain: ToolchainArgs) -> Result<Background> {
-    setup::ensure(&[Need::Toolchain, Need::BpfClippy], toolchain)?;
+    setup::ensure(&[Need::Toolchain, Need::BpfClippy, Need::ScriptLinters], toolchain)?;
     let mut lint = Command::new(env::args_os().next().context("argv[0] is missing")?);
     lint.arg("lint");
     if let Some(kind) = toolchain.toolchain.and_then(|kind| kind.to_possible_value()) {
@@ -118,6 +119,19 @@ fn format(fix: bool, manifest: &str) -> Result<&'static str> {
     child::stream(&mut cargo, "cargo fmt")
         .context("`cargo xtask lint --fix` repairs what rustfmt shows above")?;
     Ok(OK)
+}
+
+fn script() -> Result<&'static str> {
+    let file = paths::root().join("kube-vip/src/publish/ui/page.js");
+    // Debian's eslint finds its modules only with Debian's Node.js, unless told where they are.
+    let modules = "/usr/share/nodejs:/usr/lib/nodejs";
+    child::stream(
+        Command::new("eslint").env("NODE_PATH", modules).arg("--max-warnings=0").arg(&file),
+        "eslint",
+    )?;
+    let options =
+        ["--noEmit", "--strict", "--allowJs", "--checkJs", "--skipLibCheck", "--target", "es2020"];
+    child::stream(Command::new("tsc").args(options).arg(&file), "tsc").map(|()| OK)
 }
 
 fn clippy() -> Result<&'static str> {

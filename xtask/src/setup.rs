@@ -33,6 +33,18 @@ const LAB_PROGRAMS: &[Program] = &[
     Program { name: "systemctl", package: "systemd", why: "tests the systemd unit" },
 ];
 
+/// The programs that read the status page, the metrics and captures in tests.
+const OBSERVER_PROGRAMS: &[Program] = &[
+    Program { name: "chromedriver", package: "chromium-driver", why: "tests the status page" },
+    Program { name: "promtool", package: "prometheus", why: "tests alerts and the dashboard" },
+    Program { name: "tshark", package: "tshark", why: "reads captures" },
+];
+
+const SCRIPT_LINTERS: &[Program] = &[
+    Program { name: "eslint", package: "eslint", why: "lints the status page" },
+    Program { name: "tsc", package: "node-typescript", why: "checks the status page's types" },
+];
+
 /// Tools for the VM tests.
 const MACHINE_PROGRAMS: &[Program] = &[
     Program {
@@ -117,6 +129,10 @@ pub(crate) enum Need {
     Go,
     /// Clippy for the eBPF toolchain.
     BpfClippy,
+    /// Chromium, Prometheus and tshark.
+    Observers,
+    /// eslint and tsc.
+    ScriptLinters,
 }
 
 /// The eBPF compiler and linker, if they were requested.
@@ -171,7 +187,15 @@ impl Survey {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let needs = [Need::Toolchain, Need::Linker, Need::Lab, Need::Machines, Need::Go];
+    let needs = [
+        Need::Toolchain,
+        Need::Linker,
+        Need::Lab,
+        Need::Machines,
+        Need::Go,
+        Need::Observers,
+        Need::ScriptLinters,
+    ];
     let survey = survey(&needs, args.toolchain)?;
     for line in &survey.there {
         note(&format!("found:   {line}"));
@@ -248,6 +272,12 @@ fn survey(needs: &[Need], args: ToolchainArgs) -> Result<Survey> {
     }
     if needs.contains(&Need::Kbuild) {
         survey.programs(KBUILD_PROGRAMS);
+    }
+    if needs.contains(&Need::Observers) {
+        survey.programs(OBSERVER_PROGRAMS);
+    }
+    if needs.contains(&Need::ScriptLinters) {
+        survey.programs(SCRIPT_LINTERS);
     }
     if needs.contains(&Need::Go) {
         match go::any() {

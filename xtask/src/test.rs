@@ -155,7 +155,7 @@ fn prepare(args: &Args, variables: &mut Variables) -> Result<Tools> {
             privilege::with_sudo("cargo xtask test")
         ),
     )?;
-    let needs = [Need::Toolchain, Need::Linker, Need::Lab, Need::Go];
+    let needs = [Need::Toolchain, Need::Linker, Need::Lab, Need::Go, Need::Observers];
     let tools = setup::ensure(&needs, args.toolchain)?;
     variables.push(("KUBE_VIP_BPF_DIR", build_ebpf::ensure(args.toolchain)?.dir.into()));
     build_ebpf::check_saved(args.toolchain)?;

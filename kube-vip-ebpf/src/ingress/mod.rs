@@ -47,6 +47,7 @@ mod stage;
 mod agent;
 pub mod arp;
 mod balance;
+mod capture;
 mod chosen;
 pub mod client_port;
 mod closed;
@@ -103,6 +104,7 @@ pub use self::verdict::{Action, Verdict};
 /// Entry point: processes one incoming frame.
 #[inline(always)]
 pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
+    capture::arrival(packet);
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let Some(mut ethernet) = cursor.take::<EthHdr>() else {
@@ -139,6 +141,7 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         _ => Action::Next,
     };
     trace::verdict(packet, action);
+    capture::verdict(packet, action);
     if tags != 0 && action != Action::Drop {
         return Action::from_number(vlan::push(packet, tags, action as u32).into());
     }

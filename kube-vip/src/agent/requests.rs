@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::status;
+use super::{diagnose, status};
 use crate::agent::state::State;
 use crate::publish::{self, Answer, HttpQuery, Reply, Request};
 
@@ -34,6 +34,12 @@ pub(super) async fn reply(
             return Reply::Now(status.map_or_else(Answer::Refused, |it| Answer::Status(it.into())));
         }
         Request::Silence => return Reply::Now(Answer::Silence(beat.borrow().elapsed())),
+        Request::Diagnose => {
+            let state = Arc::clone(state);
+            return Reply::Later(Box::pin(async move {
+                Answer::Findings(diagnose::running(&state).await)
+            }));
+        }
         Request::Order(order) => order,
     };
     let Some(orders) = orders else {
@@ -84,10 +90,12 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 pub(super) async fn reply_early(request: Request) -> Reply {
     Reply::Now(match request {
         Request::Silence => Answer::Silence(Duration::ZERO),
-        Request::Status | Request::Service(_) | Request::Order(_) => Answer::Refused(
-            "the agent is starting and waiting for the API server; see its log for details"
-                .to_owned(),
-        ),
+        Request::Status | Request::Service(_) | Request::Order(_) | Request::Diagnose => {
+            Answer::Refused(
+                "the agent is starting and waiting for the API server; see its log for details"
+                    .to_owned(),
+            )
+        }
     })
 }
 
@@ -102,7 +110,10 @@ pub(super) async fn serve_queries(state: &Mutex<State>, mut questions: mpsc::Rec
             HttpQuery::Verdict(answer) if !answer.is_closed() => {
                 drop(answer.send(status::verdict(&state)));
             }
-            HttpQuery::Status(_) | HttpQuery::Verdict(_) => {}
+            HttpQuery::Overview(search, answer) if !answer.is_closed() => {
+                drop(answer.send(status::overview(&state, &search)));
+            }
+            HttpQuery::Status(_) | HttpQuery::Verdict(_) | HttpQuery::Overview(..) => {}
         }
     }
 }

@@ -15,9 +15,10 @@ use crate::election::quorum::Member;
 use crate::election::{Election as _, LoopIteration, STALL_TIMEOUT};
 use crate::host::{memory, run_dir};
 use crate::preflight::check_change;
+use crate::publish::diagnosis::diagnose;
 use crate::publish::{
-    AgentHealth, AgentSocket, Answer, ConfigStatus, HttpQuery, HttpServer, InstanceLock, Reply,
-    Request,
+    AgentHealth, AgentSocket, Answer, ConfigStatus, Finding, HttpQuery, HttpServer, InstanceLock,
+    Overview, Reply, Request,
 };
 use crate::settings::LinkDownPolicy;
 use crate::source::{Change, Source};
@@ -47,6 +48,7 @@ pub(super) async fn run(
     let mut file = ConfigStatus { path: name, refused: None };
     let current = watch::Sender::new(status::of_witness(&config, &file, &member, Vec::new()));
     let orders = member.orders();
+    let findings = || Finding::rank(diagnose(&current.borrow()));
     let serve = socket.serve(|request| {
         std::future::ready(match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(current.borrow().clone()))),
@@ -54,6 +56,7 @@ pub(super) async fn run(
                 Reply::Now(Answer::Refused("a witness has no Services".to_owned()))
             }
             Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
+            Request::Diagnose => Reply::Now(Answer::Findings(findings())),
             Request::Order(order) => requests::submit(&orders, order),
         })
     });
@@ -74,6 +77,10 @@ pub(super) async fn run(
             }
             Some(query) = queries.recv() => match query {
                 HttpQuery::Status(reply) => drop(reply.send(current.borrow().clone())),
+                HttpQuery::Overview(_, reply) => {
+                    let status = current.borrow().clone();
+                    drop(reply.send(Overview { status, findings: findings(), total_vips: 0, total_frontends: 0 }));
+                }
                 HttpQuery::Verdict(reply) => {
                     let unready = (!current.borrow().ready).then(|| "the witness is not part of a majority".to_owned());
                     drop(reply.send(AgentHealth { broken: None, unready }));

@@ -1,6 +1,5 @@
 //! `kube-vip check`: validates the manager's settings, or a plain host's file.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
@@ -76,9 +75,7 @@ impl Check {
         let problems = settings.manager().err().unwrap_or_default();
         output::print(match self.output {
             Format::Table => {
-                let colour =
-                    std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-                let mut text = table(&settings, self.all, Style { wide: false, colour });
+                let mut text = table(&settings, self.all, output::style());
                 notices.iter().for_each(|notice| text += &format!("{notice}\n"));
                 text
             }

@@ -96,7 +96,7 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
     }
 }
 
-fn has_programs(status: &Status) -> anyhow::Result<()> {
+pub(super) fn has_programs(status: &Status) -> anyhow::Result<()> {
     let Some(data_plane) = &status.data_plane else { return Ok(()) };
     let reason = data_plane.reason.as_deref().unwrap_or("reason unknown");
     match data_plane.kind {

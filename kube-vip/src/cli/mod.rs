@@ -1,15 +1,18 @@
 //! The command-line interface.
 
 mod arrange;
+mod capture;
 mod check;
 mod cleanup;
 mod completion;
+mod doctor;
 mod drain;
 mod explain;
 mod flags;
 mod import;
 mod instance;
 mod keepalived_vip;
+mod kubectl;
 mod man;
 mod manager;
 mod manifest;
@@ -21,8 +24,10 @@ mod sample;
 mod secret;
 mod start;
 mod status;
+mod top;
 mod version;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -44,6 +49,7 @@ Examples:
   kube-vip sample config > config.yaml   Create a configuration; edit its addresses and interface
   kube-vip start -c config.yaml          Run in the foreground until Ctrl-C
   kube-vip status                        Show VIP owners and backends
+  kube-vip doctor                        Find out what is wrong
   kube-vip explain tcp CLIENT:PORT VIP:PORT   Trace a connection's path
   kube-vip check --arp --controlplane    Validate settings for `kube-vip manager`";
 
@@ -58,6 +64,9 @@ enum Command {
     Manifest(manifest::Manifest),
     Kubeadm(manifest::Kubeadm),
     Status(status::StatusCommand),
+    Doctor(Box<doctor::Doctor>),
+    Top(top::Top),
+    Capture(capture::CaptureCommand),
     Explain(explain::Explain),
     Peers(peers::Peers),
     Move(move_vip::Move),
@@ -73,7 +82,19 @@ enum Command {
 /// Parses the arguments and runs the subcommand.
 pub fn main() -> ExitCode {
     crate::host::memory::share();
-    let result = match Cli::parse_from(arrange::arrange(std::env::args_os())).command {
+    let is_plugin =
+        std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with(kubectl::NAME));
+    match if is_plugin { kubectl::Plugin::parse().run() } else { run() } {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            output::error(&error);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> anyhow::Result<()> {
+    match Cli::parse_from(arrange::arrange(std::env::args_os())).command {
         Command::Start(command) => command.run(),
         Command::Manager(command) => command.run(),
         Command::Service(command) => command.run(),
@@ -82,6 +103,9 @@ pub fn main() -> ExitCode {
         Command::Manifest(command) => command.run(),
         Command::Kubeadm(command) => command.run(),
         Command::Status(command) => command.run(),
+        Command::Doctor(command) => command.run(),
+        Command::Top(command) => command.run(),
+        Command::Capture(command) => command.run(),
         Command::Explain(command) => command.run(),
         Command::Peers(command) => command.run(),
         Command::Move(command) => command.run(),
@@ -92,13 +116,6 @@ pub fn main() -> ExitCode {
         Command::Version(command) => command.run(),
         Command::Completion(command) => command.run(&mut Cli::command()),
         Command::Man(command) => command.run(&Cli::command()),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::error(&error);
-            ExitCode::FAILURE
-        }
     }
 }
 
@@ -109,6 +126,7 @@ mod tests {
     #[test]
     fn the_commands_are_consistent() {
         Cli::command().debug_assert();
+        kubectl::Plugin::command().debug_assert();
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Writes to standard output and standard error, tolerating closed pipes.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use anyhow::Context;
+
+use crate::publish::Style;
 
 /// Output format of a command.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
@@ -57,6 +59,18 @@ pub(super) fn all(errors: impl Iterator<Item = anyhow::Error>) -> anyhow::Error 
     let last = errors.pop();
     errors.iter().for_each(error);
     last.unwrap_or_else(|| anyhow::anyhow!("unknown error"))
+}
+
+/// Colours on a terminal, unless `NO_COLOR` is set.
+pub(super) fn style() -> Style {
+    Style {
+        wide: false,
+        colour: io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none(),
+    }
+}
+
+pub(super) fn note(text: &str) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 pub(super) fn warning(text: &str) {

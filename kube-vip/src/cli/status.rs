@@ -1,6 +1,5 @@
 //! `kube-vip status`: queries the local agent.
 
-use std::io::IsTerminal;
 use std::path::Path;
 
 use anyhow::ensure;
@@ -59,9 +58,7 @@ impl StatusCommand {
         let one = || publish::fetch_service(&dir, &self.instance.name(&dir), service);
         output::print(match self.output {
             Format::Table | Format::Wide => {
-                let colour =
-                    std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-                let style = Style { wide: matches!(self.output, Format::Wide), colour };
+                let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
                 let tables =
                     self.fetch_all(&dir)?.into_iter().map(|it| publish::render(&it, style));
                 tables.collect::<Vec<_>>().join("\n")

@@ -428,6 +428,11 @@ impl Driver {
         self.kernel.as_ref().and_then(count).unwrap_or_default()
     }
 
+    /// The used entries and the capacity of each fixed-size table.
+    pub(crate) fn usage(&self) -> impl Iterator<Item = (&'static str, (u64, u64))> {
+        self.kernel.iter().flat_map(|kernel| kernel.map_sync.usage())
+    }
+
     /// The packets and bytes to and from a backend.
     pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
         let count = |kernel: &Kernel| {

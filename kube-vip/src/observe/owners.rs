@@ -1,12 +1,16 @@
 //! Counts the VIP ownership changes that this host observes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
+use std::time::UNIX_EPOCH;
 
 use kube_vip_base::{Change, CowMap, Symbol};
 
 use crate::host::memory::pack;
 use crate::plan::Vip;
+use crate::publish::FailoverStatus;
+
+const MAX_FAILOVERS: usize = 20;
 
 /// A VIP's ownership changes since the agent started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,6 +27,8 @@ pub struct Owners {
     records: BTreeMap<IpAddr, OwnerRecord>,
     /// The VIPs at the last update.
     vips: CowMap<IpAddr, Vip>,
+    /// Newest first.
+    pub(crate) failovers: VecDeque<FailoverStatus>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,7 +49,17 @@ impl Owners {
             let known = self.records.entry(*address).or_default();
             // A period without an owner is not a transition.
             if vip.owner.is_some() && vip.owner != known.owner {
-                known.changes.transitions += u64::from(known.owner.is_some());
+                if let Some((from, to)) = known.owner.zip(vip.owner) {
+                    known.changes.transitions += 1;
+                    let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                    self.failovers.truncate(MAX_FAILOVERS - 1);
+                    self.failovers.push_front(FailoverStatus {
+                        address: *address,
+                        from: from.to_string(),
+                        to: to.to_string(),
+                        time,
+                    });
+                }
                 known.owner = vip.owner;
             }
             let epoch = vip.grant.map(|grant| grant.epoch);

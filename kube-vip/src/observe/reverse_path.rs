@@ -5,21 +5,22 @@ use std::path::Path;
 /// The `rp_filter` value for strict mode (RFC 3704 §2.2).
 const STRICT: u8 = 1;
 
-/// Returns a notice for each uplink in strict mode, if there are several uplinks.
+/// The uplinks in strict mode, if there are several uplinks.
+pub(crate) fn strict<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<&'a String> {
+    let mut interfaces: Vec<_> = interfaces.collect();
+    let has_several = interfaces.len() > 1;
+    interfaces.retain(|name| has_several && read("all").max(read(name)) == STRICT);
+    interfaces
+}
+
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let interfaces: Vec<_> = interfaces.collect();
-    if interfaces.len() < 2 {
-        return Vec::new();
-    }
-    let all = read("all");
-    let strict = |name: &&&String| all.max(read(name)) == STRICT;
     let notice = |name: &String| {
         format!(
             "net.ipv4.conf.{name}.rp_filter is 1 (strict): packets for local backends are \
              dropped if the route to the client uses another uplink; set it to 2 (loose)"
         )
     };
-    interfaces.iter().filter(strict).map(|name| notice(name)).collect()
+    strict(interfaces).into_iter().map(notice).collect()
 }
 
 /// Reads an interface's `rp_filter`, or 0 on error. The kernel uses the maximum of this and the value for `all`

@@ -1,4 +1,4 @@
-//! HTTP endpoints: `/metrics`, `/healthz` and `/readyz`.
+//! HTTP endpoints: `/metrics`, `/healthz`, `/readyz` and `/ui/`.
 //!
 //! Responses are not cached. Each request queries the agent's state; only a stalled main loop is detected without a
 //! query.
@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{Connections, IdleSince};
-use super::{Status, metrics};
+use super::{Overview, Status, metrics, ui};
 use crate::config::Config;
 use crate::host::tcp;
 
@@ -43,6 +43,8 @@ pub enum HttpQuery {
     Status(oneshot::Sender<Status>),
     /// Liveness and readiness.
     Verdict(oneshot::Sender<AgentHealth>),
+    /// The status page's data for a search.
+    Overview(String, oneshot::Sender<Overview>),
 }
 
 /// The result of the liveness and readiness checks. `None` means passed.
@@ -205,6 +207,7 @@ fn is_one_host(ends: [IpAddr; 2]) -> bool {
 type Page = Response<Full<Bytes>>;
 
 const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>\
+    <li><a href=\"/ui/\">/ui/</a> status page\
     <li><a href=\"/metrics\">/metrics</a> for Prometheus\
     <li><a href=\"/healthz\">/healthz</a> liveness\
     <li><a href=\"/readyz\">/readyz</a> readiness</ul>\n";
@@ -229,7 +232,38 @@ impl Source {
             ("/", Endpoints::All | Endpoints::Public) => {
                 page(StatusCode::OK, "text/html; charset=utf-8", INDEX)
             }
+            (path, Endpoints::Public) if path.starts_with("/ui") => text(
+                StatusCode::FORBIDDEN,
+                "only local clients may see this page: use `kubectl port-forward`, or set prometheusDetails\n",
+            ),
+            (path, Endpoints::All) if path.starts_with("/ui") => {
+                let mut page = self.status_page(request).await;
+                ui::protect(page.headers_mut());
+                page
+            }
             _ => text(StatusCode::NOT_FOUND, "not found\n"),
+        }
+    }
+
+    async fn status_page<B>(&self, request: &Request<B>) -> Page {
+        if !ui::has_safe_host(request.headers()) {
+            return text(StatusCode::FORBIDDEN, "open this page by IP address or as localhost\n");
+        }
+        if let Some((kind, content)) = ui::file(request.uri().path()) {
+            return page(StatusCode::OK, kind, content);
+        }
+        if request.uri().path() != "/ui/state" {
+            return text(StatusCode::NOT_FOUND, "not found\n");
+        }
+        let search = ui::search(request.uri().query());
+        match self
+            .ask(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT)
+            .await
+            .map(|it| serde_json::to_string(&it))
+        {
+            Some(Ok(json)) => page(StatusCode::OK, "application/json", json),
+            Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, "timed out waiting for the agent\n"),
         }
     }
 
@@ -265,7 +299,7 @@ impl Source {
     /// Queries the agent. Returns `None` on timeout.
     async fn ask<T>(
         &self,
-        question: fn(oneshot::Sender<T>) -> HttpQuery,
+        question: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
         limit: Duration,
     ) -> Option<T> {
         let (sender, answer) = oneshot::channel();
@@ -314,7 +348,7 @@ mod tests {
                         drop(answer.send(verdict.clone()));
                     }
                     // Keep the channel open without replying.
-                    (question, None) => std::mem::forget(question),
+                    (question, _) => std::mem::forget(question),
                 }
             }
         });

@@ -99,6 +99,8 @@ metrics! {
     Backends = Gauge "kube_vip_backends" ["frontend", "address", "port", "protocol"],
     /// Backends of a frontend that get new connections.
     BackendsReady = Gauge "kube_vip_backends_ready" ["frontend", "address", "port", "protocol"],
+    /// Ready backends, except those that fail their checks while a frontend fails open.
+    BackendsHealthy = Gauge "kube_vip_backends_healthy" ["frontend", "address", "port", "protocol"],
     /// Packets that this host delivered or forwarded to a backend.
     BackendPackets = Counter "kube_vip_backend_packets_total" ["backend", "protocol", "node"],
     /// Bytes that this host delivered or forwarded to a backend.
@@ -119,6 +121,10 @@ metrics! {
     QuorumTerm = Gauge "kube_vip_quorum_term" [],
     /// This host's priority in a VRRP group.
     VrrpPriority = Gauge "kube_vip_vrrp_priority" ["group", "interface", "state"],
+    /// Whether this host owns an elected VIP.
+    Owner = Gauge "kube_vip_owner" ["vip"],
+    /// The used fraction of the table of frontends or backends.
+    TableUsage = Gauge "kube_vip_table_usage_ratio" ["table"],
     /// Whether the network forces a slower path to a peer; `kube-vip status` has the cause.
     PathDegraded = Gauge "kube_vip_peer_path_degraded" ["host", "address"],
     /// Delay in replicating NAT flows to a peer.
@@ -219,6 +225,10 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
         Metric::VrrpPriority,
         status.vrrp.iter().map(|it| ([&it.name, &it.interface, &it.state], it.priority.into())),
     )?;
+    page.put(
+        Metric::TableUsage,
+        status.tables.iter().map(|it| ([&it.name], it.used as f64 / it.capacity as f64)),
+    )?;
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     api(&page, status)?;
@@ -273,6 +283,8 @@ fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
     leases(page, status)?;
     let vips = || status.vips.iter().map(|vip| (vip.address.to_string(), vip));
     page.put(Metric::Takeovers, vips().map(|(name, vip)| ([name], vip.takeovers as f64)))?;
+    let elected = vips().filter(|(_, vip)| vip.route.as_ref().is_none_or(|it| !it.everyone));
+    page.put(Metric::Owner, elected.map(|(name, vip)| ([name], truth(vip.owned))))?;
     let owned = status.vips.iter().filter(|vip| vip.owned).count();
     page.put::<0, &str>(Metric::OwnedVips, [([], owned as f64)])?;
     let remaining = vips().filter_map(|(name, vip)| {
@@ -357,6 +369,12 @@ fn frontends(page: &Page, frontends: &[FrontendStatus], counted: bool) -> promet
     let ready = |it: &FrontendStatus| {
         it.backends.iter().filter(|backend| backend.state == BackendState::Ready).count() as f64
     };
+    let healthy = |it: &FrontendStatus| {
+        let ready = it.backends.iter().filter(|backend| backend.state == BackendState::Ready);
+        ready.filter(|backend| backend.health.as_ref().is_none_or(|health| health.up)).count()
+            as f64
+    };
+    page.put(Metric::BackendsHealthy, each(healthy))?;
     page.put(Metric::BackendsReady, each(ready))
 }
 
@@ -517,8 +535,16 @@ mod tests {
             obstacles: Vec::new(),
         };
         let routing = Some(RoutingStatus { table: None, drained: false, routers: vec![router] });
-        let page =
-            page(&Status { routing, vrrp: vec![Default::default()], ..example() }, true).unwrap();
+        let page = page(
+            &Status {
+                routing,
+                vrrp: vec![Default::default()],
+                tables: vec![Default::default()],
+                ..example()
+            },
+            true,
+        )
+        .unwrap();
         assert!(page.contains("kube_vip_bgp_announced_routes{peer=\"10.77.0.1:179\"} 2"), "{page}");
         assert_eq!(names(&page), Metric::ALL.iter().map(|metric| metric.name()).collect());
     }

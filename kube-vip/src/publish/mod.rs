@@ -3,10 +3,13 @@
 //! An instance publishes its [`Status`] on a socket, and locks its name and its VIPs against other
 //! instances on the same host.
 
+mod activity;
 pub(crate) mod columns;
 mod connections;
+pub(crate) mod diagnosis;
 mod dump;
 mod egress;
+mod finding;
 mod http;
 mod kubernetes;
 mod lock;
@@ -21,12 +24,15 @@ mod stale_files;
 mod status;
 mod stream;
 mod table;
+mod ui;
 mod vrrp;
 mod wireguard;
 
+pub use activity::{FailoverStatus, TableStatus};
 pub use columns::Style;
 pub use dump::dump;
 pub use egress::EgressStatus;
+pub use finding::{Finding, Severity, Topic};
 pub use http::{AgentHealth, HttpQuery, HttpServer};
 pub use kubernetes::{KubernetesStatus, RequestStatus, WatchStatus};
 #[cfg(feature = "testing")]
@@ -38,8 +44,8 @@ pub use request::{Answer, Reply, Request};
 pub use routing::{RouteStatus, RouterStatus, RoutingStatus, SessionState};
 pub use services::{ServiceProblem, ServiceStatus};
 pub use socket::{
-    AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_service, instances, order,
-    silence,
+    AgentSocket, RequestError, SocketError, copy_json, fetch, fetch_findings, fetch_service,
+    instances, order, silence,
 };
 pub use stale_files::{left_instances, remove_left};
 pub use status::{
@@ -51,6 +57,7 @@ pub use status::{
 };
 pub use stream::{LongStatus, Parts};
 pub use table::render;
+pub use ui::Overview;
 pub use vrrp::{TrackerStatus, VrrpStatus};
 pub use wireguard::TunnelStatus;
 

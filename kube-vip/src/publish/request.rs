@@ -6,6 +6,7 @@ use std::time::Duration;
 use kube_vip_quorum::node::{AdminCommand, AdminError};
 use serde::{Deserialize, Serialize};
 
+use super::finding::Finding;
 use super::status::Status;
 use super::stream::LongStatus;
 
@@ -19,6 +20,8 @@ pub enum Request {
     Silence,
     /// An admin command for the quorum leader.
     Order(AdminCommand),
+    /// Runs the checks of `kube-vip doctor`.
+    Diagnose,
 }
 
 /// The response to a [`Request`].
@@ -32,6 +35,7 @@ pub enum Answer {
     Ordered(Result<(), AdminError>),
     /// The request was rejected for this reason.
     Refused(String),
+    Findings(Vec<Finding>),
 }
 
 /// An immediate, deferred or streamed response.

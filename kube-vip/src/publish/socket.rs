@@ -20,6 +20,8 @@ use crate::host::run_dir;
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// An admin command may have to wait for an election and a membership change.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
+/// `doctor` must end within 10 s.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(9);
 /// Enough for a status with 100,000 backends.
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
@@ -256,10 +258,18 @@ pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), Requ
     }
 }
 
+/// Lets an instance examine its host, network and cluster.
+pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
+    match ask(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
+        Answer::Findings(findings) => Ok(findings),
+        answer => Err(unexpected_response(dir, instance, answer)),
+    }
+}
+
 fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
         Answer::Refused(why) => RequestError::Refused(why),
-        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) => {
+        Answer::Status(_) | Answer::Silence(_) | Answer::Ordered(_) | Answer::Findings(_) => {
             let why = "unexpected response type".to_owned();
             RequestError::Broken { path: path(dir, instance), why }
         }
@@ -427,7 +437,9 @@ mod tests {
         };
         let reply = async |request| match request {
             Request::Status => Reply::Now(Answer::Status(Box::new(example()))),
-            Request::Silence | Request::Service(_) => unreachable!("nobody asks"),
+            Request::Silence | Request::Service(_) | Request::Diagnose => {
+                unreachable!("nobody asks")
+            }
             Request::Order(_) => {
                 let mut carried_out = carried_out.clone();
                 Reply::Later(Box::pin(async move {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::activity::{FailoverStatus, TableStatus};
 use super::egress::EgressStatus;
 use super::kubernetes::KubernetesStatus;
 use super::network::{DhcpStatus, UpnpStatus};
@@ -75,6 +76,11 @@ pub struct Status {
     /// This node's UPnP mappings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upnp: Vec<UpnpStatus>,
+    /// The latest ownership changes, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failovers: Vec<FailoverStatus>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tables: Vec<TableStatus>,
     /// Packet counts by reason.
     pub counters: BTreeMap<String, u64>,
     /// Warnings, such as host firewall rules that balanced traffic bypasses.

@@ -86,3 +86,14 @@ podMonitor:
   enabled: false
   labels: {}
   annotations: {}
+
+# Alerts and the dashboard need env.prometheus_details: "true".
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# A ConfigMap for Grafana's dashboard sidecar.
+grafanaDashboard:
+  enabled: false
+  labels:
+    grafana_dashboard: "1"

@@ -15,8 +15,37 @@ fn begins_as_the_readme_says() -> Result<()> {
     alone(|| {
         let mut site = Site::new()?;
         site.init(ElectionMethod::Lease)?;
-        site.wait_ready(&NODES[..1])
+        site.wait_ready(&NODES[..1])?;
+        use_kubectl_plugin(&site)
     })
+}
+
+fn use_kubectl_plugin(site: &Site) -> Result<()> {
+    site.node("n1").shell("ln -s \"$(command -v kube-vip)\" /run/kubectl-vip")?;
+    let expect = |command: &str, wanted: &str| {
+        lab::eventually(6 * lab::TIMEOUT, command, || {
+            let text = site.node("n1").shell(&format!("PATH=$PATH:/run; {command}"))?;
+            println!("$ {command}\n{text}");
+            ensure!(text.contains(wanted), "{text}");
+            Ok(())
+        })
+    };
+    expect("kubectl vip status", "n1/kube-vip-n1")?;
+    expect("kubectl vip doctor -o json", "findings")?;
+    expect(
+        "timeout 4 kubectl -n kube-system port-forward kube-vip-n1 12112:2112 & sleep 2; curl -s --noproxy '*' localhost:12112/ui/",
+        "Recent failovers",
+    )?;
+    expect(
+        &format!("kubectl vip explain tcp 10.77.0.201:40000 {}:6443", lab::VIPS[0]),
+        "n1, this host",
+    )?;
+    let unscheduled = "{apiVersion: v1, kind: Pod, metadata: {name: lost, namespace: kube-system}, spec: {hostNetwork: true, \
+        nodeSelector: {absent: label}, containers: [{name: kube-vip, image: absent}]}}";
+    lab::eventually(6 * lab::TIMEOUT, "a service account", || {
+        site.apply("n1", &format!("---\n{unscheduled}"))
+    })?;
+    expect("! kubectl vip status", "unscheduled/lost did not answer")
 }
 
 #[test]

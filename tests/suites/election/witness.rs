@@ -73,9 +73,10 @@ fn survive(losses: usize) -> Result<()> {
         })?;
         lose_owner(&lab, &mut agents, 0)?;
         println!(
-            "{}witness: {} KiB resident",
+            "{}witness: {} KiB resident, {} anonymous",
             agents[2].cli(&["status"])?,
-            agents[2].process().resident()? >> 10
+            agents[2].process().resident()? >> 10,
+            agents[2].process().anonymous()? >> 10
         );
         ensure!(
             agents[2].cli(&["move", "10.77.0.100", "n3"]).is_err(),

@@ -64,7 +64,9 @@ fn fields() -> BTreeMap<&'static str, &'static [&'static str]> {
 }
 
 /// Pins without formatted elements: ring buffers, transient records, map and program IDs, text and a program.
-const BARE: [&str; 10] = [
+const BARE: [&str; 12] = [
+    "CAPTURED",
+    "CAPTURE_DRAFT",
     "EVENTS",
     "HALF4",
     "HALF6",

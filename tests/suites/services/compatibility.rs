@@ -1,5 +1,5 @@
 //! Scenarios from Go kube-vip's tests of Services in ARP mode, on three nodes with a real API server.
-//! `docs/develop.md` maps its tests to these suites.
+//! `tests/README.md` maps its tests to these suites.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -5,6 +5,7 @@ use lab::eventually;
 use serde_json::{Value, json};
 
 use super::{NODES, Site, TIMEOUT, VIPS};
+use crate::observability::doctor::Doctor;
 
 pub(super) fn errors(site: &mut Site) -> Result<()> {
     let ([owner, _], mut connection) = (site.expect_served()?, site.connect(VIPS[0])?);
@@ -71,6 +72,7 @@ pub(super) fn unknown_key(site: &mut Site) -> Result<()> {
         ensure!(status["ready"] == false && error.contains("check the keys"), "{error}");
         Ok(())
     })?;
+    Doctor::on(site.cluster.lab.host(owner)).expect("wireguard", "no handshake")?;
     site.connect(VIPS[1])?.echo("the other tunnel works")?;
     site.cluster.admin.set_tunnels(&site.tunnels)
 }

@@ -13,8 +13,10 @@ use crate::{child, paths};
 pub(super) const UNIT: &str = "manifests/kube-vip.service";
 
 /// Subcommands with a man page. The empty name is the main page.
-const MAN_PAGES: [&str; 8] =
-    ["", "start", "manager", "status", "explain", "manifest", "cleanup", "check"];
+const MAN_PAGES: [&str; 11] = [
+    "", "start", "manager", "status", "explain", "manifest", "cleanup", "check", "doctor", "top",
+    "capture",
+];
 
 pub(super) struct File {
     /// Relative to `/`.

@@ -3,6 +3,7 @@
 mod egress;
 mod frontends;
 mod network;
+mod overview;
 mod parts;
 mod peers;
 mod quorum;
@@ -16,6 +17,7 @@ use std::net::IpAddr;
 use tokio::time::Instant;
 
 use self::frontends::{all_down, frontends, proxies, proxy_down};
+pub(super) use self::overview::{findings, overview};
 pub(super) use self::parts::{in_parts, of_service};
 pub(super) use self::quorum::of_witness;
 use super::kubernetes::api;
@@ -31,8 +33,8 @@ use crate::plan;
 use crate::publish::{
     AgentHealth, ClientsPath, ClientsStatus, ConfigStatus, ConflictStatus, DataPlaneKind,
     DataPlaneStatus, EgressMode, FenceStatus, FenceStrength, LeaseStatus, ProcessStatus,
-    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, UplinkStatus, VipStatus,
-    VrrpStatus, XdpMode,
+    ReplicationHostStatus, ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus,
+    VipStatus, VrrpStatus, XdpMode,
 };
 
 /// Builds the full status, reading counters from the kernel.
@@ -88,6 +90,13 @@ fn head(state: &State) -> Status {
         egress: egress::egress(state),
         dhcp: network::dhcp(state),
         upnp: network::upnp(state),
+        failovers: state.owners.failovers.clone().into(),
+        tables: state
+            .drivers
+            .dataplane
+            .usage()
+            .map(|(name, (used, capacity))| TableStatus { name: name.to_owned(), used, capacity })
+            .collect(),
         counters: reasons.iter().map(|(r, count)| (r.name().to_owned(), *count)).collect(),
         warnings: state
             .firewall_warnings
@@ -198,7 +207,7 @@ fn unfenced(state: &State) -> Option<String> {
     (state.quorum.is_some() && !fenced).then(note)
 }
 
-fn uplinks(state: &State) -> Vec<UplinkStatus> {
+pub(super) fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
     // The main VIP interface is listed first.
     let names = state.config.interfaces();

@@ -110,6 +110,11 @@ impl<K: Ord + Clone> Ids<K> {
     }
 
     /// Releases spare memory.
+    /// The number of ids in use, and of all.
+    pub(crate) fn usage(&self) -> (u64, u64) {
+        (self.taken.len() as u64, (self.limit - self.first).into())
+    }
+
     pub(crate) fn pack(&mut self) {
         pack(&mut self.taken);
     }

@@ -2,6 +2,7 @@
 
 pub(super) mod affinity;
 pub(super) mod attach;
+pub(crate) mod capture;
 pub(crate) mod cgroup;
 pub(super) mod cleanup;
 pub(super) mod clock;
@@ -21,14 +22,14 @@ pub(super) mod layout;
 pub(super) mod liveness;
 pub(super) mod maps;
 pub(super) mod object;
-pub(super) mod pins;
+pub(crate) mod pins;
 pub(super) mod preload;
 pub(super) mod records;
 pub(super) mod remedy;
 pub(super) mod signal_mask;
 pub(super) mod snapshot;
 pub(super) mod sync;
-pub(super) mod sys;
+pub(crate) mod sys;
 pub(super) mod table_pins;
 pub(super) mod tables;
 pub(super) mod takeover;

@@ -112,7 +112,7 @@ fn rescan(
     Ok(Some((generation, scan(&filter, balanced)?)))
 }
 
-fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
+pub(crate) fn scan(filter: &Filter, balanced: &Balanced) -> Result<Warnings, NetfilterError> {
     let has_prefix = |name: &str, prefixes: &[&str]| prefixes.iter().any(|it| name.starts_with(it));
     // A netlink socket runs one dump at a time.
     let for_sets = Filter::open()?;

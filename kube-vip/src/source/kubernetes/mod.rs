@@ -19,6 +19,7 @@ mod node;
 mod own_links;
 mod placement;
 mod ports;
+mod preview;
 mod quota;
 mod reserved;
 mod routers;
@@ -32,4 +33,5 @@ mod wireguard;
 
 pub(crate) use lease_name::lease_name;
 pub use node::{Watches, follow, follow_with_dhcp, least_limits};
+pub(crate) use preview::preview;
 pub use reserved::Reserved;

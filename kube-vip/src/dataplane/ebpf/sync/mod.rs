@@ -159,6 +159,10 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
 }
 
 impl MapSync {
+    pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
+        [("frontends", self.frontends.usage()), ("backends", self.backends.usage())]
+    }
+
     /// Creates the state for empty maps.
     ///
     /// # Errors

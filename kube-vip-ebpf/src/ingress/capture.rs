@@ -1,0 +1,97 @@
+//! Copies handled frames and their verdicts to `kube-vip capture`.
+
+use kube_vip_common::capture::{CapturedFrame, CapturedPacket, SNAP_LENGTH};
+use kube_vip_common::stats::Reason;
+
+use super::Action;
+use crate::frame::Cursor;
+use crate::helpers::boot_time;
+use crate::hook::Hook;
+use crate::maps::{CAPTURE, CAPTURE_DRAFT, CAPTURED, STATS};
+use crate::packet::Packet;
+
+const ARRIVED: u64 = 0;
+const REWRITTEN: u64 = 1;
+
+#[inline(always)]
+pub(super) fn arrival(packet: &mut Packet<'_, impl Hook>) {
+    if is_on() {
+        snapshot(packet, ARRIVED);
+    }
+}
+
+#[inline(always)]
+pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
+    if action != Action::Next && is_on() {
+        snapshot(packet, REWRITTEN);
+        submit(packet, action as u64);
+    }
+}
+
+#[inline(always)]
+fn is_on() -> bool {
+    CAPTURE.get(0).is_some_and(|control| control.until != 0)
+}
+
+global!(fn snapshot[capture_copy, tc_capture_copy](packet, moment) { copy(packet, moment).is_some().into() });
+global!(fn submit[capture, tc_capture](packet, action) { send(packet.context(), action).is_some().into() });
+
+#[inline(always)]
+fn draft() -> Option<&'static mut CapturedPacket> {
+    // SAFETY: the value is per-CPU, the program cannot be preempted by itself, and callers do not keep the reference.
+    CAPTURE_DRAFT.get_ptr_mut(0).map(|draft| unsafe { &mut *draft })
+}
+
+#[inline(always)]
+fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
+    let (parities, draft) = (counter_parities()?, draft()?);
+    let frame = if moment == ARRIVED {
+        (draft.time, draft.reasons) = (boot_time(), parities);
+        if draft.time > CAPTURE.get(0)?.until {
+            // SAFETY: the element is valid while the program runs. A renewal that this overwrites is repeated.
+            unsafe { (*CAPTURE.get_ptr_mut(0)?).until = 0 };
+        }
+        &mut draft.frames[0]
+    } else {
+        draft.reasons ^= parities;
+        &mut draft.frames[1]
+    };
+    (frame.length, frame.captured) = (packet.context().received() as u32, 0);
+    let mut cursor = Cursor::new(packet);
+    for byte in &mut frame.bytes {
+        *byte = *cursor.take::<u8>()?;
+        frame.captured += 1;
+    }
+    Some(())
+}
+
+/// The lowest bit of each counter of this CPU. The bits that a packet flips are its reasons, so counting needs no
+/// extra work while nothing is captured.
+#[inline(always)]
+fn counter_parities() -> Option<u64> {
+    let mut bits = 0;
+    for index in 0..Reason::ALL.len() as u32 {
+        bits |= (STATS.get(index)?.packets & 1) << index;
+    }
+    Some(bits)
+}
+
+#[inline(always)]
+fn send(ctx: impl Hook, action: u64) -> Option<()> {
+    let (pattern, draft) = (CAPTURE.get(0)?.pattern, draft()?);
+    (draft.ifindex, draft.action) = (ctx.ifindex(), action as u32);
+    let is_wanted =
+        pattern == 0 || contains(&draft.frames[0], pattern) || contains(&draft.frames[1], pattern);
+    if is_wanted && CAPTURED.output(&*draft, 0).is_err() {
+        draft.lost += 1;
+    }
+    Some(())
+}
+
+#[inline(always)]
+fn contains(frame: &CapturedFrame, pattern: u32) -> bool {
+    (0..SNAP_LENGTH / 2 - 1).any(|index| {
+        let word = frame.bytes.get(2 * index..).and_then(<[u8]>::first_chunk);
+        word.is_some_and(|word| u32::from_ne_bytes(*word) == pattern)
+    })
+}

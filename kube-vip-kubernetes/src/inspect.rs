@@ -1,0 +1,123 @@
+//! Read-only queries for `kube-vip doctor`. They use untyped JSON, which keeps the binary small.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{GetParams, ListParams, PostParams};
+use kube::core::Request;
+use kube::{Client, Error, Result};
+use serde_json::{Value, json};
+
+const PAGE_SIZE: u32 = 100;
+/// `renewTime` comes from the holder's clock.
+const MAX_SKEW_SECONDS: i64 = 60;
+
+/// An action that RBAC may allow.
+pub struct Permission {
+    pub verb: &'static str,
+    pub group: &'static str,
+    /// `RESOURCE` or `RESOURCE/SUBRESOURCE`.
+    pub resource: &'static str,
+    /// `None` for all namespaces.
+    pub namespace: Option<String>,
+    pub name: Option<String>,
+}
+
+impl Permission {
+    /// Asks with a `SelfSubjectAccessReview`, which every user may create and which is not stored.
+    pub async fn is_granted(&self, client: &Client) -> Result<bool> {
+        let (resource, subresource) = self.resource.split_once('/').unwrap_or((self.resource, ""));
+        let review = json!({ "spec": { "resourceAttributes": {
+            "verb": self.verb, "group": self.group, "resource": resource, "subresource": subresource,
+            "namespace": self.namespace, "name": self.name,
+        } } });
+        let request = Request::new("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
+            .create(&PostParams::default(), review.to_string().into_bytes());
+        let answer: Value = client.request(request.map_err(Error::BuildRequest)?).await?;
+        Ok(answer["status"]["allowed"] == true)
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.verb, self.resource)?;
+        self.namespace.iter().try_for_each(|namespace| write!(f, " in {namespace}"))
+    }
+}
+
+/// Whether a Lease exists without a holder that renews it.
+pub async fn is_vacant(client: &Client, namespace: &str, name: &str) -> Result<bool> {
+    let request =
+        Request::new(format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"))
+            .get(name, &GetParams::default());
+    match client.request::<Value>(request.map_err(Error::BuildRequest)?).await {
+        Ok(lease) => Ok(lacks_holder(&lease["spec"], Timestamp::now())),
+        Err(Error::Api(status)) if status.code == 404 => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn lacks_holder(lease: &Value, now: Timestamp) -> bool {
+    let age = text(&lease["renewTime"])
+        .parse()
+        .map_or(0, |renewed: Timestamp| now.as_second() - renewed.as_second());
+    text(&lease["holderIdentity"]).is_empty()
+        || age - MAX_SKEW_SECONDS > lease["leaseDurationSeconds"].as_i64().unwrap_or(0)
+}
+
+/// The other field managers that own `status.loadBalancer` of a Service in a class that `serves` accepts, each with
+/// one such Service.
+pub async fn other_status_writers(
+    client: &Client,
+    namespace: Option<&str>,
+    serves: impl Fn(Option<&str>) -> bool,
+) -> Result<BTreeMap<String, String>> {
+    let scope = namespace.map(|it| format!("namespaces/{it}/")).unwrap_or_default();
+    let (mut page, mut writers) = (ListParams::default().limit(PAGE_SIZE), BTreeMap::new());
+    loop {
+        let request = Request::new(format!("/api/v1/{scope}services")).list(&page);
+        let list: Value = client.request(request.map_err(Error::BuildRequest)?).await?;
+        for service in items(&list["items"]) {
+            let (metadata, spec) = (&service["metadata"], &service["spec"]);
+            let is_ours = spec["type"] == "LoadBalancer"
+                && serves(spec["loadBalancerClass"].as_str())
+                && metadata["annotations"]["kube-vip.io/ignore"] != "true";
+            for entry in items(&metadata["managedFields"]).filter(|_| is_ours) {
+                let manager = text(&entry["manager"]);
+                if entry["fieldsV1"]["f:status"]["f:loadBalancer"].is_object()
+                    && !manager.starts_with("kube-vip")
+                {
+                    writers.insert(
+                        manager.to_owned(),
+                        format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"])),
+                    );
+                }
+            }
+        }
+        match text(&list["metadata"]["continue"]) {
+            "" => return Ok(writers),
+            token => page = page.continue_token(token),
+        }
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_that_stopped_renewing_does_not_count() {
+        let lease = json!({ "holderIdentity": "n1", "leaseDurationSeconds": 15, "renewTime": "2030-01-01T00:00:00.000000Z" });
+        assert!(!lacks_holder(&lease, "2030-01-01T00:01:00Z".parse().unwrap()));
+        assert!(lacks_holder(&lease, "2030-01-01T00:02:00Z".parse().unwrap()));
+    }
+}

@@ -1,0 +1,76 @@
+//! Selects a bounded part of the status, so that the status page stays cheap with many Services.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::services::services;
+use super::{frontends, head, vips};
+use crate::agent::state::State;
+use crate::plan::{ForwardingPath, Frontend};
+use crate::publish::diagnosis::diagnose;
+use crate::publish::{Finding, Overview, Status, Topic};
+
+const MAX_ROWS: usize = 50;
+
+/// The first VIPs and frontends whose name or address contains `search`.
+pub(in super::super) fn overview(state: &State, search: &str) -> Overview {
+    let (planned, search) = (&state.desired.dataplane, search.trim().to_lowercase());
+    let has_address = |address: &IpAddr| search.is_empty() || address.to_string().contains(&search);
+    let ports = planned
+        .frontends
+        .iter()
+        .filter(|(port, it)| has_address(&port.0) || it.name.to_lowercase().contains(&search));
+    let frontends = frontends(state, ports.take(MAX_ROWS));
+    let listed: BTreeSet<_> = frontends.iter().map(|it| it.address).collect();
+    let addresses = planned.vips.iter().filter(|(it, _)| listed.contains(it) || has_address(it));
+    Overview {
+        status: Status { vips: vips(state, addresses.take(MAX_ROWS)), frontends, ..head(state) },
+        findings: Finding::rank(findings(state)),
+        total_vips: state.config.vips.len(),
+        total_frontends: planned.frontends.len(),
+    }
+}
+
+/// Diagnoses the entries that may have a problem.
+pub(in super::super) fn findings(state: &State) -> Vec<Finding> {
+    let (planned, now) = (&state.desired.dataplane, tokio::time::Instant::now());
+    let contested = planned
+        .vips
+        .iter()
+        .filter(|(address, _)| state.conflicts.of(**address, now).next().is_some());
+    let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
+    let with_conditions = state.config.services.values().filter(|it| !it.troubles.is_empty());
+    let local = state
+        .config
+        .services
+        .values()
+        .filter(|it| it.troubles.is_empty() && &*it.policy == "Local");
+    let mut found =
+        diagnose(&Status {
+            vips: vips(state, contested.chain(unowned.take(MAX_ROWS))),
+            services: services(state, with_conditions.chain(local).take(MAX_ROWS)),
+            // The first frontend shows whether anything needs balancing.
+            frontends: frontends(
+                state,
+                planned.frontends.iter().take(1).chain(
+                    planned.frontends.iter().filter(|(_, it)| is_degraded(it)).take(MAX_ROWS),
+                ),
+            ),
+            ..head(state)
+        });
+    found.extend(
+        state
+            .failures
+            .iter()
+            .map(|it| Topic::Agent.error(it, "the agent retries; its log has details")),
+    );
+    found
+}
+
+fn is_degraded(frontend: &Frontend) -> bool {
+    frontend.all_down
+        || frontend
+            .backends
+            .values()
+            .any(|it| it.excluded || matches!(it.way, ForwardingPath::None(_)))
+}

@@ -1,0 +1,43 @@
+//! The three pcapng blocks that a capture needs (draft-ietf-opsawg-pcapng §4).
+
+use std::time::Duration;
+
+use bytes::BufMut as _;
+use kube_vip_common::capture::{CapturedFrame, SNAP_LENGTH};
+
+const SECTION_HEADER: u32 = 0x0a0d_0d0a;
+const INTERFACE_DESCRIPTION: u32 = 1;
+const ENHANCED_PACKET: u32 = 6;
+const BYTE_ORDER_MAGIC: u32 = 0x1a2b_3c4d;
+const VERSION_1_0: u32 = 1;
+const LINKTYPE_ETHERNET: u32 = 1;
+const OPT_COMMENT: u16 = 1;
+const OPT_END: u32 = 0;
+
+/// A section of unknown length with one interface.
+pub(crate) fn header() -> Vec<u8> {
+    let section = block(SECTION_HEADER, &[BYTE_ORDER_MAGIC, VERSION_1_0, u32::MAX, u32::MAX], &[]);
+    [section, block(INTERFACE_DESCRIPTION, &[LINKTYPE_ETHERNET, SNAP_LENGTH as u32], &[])].concat()
+}
+
+/// `time` is since the Unix epoch.
+pub(crate) fn packet(time: Duration, frame: &CapturedFrame, comment: &str) -> Vec<u8> {
+    let (micros, mut rest) = (time.as_micros() as u64, super::bytes(frame).to_vec());
+    let fields = [0, (micros >> 32) as u32, micros as u32, rest.len() as u32, frame.length];
+    rest.resize(rest.len().next_multiple_of(4), 0);
+    rest.put_u16_le(OPT_COMMENT);
+    rest.put_u16_le(comment.len() as u16);
+    rest.put_slice(comment.as_bytes());
+    rest.resize(rest.len().next_multiple_of(4), 0);
+    rest.put_u32_le(OPT_END);
+    block(ENHANCED_PACKET, &fields, &rest)
+}
+
+fn block(kind: u32, fields: &[u32], rest: &[u8]) -> Vec<u8> {
+    let length = (12 + 4 * fields.len() + rest.len()) as u32;
+    let mut block: Vec<u8> =
+        [kind, length].iter().chain(fields).flat_map(|it| it.to_le_bytes()).collect();
+    block.put_slice(rest);
+    block.put_u32_le(length);
+    block
+}

@@ -1,0 +1,134 @@
+//! `kube-vip capture`: shows the packets that the data plane handles.
+
+use std::fs::File;
+use std::io::{IsTerminal as _, Write};
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+use kube_vip_common::capture::CapturedPacket;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{interval, sleep};
+
+use super::instance::Instance;
+use super::{explain, output, runtime};
+use crate::capture::{Decoded, pcapng};
+use crate::dataplane::ebpf::capture::Capture;
+use crate::dataplane::ebpf::pins::interface_name;
+use crate::host::{boot_time, run_dir};
+use crate::publish;
+
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Show the incoming packets that the data plane handles, with its verdicts
+///
+/// tcpdump misses packets that XDP answers, forwards or drops, and never shows why. Keeps the first 128 bytes of each
+/// frame. Replies of local backends are not included; tcpdump sees those. Needs root. Times are UTC.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  kube-vip capture 192.168.0.75                  One VIP
+  kube-vip capture 192.168.0.7 192.168.0.75 -p 80   One client of one port
+  kube-vip capture -w vip.pcapng                 Verdicts become packet comments
+  kube-vip capture -w - | tshark -r -")]
+pub(super) struct CaptureCommand {
+    /// Only packets with all these addresses of clients, VIPs or backends; put the rarest first
+    #[arg(value_name = "ADDRESS")]
+    addresses: Vec<IpAddr>,
+    /// Only packets with this TCP or UDP port
+    #[arg(short, long)]
+    port: Option<u16>,
+    /// Stop after this many packets
+    #[arg(short, long, default_value_t = 1000)]
+    count: u64,
+    /// Stop after this many seconds
+    #[arg(short, long, default_value_t = 60)]
+    seconds: u32,
+    /// Write pcapng to this file, or to standard output with -
+    #[arg(short, long, value_name = "FILE")]
+    write: Option<PathBuf>,
+    #[command(flatten)]
+    instance: Instance,
+}
+
+impl CaptureCommand {
+    pub(super) fn run(self) -> Result<()> {
+        let instance = self.instance.name(&run_dir());
+        explain::has_programs(&publish::fetch(&run_dir(), &instance)?)?;
+        if let Some(path) = self.write.as_ref().filter(|it| it.as_os_str() != "-") {
+            let file =
+                File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+            let mut file = file.with_context(|| format!("failed to create {}", path.display()))?;
+            return runtime::run(self.capture(&instance, &mut file));
+        }
+        ensure!(
+            self.write.is_none() || !std::io::stdout().is_terminal(),
+            "pcapng is binary; redirect the output or name a file"
+        );
+        output::stream(|out| runtime::run(self.capture(&instance, out)))
+    }
+
+    async fn capture(&self, instance: &str, out: &mut dyn Write) -> Result<()> {
+        let mut write = |bytes: Vec<u8>| {
+            out.write_all(&bytes).and_then(|()| out.flush()).context("failed to write the capture")
+        };
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut capture = Capture::start(instance, self.addresses.first().copied())?;
+        let booted = UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .saturating_sub(Duration::from_nanos(boot_time()));
+        if self.write.is_some() {
+            write(pcapng::header())?;
+        }
+        output::note(&format!("capturing up to {} packets for {} s", self.count, self.seconds));
+        let (mut renewal, mut count) = (interval(RENEW_INTERVAL), 0);
+        let mut end = std::pin::pin!(sleep(Duration::from_secs(self.seconds.into())));
+        while count < self.count {
+            let packet = tokio::select! {
+                () = &mut end => break,
+                _ = interrupt.recv() => break,
+                _ = renewal.tick() => {
+                    capture.renew()?;
+                    continue;
+                }
+                packet = capture.next() => packet?,
+            };
+            if let Some(record) = self.format(&packet, booted + Duration::from_nanos(packet.time)) {
+                write(record)?;
+                count += 1;
+            }
+        }
+        output::note(&format!("{count} captured, {} lost to a full buffer", capture.lost()?));
+        Ok(())
+    }
+
+    /// Returns `None` if the packet does not match.
+    fn format(&self, packet: &CapturedPacket, time: Duration) -> Option<Vec<u8>> {
+        let decoded =
+            Some(Decoded::new(packet)).filter(|it| it.matches(&self.addresses, self.port))?;
+        let interface =
+            interface_name(packet.ifindex).unwrap_or_else(|| packet.ifindex.to_string());
+        let (frame, verdict, seconds) = (&packet.frames[0], decoded.verdict(), time.as_secs());
+        if self.write.is_some() {
+            return Some(pcapng::packet(time, frame, &format!("{interface}: {verdict}")));
+        }
+        let clock = format!(
+            "{:02}:{:02}:{:02}.{:06}",
+            seconds / 3600 % 24,
+            seconds / 60 % 60,
+            seconds % 60,
+            time.subsec_micros()
+        );
+        Some(
+            format!(
+                "{clock} {interface} {}, {} bytes: {verdict}\n",
+                decoded.headers(),
+                frame.length
+            )
+            .into_bytes(),
+        )
+    }
+}

@@ -1,0 +1,132 @@
+//! `kube-vip doctor`: lists the problems of this host, its network and its cluster.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, anyhow, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::instance::Instance;
+use super::output::{self, Format};
+use super::runtime;
+use crate::agent::diagnose;
+use crate::file::Overrides;
+use crate::publish::{self, Finding, RequestError, Severity, Topic};
+use crate::settings::{self, Flags};
+use crate::source::file::Origin;
+
+/// Find out what is wrong with this host, its network or its cluster
+///
+/// Lists problems by severity, causes first, each with evidence and a fix. Without arguments it examines the running
+/// agents. Before installation, pass the agent's file or flags. Changes nothing, ends within 10 s, and exits with 1 if
+/// it finds an error.
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = settings::help("\
+Examples:
+  kube-vip doctor
+  kube-vip doctor -c /etc/kube-vip/config.yaml
+  kube-vip doctor --arp --controlplane --address 192.168.0.40
+  kube-vip doctor -o json | jq .findings"))]
+pub(super) struct Doctor {
+    /// A plain host's file
+    #[arg(short = 'c', long = "config", value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+    #[command(flatten)]
+    instance: Instance,
+    #[command(flatten)]
+    flags: Flags,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) findings: Vec<Finding>,
+}
+
+impl Report {
+    /// Prints the findings, and fails if one is an error.
+    pub(super) fn print(&self, format: Format) -> Result<()> {
+        output::print(match format {
+            Format::Json => serde_json::to_string_pretty(self)? + "\n",
+            Format::Text if self.findings.is_empty() => "no problems found\n".to_owned(),
+            Format::Text => self.findings.iter().map(|it| it.render(output::style())).collect(),
+        })?;
+        let errors = self.findings.iter().filter(|it| it.severity == Severity::Error).count();
+        ensure!(errors == 0, "found {errors} error{}", if errors == 1 { "" } else { "s" });
+        Ok(())
+    }
+}
+
+impl Doctor {
+    pub(super) fn run(self) -> Result<()> {
+        let dir = crate::host::run_dir();
+        let mut findings = Vec::new();
+        let mut is_examined = false;
+        if self.file.is_none() && self.flags.0.is_empty() {
+            for result in ask_all(&dir, &self.instance.names(&dir)) {
+                // An agent that is absent or still starting answers at once, which leaves time for the local checks.
+                is_examined |=
+                    !matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)));
+                findings.extend(result.unwrap_or_else(|error| vec![unavailable(&error)]));
+            }
+            let settings = settings::load(&self.flags);
+            is_examined |= !settings.is_on("cp_enable") && !settings.is_on("svc_enable");
+        }
+        if !is_examined {
+            let result = runtime::run(self.examine_settings());
+            findings.extend(result.unwrap_or_else(|error| {
+                vec![
+                    Topic::Configuration.error(
+                        format!("{error:#}"),
+                        "correct it; `kube-vip check` validates settings",
+                    ),
+                ]
+            }));
+        }
+        findings.sort();
+        findings.dedup();
+        Report { findings }.print(self.output)
+    }
+
+    async fn examine_settings(&self) -> Result<Vec<Finding>> {
+        let found = if self.file.is_some() {
+            let mut given = Overrides::default();
+            given.add_variables(|name| std::env::var(name).ok());
+            diagnose::file(Origin { file: self.file.clone(), given }.load()?).await
+        } else {
+            let manager = settings::load(&self.flags).manager().map_err(|problems| {
+                anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+            })?;
+            diagnose::manager(manager).await
+        };
+        found.map(Finding::rank)
+    }
+}
+
+fn ask_all(dir: &Path, instances: &[String]) -> Vec<Result<Vec<Finding>, RequestError>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = instances
+            .iter()
+            .map(|name| scope.spawn(|| publish::fetch_findings(dir, name)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
+}
+
+fn unavailable(error: &RequestError) -> Finding {
+    let fix = match error {
+        RequestError::NoAgent { .. } => {
+            "start the agent; before installation, pass its flags or -c FILE"
+        }
+        RequestError::Forbidden(_) => "sudo kube-vip doctor",
+        RequestError::Refused(_) | RequestError::Order(_) => "read the agent's log",
+        RequestError::Broken { .. } => {
+            "the agent hangs or is an older version: systemctl restart kube-vip, or delete its Pod"
+        }
+    };
+    Topic::Agent.error(error.to_string(), fix)
+}

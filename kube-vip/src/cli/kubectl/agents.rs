@@ -1,0 +1,163 @@
+//! Finds the agents' Pods and runs commands in them. kubectl does the requests, so that every kind of kubeconfig works.
+
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::publish::{Finding, Topic};
+
+/// `doctor` may take 10 s. kubectl's own timeout does not cover `exec`.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const PARALLELISM: usize = 16;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Cluster {
+    /// The agents' namespace
+    #[arg(short, long, default_value = "kube-system", global = true)]
+    namespace: String,
+    /// Only Pods with these labels
+    #[arg(short = 'l', long, global = true)]
+    selector: Option<String>,
+    /// Passed to kubectl
+    #[arg(long, value_name = "FILE", global = true)]
+    kubeconfig: Option<String>,
+    /// Passed to kubectl
+    #[arg(long, value_name = "NAME", global = true)]
+    context: Option<String>,
+}
+
+pub(super) struct Agent {
+    /// `NODE/POD`.
+    label: String,
+    pod: String,
+    container: String,
+    instance: Option<String>,
+}
+
+pub(super) struct Answers<T> {
+    /// By `NODE/POD`.
+    pub(super) values: BTreeMap<String, T>,
+    pub(super) failures: Vec<Finding>,
+}
+
+impl Cluster {
+    pub(super) fn agents(&self) -> Result<Vec<Agent>> {
+        let selector = format!("--selector={}", self.selector.as_deref().unwrap_or_default());
+        let pods = self
+            .kubectl(&["get", "pods", "--output=json", &selector])
+            .context("failed to list Pods")?;
+        let pods: Value =
+            serde_json::from_str(&pods).context("failed to parse the list of Pods")?;
+        let agents: Vec<_> =
+            pods["items"].as_array().into_iter().flatten().filter_map(agent).collect();
+        ensure!(
+            !agents.is_empty(),
+            "found no kube-vip Pod in namespace {}; name another with -n",
+            self.namespace
+        );
+        Ok(agents)
+    }
+
+    pub(super) fn ask(&self, agents: &[Agent], words: &[&str]) -> Answers<String> {
+        self.collect(agents, &|agent| self.exec(agent, words))
+    }
+
+    pub(super) fn ask_json<T: DeserializeOwned + Send>(
+        &self,
+        agents: &[Agent],
+        words: &[&str],
+    ) -> Answers<T> {
+        let words = [words, &["--output=json"]].concat();
+        self.collect(agents, &|agent| Ok(serde_json::from_str(&self.exec(agent, &words)?)?))
+    }
+
+    fn collect<T: Send>(
+        &self,
+        agents: &[Agent],
+        ask: &(dyn Fn(&Agent) -> Result<T> + Sync),
+    ) -> Answers<T> {
+        let (sender, results) = mpsc::channel();
+        thread::scope(|scope| {
+            for share in agents.chunks(agents.len().div_ceil(PARALLELISM).max(1)) {
+                scope.spawn(|| {
+                    share.iter().for_each(|agent| drop(sender.send((agent, ask(agent)))))
+                });
+            }
+        });
+        let mut answers = Answers { values: BTreeMap::new(), failures: Vec::new() };
+        for (agent, result) in results.try_iter() {
+            match result {
+                Ok(value) => drop(answers.values.insert(agent.label.clone(), value)),
+                Err(error) => answers.failures.push(Topic::Agent.error(
+                    format!("{} did not answer: {error:#}", agent.label),
+                    format!("kubectl -n {} describe pod {}", self.namespace, agent.pod),
+                )),
+            }
+        }
+        answers
+    }
+
+    fn exec(&self, agent: &Agent, words: &[&str]) -> Result<String> {
+        let mut line =
+            [&["exec", &agent.pod, "--container", &agent.container, "--", "/kube-vip"], words]
+                .concat();
+        line.extend(agent.instance.iter().flat_map(|name| ["--instance", name]));
+        self.kubectl(&line)
+    }
+
+    /// Returns the output. `doctor` has answered even if it exits with an error.
+    fn kubectl(&self, words: &[&str]) -> Result<String> {
+        let child = Command::new("kubectl")
+            .arg(format!("--namespace={}", self.namespace))
+            .args(self.kubeconfig.iter().map(|it| format!("--kubeconfig={it}")))
+            .args(self.context.iter().map(|it| format!("--context={it}")))
+            .args(words)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .context("failed to run kubectl; add it to PATH")?;
+        let (pid, (sender, finished)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
+        thread::spawn(move || sender.send(child.wait_with_output()));
+        let Ok(output) = finished.recv_timeout(TIMEOUT) else {
+            let _ = kill(pid, Signal::SIGKILL);
+            bail!("timed out after {TIMEOUT:?}");
+        };
+        let output = output?;
+        let has_answer =
+            output.status.success() || words.contains(&"doctor") && !output.stdout.is_empty();
+        ensure!(
+            has_answer,
+            "{}",
+            String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ")
+        );
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+}
+
+fn agent(pod: &Value) -> Option<Agent> {
+    let is_kube_vip = |text: &Value| {
+        text.as_str().is_some_and(|it| it.contains("kube-vip") && !it.contains("cloud-provider"))
+    };
+    let containers =
+        pod["spec"]["containers"].as_array().filter(|_| pod["spec"]["hostNetwork"] == true)?;
+    let container =
+        containers.iter().find(|it| is_kube_vip(&it["name"]) || is_kube_vip(&it["image"]))?;
+    // Pods on one node may share the directory of sockets. The liveness probe names each Pod's own.
+    let probe = container["livenessProbe"]["exec"]["command"].as_array().into_iter().flatten();
+    let instance = probe.skip_while(|it| *it != "--instance").nth(1).and_then(Value::as_str);
+    let name = pod["metadata"]["name"].as_str()?;
+    Some(Agent {
+        label: format!("{}/{name}", pod["spec"]["nodeName"].as_str().unwrap_or("unscheduled")),
+        pod: name.to_owned(),
+        container: container["name"].as_str()?.to_owned(),
+        instance: instance.map(str::to_owned),
+    })
+}

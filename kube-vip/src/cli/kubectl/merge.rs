@@ -1,0 +1,130 @@
+//! Merges the answers of several agents.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::cli::doctor::Report;
+use crate::publish::columns::{Cell, Table, not_ready, ready};
+use crate::publish::{DataPlaneKind, Finding, Status, Style, Topic};
+
+type Statuses = BTreeMap<String, Status>;
+
+/// For each VIP, the owners that agents name, each with the hosts that name it.
+fn views(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
+    let mut views: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    for status in statuses.values() {
+        for vip in &status.vips {
+            let owner = match &vip.route {
+                Some(route) if route.everyone => "all nodes",
+                _ if vip.owned => &status.host,
+                _ => vip.owner.as_deref().unwrap_or("no owner"),
+            };
+            views
+                .entry(vip.address)
+                .or_default()
+                .entry(owner)
+                .or_default()
+                .push(status.host.as_str());
+        }
+    }
+    views
+}
+
+pub(super) fn disagreements(statuses: &Statuses) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (vip, owners) in views(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
+        let claims: Vec<_> = owners
+            .iter()
+            .map(|(owner, hosts)| format!("{owner} according to {}", hosts.join(", ")))
+            .collect();
+        found.push(Topic::Owner.error(
+            format!("nodes disagree about the owner of {vip}: {}", claims.join("; ")),
+            "repeat this, in case of a failover; if it persists, give all agents the same election settings",
+        ));
+    }
+    found
+}
+
+/// Lists a problem that several agents have once.
+pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item = Finding> {
+    let mut reporters: BTreeMap<Finding, Vec<String>> = BTreeMap::new();
+    for (agent, report) in reports {
+        for finding in report.findings {
+            reporters.entry(finding).or_default().push(agent.clone());
+        }
+    }
+    reporters.into_iter().map(|(it, agents)| Finding {
+        evidence: format!("{} (on {})", it.evidence, agents.join(", ")),
+        ..it
+    })
+}
+
+pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
+    let mut agents = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
+    let mut services = BTreeMap::new();
+    for (agent, status) in statuses {
+        let plane = DataPlaneKind::ALL
+            .into_iter()
+            .find(|(_, kind)| status.data_plane.as_ref().is_some_and(|it| it.kind == *kind));
+        agents.row([
+            Cell::plain(agent),
+            Cell::plain(&status.version),
+            if status.ready { ready("ready") } else { not_ready("not ready") },
+            Cell::plain(plane.map_or("-", |(name, _)| name)),
+            Cell::right(&status.vips.iter().filter(|it| it.owned).count()),
+        ]);
+        services.extend(
+            status.services.iter().flat_map(|it| it.addresses.iter().map(move |vip| (*vip, it))),
+        );
+    }
+    let mut vips = Table::new(&["VIP", "OWNER", "SERVICE"]);
+    for (vip, owners) in views(statuses) {
+        let service =
+            services.get(&vip).map_or("-".to_owned(), |it| format!("{}/{}", it.namespace, it.name));
+        vips.row(
+            [vip.to_string(), owners.into_keys().collect::<Vec<_>>().join(" or "), service]
+                .map(Cell::plain),
+        );
+    }
+    let mut text = String::new();
+    agents.print(&mut text, style);
+    vips.print(&mut text, style);
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disagreement_names_both_sides() {
+        let status = |(host, owner): (&str, &str)| {
+            let vips = serde_json::json!([{ "address": "10.0.0.1", "owned": host == owner, "owner": owner, "held": false, "interface": "eth0" }]);
+            (
+                host.to_owned(),
+                Status {
+                    host: host.to_owned(),
+                    vips: serde_json::from_value(vips).unwrap(),
+                    ..Status::default()
+                },
+            )
+        };
+        assert_eq!(disagreements(&[("a", "a"), ("b", "a")].map(status).into()), []);
+        let found = disagreements(&[("a", "a"), ("b", "a"), ("c", "c")].map(status).into());
+        assert!(
+            found[0].evidence.ends_with("10.0.0.1: a according to a, b; c according to c"),
+            "{found:?}"
+        );
+    }
+
+    #[test]
+    fn a_shared_problem_is_listed_once() {
+        let report = |agent: &str| {
+            (agent.to_owned(), Report { findings: vec![Topic::Rbac.error("denied", "fix")] })
+        };
+        assert_eq!(
+            findings(["a", "b"].map(report).into()).collect::<Vec<_>>(),
+            [Topic::Rbac.error("denied (on a, b)", "fix")]
+        );
+    }
+}

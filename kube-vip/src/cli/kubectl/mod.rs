@@ -1,0 +1,99 @@
+//! `kubectl vip`: runs a command on all agents and merges the results.
+
+mod agents;
+mod merge;
+
+use anyhow::{Result, ensure};
+use clap::{Parser, Subcommand};
+use serde_json::{Value, json};
+
+use self::agents::{Answers, Cluster};
+use super::doctor::Report;
+use super::output::{self, Format};
+use crate::publish::{Finding, Status};
+use crate::text::words::printable;
+
+/// kubectl runs a program of this name for `kubectl vip`.
+pub(super) const NAME: &str = "kubectl-vip";
+
+/// Inspect all kube-vip agents of a cluster
+///
+/// Needs permission to list their Pods and to exec into them. Exits with 1 if agents disagree or do not answer.
+#[derive(Debug, Parser)]
+#[command(name = NAME, bin_name = "kubectl vip", version, after_help = "\
+Examples:
+  kubectl vip status
+  kubectl vip doctor -n network
+  kubectl vip explain tcp 192.168.0.7:40000 192.168.0.75:80")]
+pub(super) struct Plugin {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    cluster: Cluster,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t, global = true)]
+    output: Format,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show the agents and the owner of each VIP
+    Status,
+    /// List the problems of all nodes
+    Doctor,
+    /// Show how each node would handle a packet
+    Explain {
+        /// tcp, udp, sctp or icmp
+        protocol: String,
+        /// IP:PORT
+        client: String,
+        /// IP:PORT
+        vip: String,
+    },
+}
+
+impl Plugin {
+    pub(super) fn run(self) -> Result<()> {
+        let (cluster, agents) = (&self.cluster, self.cluster.agents()?);
+        let statuses = || cluster.ask_json::<Status>(&agents, &["status"]);
+        match &self.command {
+            Command::Status => {
+                let Answers { values, mut failures } = statuses();
+                failures.extend(merge::disagreements(&values));
+                self.print(&merge::tables(&values, output::style()), &json!(values), failures)
+            }
+            Command::Doctor => {
+                let Answers { values, mut failures } = cluster.ask_json(&agents, &["doctor"]);
+                failures.extend(merge::findings(values));
+                failures.extend(merge::disagreements(&statuses().values));
+                Report { findings: Finding::rank(failures) }.print(self.output)
+            }
+            Command::Explain { protocol, client, vip } => {
+                let words = ["explain", protocol, client, vip];
+                if matches!(self.output, Format::Json) {
+                    let Answers { values, failures } = cluster.ask_json::<Value>(&agents, &words);
+                    return self.print("", &json!(values), failures);
+                }
+                let Answers { values, failures } = cluster.ask(&agents, &words);
+                let lines = values.values().flat_map(|text| text.lines().chain([""]));
+                self.print(
+                    &lines.map(|line| printable(line) + "\n").collect::<String>(),
+                    &Value::Null,
+                    failures,
+                )
+            }
+        }
+    }
+
+    fn print(&self, text: &str, agents: &Value, findings: Vec<Finding>) -> Result<()> {
+        let findings = Finding::rank(findings);
+        output::print(match self.output {
+            Format::Json => format!("{:#}\n", json!({ "agents": agents, "findings": findings })),
+            Format::Text => {
+                findings.iter().fold(text.to_owned(), |text, it| text + &it.render(output::style()))
+            }
+        })?;
+        ensure!(findings.is_empty(), "some agents disagree or did not answer");
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! `kube-vip top`: live traffic rates.
+
+use std::io::IsTerminal as _;
+use std::sync::mpsc;
+use std::thread::{sleep, spawn};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
+use super::instance::Instance;
+use super::output::{self, Format};
+use crate::host::run_dir;
+use crate::publish::columns::{Cell, Table};
+use crate::publish::{self, RequestError};
+use crate::top::{COLUMNS, Rate, Sample, screen};
+
+/// Show live rates per VIP, Service and backend
+///
+/// Counts the packets that arrive at this host, so run it on the VIP's owner.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  kube-vip top
+  kube-vip top --once -o json | jq '.services[0]'   The busiest Service")]
+pub(super) struct Top {
+    /// Measure for one interval, print and exit
+    #[arg(long)]
+    once: bool,
+    /// Seconds between samples
+    #[arg(short, long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Output format of --once
+    #[arg(short, long, value_enum, requires = "once")]
+    output: Option<Format>,
+    #[command(flatten)]
+    instance: Instance,
+}
+
+impl Top {
+    pub(super) fn run(self) -> Result<()> {
+        ensure!(
+            self.once || std::io::stdout().is_terminal(),
+            "standard output is not a terminal; use --once"
+        );
+        let (instance, interval) =
+            (self.instance.name(&run_dir()), Duration::from_secs(self.interval));
+        let mut last = sample(&instance)?;
+        if self.once {
+            sleep(interval);
+            let next = sample(&instance)?;
+            next.problem.iter().for_each(|it| output::warning(it));
+            return print(&next.rates(&last), self.output.unwrap_or_default());
+        }
+        let (title, (sender, updates)) =
+            (format!("kube-vip top: instance {instance}"), mpsc::channel());
+        // A thread keeps the screen responsive while the agent is slow.
+        spawn(move || {
+            let mut update = (last.rates(&last), last.problem.clone());
+            while sender.send(update).is_ok() {
+                sleep(interval);
+                update = match sample(&instance) {
+                    Ok(next) => {
+                        let earlier = std::mem::replace(&mut last, next);
+                        (last.rates(&earlier), last.problem.clone())
+                    }
+                    Err(error) => (Default::default(), Some(error.to_string())),
+                };
+            }
+        });
+        screen::run(&title, &updates).context("failed to use the terminal")
+    }
+}
+
+fn sample(instance: &str) -> Result<Sample, RequestError> {
+    Ok(Sample::new(&publish::fetch(&run_dir(), instance)?, Instant::now()))
+}
+
+fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {
+    if let (Format::Json, [vips, services, backends]) = (format, tables) {
+        return output::print(format!(
+            "{:#}\n",
+            json!({ "vips": vips, "services": services, "backends": backends })
+        ));
+    }
+    let mut text = String::new();
+    for (columns, rates) in COLUMNS.iter().zip(tables) {
+        let mut table = Table::new(columns);
+        for [name, detail, packets, bits] in rates.iter().map(Rate::cells) {
+            table.row([
+                Cell::plain(name),
+                Cell::plain(detail),
+                Cell::right(&packets),
+                Cell::right(&bits),
+            ]);
+        }
+        table.print(&mut text, output::style());
+    }
+    output::print(text)
+}

@@ -1,0 +1,121 @@
+//! Checks links, mounts, sysctls and other programs' hooks.
+
+use super::Subject;
+use crate::config::LocalClients;
+use crate::dataplane::can_pin;
+use crate::dataplane::ebpf::cgroup::root;
+use crate::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
+use crate::dataplane::ebpf::sys::tcx_programs;
+use crate::host::capabilities::missing_for_programs;
+use crate::host::{netlink, tc_filters};
+use crate::observe::reverse_path;
+use crate::publish::{Finding, Topic, XdpMode};
+use crate::view::Link;
+
+/// The device to which kube-proxy in IPVS mode adds the addresses of all Services.
+const IPVS_DEVICE: &str = "kube-ipvs0";
+
+pub(super) fn settings(subject: &Subject) -> Vec<Finding> {
+    let (config, mut found) = (&subject.config, Vec::new());
+    for name in config.interfaces() {
+        found.extend(match subject.links.get(name) {
+            None => Some(
+                Topic::Link
+                    .error(format!("there is no interface {name}"), "name one of `ip -brief link`"),
+            ),
+            Some(link) if !link.up => {
+                Some(Topic::Link.error(format!("{name} is down"), format!("ip link set {name} up")))
+            }
+            Some(link) if !link.carrier => Some(Topic::Link.error(
+                format!("{name} has no carrier"),
+                format!("check the cable and the switch port: ethtool {name}"),
+            )),
+            Some(_) => None,
+        });
+    }
+    for name in reverse_path::strict(config.interfaces()) {
+        found.push(Topic::ReversePath.warning(
+            format!(
+                "{name} has a strict rp_filter, which drops clients whose route uses another uplink"
+            ),
+            format!("sysctl -w net/ipv4/conf/{name}/rp_filter=2"),
+        ));
+    }
+    if missing_for_programs().is_none() {
+        if !can_pin() {
+            found.push(Topic::Mounts.warning(
+                "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
+                "mount -t bpf -o mode=0700 bpf /sys/fs/bpf; a container needs it as a hostPath",
+            ));
+        }
+        if config.local_clients != LocalClients::None
+            && let Err(error) = root::find(config.cgroup_root.as_deref())
+        {
+            found.push(Topic::Mounts.note(
+                format!("local clients go through the owner: {error}"),
+                "mount the host's /sys/fs/cgroup at /host/cgroup",
+            ));
+        }
+    }
+    found.extend(strict_arp(subject));
+    found
+}
+
+fn strict_arp(subject: &Subject) -> Option<Finding> {
+    let (manager, _) = subject.kubernetes.as_ref()?;
+    let applies = manager.services.is_some()
+        && !manager.mode.is_routed()
+        && subject.links.contains_key(IPVS_DEVICE);
+    // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
+    let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
+    (applies && arp_ignore.trim() == "0").then(|| {
+        Topic::StrictArp.warning(
+            format!("{IPVS_DEVICE} exists and arp_ignore is 0, so nodes without an agent answer ARP for every VIP"),
+            "kubectl -n kube-system edit configmap kube-proxy; set ipvs.strictARP to true and restart kube-proxy",
+        )
+    })
+}
+
+/// The uplinks that exist, each with the hook that the agent uses.
+fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)> {
+    subject.config.interfaces().filter_map(|name| {
+        let own = subject.running.iter().flat_map(|it| &it.uplinks).find(|it| it.name == *name);
+        Some((name, subject.links.get(name)?, own.map_or(XdpMode::None, |it| it.xdp)))
+    })
+}
+
+pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+    let (occupied, mut found) = (netlink::links_with_xdp().await?, Vec::new());
+    for (name, link, hook) in uplinks(subject) {
+        let is_ours =
+            matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
+        if occupied.contains(&link.index) && !is_ours {
+            found.push(Topic::ForeignProgram.warning(
+                format!("another XDP program on {name} sees packets before kube-vip"),
+                format!("if it drops them, stop its owner: bpftool net show dev {name}"),
+            ));
+        }
+    }
+    Ok(found)
+}
+
+pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Finding>> {
+    let mut found = Vec::new();
+    for (name, link, hook) in uplinks(subject) {
+        let filters =
+            tc_filters::list(link.index, true)?.iter().filter(|it| !it.is_kube_vip).count();
+        // Without bpffs, the agent's own link is not pinned.
+        let ours = Pins::attached_programs(TCX_INGRESS, link.index)
+            .len()
+            .max((hook == XdpMode::Tc).into());
+        // Kernels before 6.6 have no TCX.
+        let links = tcx_programs(link.index, true).unwrap_or_default().len().saturating_sub(ours);
+        if filters + links > 0 {
+            found.push(Topic::ForeignProgram.note(
+                format!("other TC ingress programs on {name} ({}) see balanced packets with the backend's address", filters + links),
+                format!("normal with an eBPF network plugin; otherwise: bpftool net show dev {name}"),
+            ));
+        }
+    }
+    Ok(found)
+}

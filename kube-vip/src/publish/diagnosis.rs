@@ -1,0 +1,252 @@
+//! Derives findings from a status, without I/O.
+
+use std::net::SocketAddr;
+
+use super::{
+    BackendState, DataPlaneKind, FenceStrength, Finding, FrontendStatus, ProxyStatus, SessionState,
+    Status, Topic, VrrpStatus, XdpMode,
+};
+use crate::config::ServiceCondition;
+
+const SHOW_DETAILS: &str = "kube-vip status -o wide";
+/// A conflict that has been silent for longer may have been resolved.
+const RECENT_SECONDS: u64 = 60;
+
+/// The problems that the agent knows of, unranked.
+pub(crate) fn diagnose(status: &Status) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for check in [data_plane, peers, ownership, announcements, kubernetes] {
+        check(status, &mut found);
+    }
+    if let Some(error) = &status.config.refused {
+        let evidence = format!("the last change was rejected, and a restart would fail: {error}");
+        found.push(
+            Topic::Configuration.error(evidence, format!("correct it in {}", status.config.path)),
+        );
+    }
+    found.extend(status.frontends.iter().flat_map(frontend));
+    found.extend(status.proxies.iter().flat_map(proxy));
+    for warning in &status.warnings {
+        if found.iter().all(|it| it.evidence != *warning) {
+            found.push(from_warning(warning));
+        }
+    }
+    if !status.ready {
+        found.push(Topic::Other.error("the agent is not ready", SHOW_DETAILS));
+    }
+    found
+}
+
+/// Splits a warning of the form "problem; remedy".
+pub(crate) fn from_warning(warning: &str) -> Finding {
+    let topic = if warning.starts_with("firewall rule") { Topic::Firewall } else { Topic::Other };
+    let (evidence, fix) = split(warning, SHOW_DETAILS);
+    topic.warning(evidence, fix)
+}
+
+fn split<'a>(message: &'a str, default_fix: &'a str) -> (&'a str, &'a str) {
+    message.split_once("; ").unwrap_or((message, default_fix))
+}
+
+fn data_plane(status: &Status, found: &mut Vec<Finding>) {
+    let Some(plane) = &status.data_plane else { return };
+    let reason = plane.reason.as_deref().unwrap_or_default();
+    let (topic, fix) = match &plane.remedy {
+        Some(remedy) => (Topic::Capabilities, remedy.as_str()),
+        None => (Topic::Kernel, "use Linux 5.10 or newer with BTF, and restart the agent"),
+    };
+    match plane.kind {
+        DataPlaneKind::Nftables => {
+            found.push(topic.warning(format!("nftables balances instead of eBPF: {reason}"), fix))
+        }
+        DataPlaneKind::None if status.frontends.is_empty() => {}
+        DataPlaneKind::None => found.push(topic.error(format!("nothing balances: {reason}"), fix)),
+        DataPlaneKind::Programs => {
+            for uplink in status.uplinks.iter().filter(|it| it.xdp == XdpMode::None) {
+                let evidence = format!(
+                    "no program is attached to {}: {}",
+                    uplink.name,
+                    uplink.reason.as_deref().unwrap_or("not yet tried")
+                );
+                found.push(
+                    Topic::Kernel
+                        .error(evidence, "set xdpMode to auto; `bpftool net` lists other programs"),
+                );
+            }
+        }
+    }
+    if status.fence.as_ref().is_some_and(|it| it.strength == FenceStrength::Lifetime) {
+        found.push(topic.warning("a hung agent would keep its VIPs for up to 15 s", fix));
+    }
+    for table in status.tables.iter().filter(|it| it.used * 10 >= it.capacity * 9) {
+        let evidence = format!("{} of {} {} are in use", table.used, table.capacity, table.name);
+        found.push(
+            Topic::Capacity.warning(evidence, format!("raise `limits.{}` and restart", table.name)),
+        );
+    }
+}
+
+fn peers(status: &Status, found: &mut Vec<Finding>) {
+    for peer in &status.peers {
+        let fallback = format!(
+            "run `kube-vip doctor` on {}, and allow its peer port for UDP and TCP",
+            peer.id
+        );
+        if let Some(degraded) = &peer.degraded {
+            let (evidence, fix) = split(degraded, &fallback);
+            found.push(Topic::SourceFiltering.warning(evidence, fix));
+        } else if let Some(reason) = &peer.reason {
+            let (evidence, fix) = split(reason, &fallback);
+            found.push(Topic::Peer.warning(evidence, fix));
+        }
+    }
+    if let Some(error) = status.replication.as_ref().and_then(|it| it.trouble.as_ref()) {
+        let (evidence, fix) = split(error, SHOW_DETAILS);
+        found.push(Topic::Peer.warning(evidence, fix));
+    }
+}
+
+fn ownership(status: &Status, found: &mut Vec<Finding>) {
+    if let Some(quorum) = &status.quorum {
+        if let Some(error) = &quorum.trouble {
+            let (evidence, fix) = split(error, "kube-vip peers list");
+            found.push(Topic::Quorum.error(evidence, fix));
+        } else if quorum.leader.is_none() {
+            found.push(Topic::Quorum.error(
+                "the quorum has no leader",
+                "start a majority of the hosts, with the same secret",
+            ));
+        }
+        for vip in &quorum.differing {
+            found.push(Topic::Configuration.warning(
+                format!("{vip} is not configured on all hosts"),
+                "list the same VIPs in every host's file",
+            ));
+        }
+    }
+    for problem in status.vrrp.iter().flat_map(VrrpStatus::problems) {
+        found.push(
+            Topic::Vrrp.warning(
+                problem,
+                "repair what is tracked, and give all hosts the same VRRP settings",
+            ),
+        );
+    }
+    for vip in &status.vips {
+        let address = vip.address;
+        for conflict in &vip.conflicts {
+            let (mac, age) = (&conflict.mac, conflict.heard_seconds);
+            let report = if age < RECENT_SECONDS { Topic::error } else { Topic::note };
+            found.push(report(
+                Topic::DuplicateAddress,
+                format!("{mac} claimed {address} on {} {age} s ago", conflict.interface),
+                format!(
+                    "on {}: ip address del {address} dev INTERFACE, or choose another VIP",
+                    conflict.peer.as_ref().unwrap_or(mac)
+                ),
+            ));
+        }
+        // With `election: file`, hosts do not learn the owner.
+        let is_elected =
+            status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
+        if is_elected
+            && vip.owner.is_none()
+            && !vip.owned
+            && vip.route.as_ref().is_none_or(|it| !it.everyone)
+        {
+            let fix = "run `kube-vip doctor` on the other hosts; `kube-vip drain --undo` restores a drained one";
+            found.push(Topic::Owner.error(format!("{address} has no owner"), fix));
+        }
+    }
+}
+
+fn announcements(status: &Status, found: &mut Vec<Finding>) {
+    for router in status.routing.iter().flat_map(|it| &it.routers) {
+        let name = &router.name;
+        if router.state != SessionState::Established {
+            found.push(Topic::Bgp.error(
+                format!("the session with {name} is down: {}", router.problem().unwrap_or_else(|| router.state.name())),
+                format!("add this host as a neighbour on {name}, with matching AS numbers and password; allow TCP port {}", router.port),
+            ));
+        } else if let Some(problem) = router.problem() {
+            found.push(Topic::Bgp.warning(format!("{name}: {problem}"), SHOW_DETAILS));
+        }
+    }
+    for client in &status.dhcp {
+        let Some(error) = &client.error else { continue };
+        let report = if client.address.is_none() { Topic::error } else { Topic::warning };
+        let fix = format!(
+            "let the DHCP server and the switch port accept the MAC address {}",
+            client.mac
+        );
+        found.push(report(
+            Topic::Dhcp,
+            format!("{} on {}: {error}", client.state, client.interface),
+            fix,
+        ));
+    }
+    for tunnel in &status.wireguard {
+        let Some(error) = &tunnel.error else { continue };
+        let fix = "compare the keys and endpoint in the Secret with `wg show` on the hub";
+        found.push(Topic::Wireguard.error(format!("{}: {error}", tunnel.name), fix));
+    }
+}
+
+fn kubernetes(status: &Status, found: &mut Vec<Finding>) {
+    for watch in status.kubernetes.iter().flat_map(|it| &it.watches) {
+        let Some(error) = &watch.error else { continue };
+        let evidence =
+            format!("the view of {} is {} s old: {error}", watch.resource, watch.stale_seconds);
+        found.push(Topic::Agent.error(evidence, "kubectl get --raw '/readyz?verbose'"));
+    }
+    for service in &status.services {
+        let (namespace, name) = (&service.namespace, &service.name);
+        let describe = format!("kubectl -n {namespace} describe service {name}");
+        for problem in &service.troubles {
+            let (evidence, fix) = split(&problem.text, &describe);
+            let report = if problem.reason == ServiceCondition::DELEGATED {
+                Topic::note
+            } else {
+                Topic::warning
+            };
+            found.push(report(Topic::Service, format!("{namespace}/{name}: {evidence}"), fix));
+        }
+    }
+    let egress = status.egress.iter().map(|it| (&it.service, &it.error));
+    for (service, error) in egress.chain(status.upnp.iter().map(|it| (&it.service, &it.error))) {
+        if let Some((evidence, fix)) = error.as_deref().map(|it| split(it, SHOW_DETAILS)) {
+            found.push(Topic::Service.warning(format!("{service}: {evidence}"), fix));
+        }
+    }
+}
+
+fn frontend(frontend: &FrontendStatus) -> Vec<Finding> {
+    let states = frontend.backends.iter().map(|it| {
+        // A frontend that fails open keeps its unhealthy backends ready.
+        let unhealthy = it.health.as_ref().filter(|it| !it.up).and_then(|it| it.error.as_deref());
+        (SocketAddr::new(it.address, it.port), it.reason.as_deref().or(unhealthy))
+    });
+    backends(&frontend.name, &states.collect::<Vec<_>>())
+}
+
+fn proxy(proxy: &ProxyStatus) -> Vec<Finding> {
+    let states = proxy.backends.iter().map(|it| {
+        (it.address, it.reason.as_deref().filter(|_| it.state == BackendState::NotReady))
+    });
+    backends(&proxy.name, &states.collect::<Vec<_>>())
+}
+
+/// Reports each backend that has an error; as a warning while another one works.
+pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec<Finding> {
+    let report =
+        if states.iter().all(|(_, error)| error.is_some()) { Topic::error } else { Topic::warning };
+    let finding = |(address, error): &(SocketAddr, Option<&str>)| {
+        let fix = format!(
+            "on {}, start the server or open its port; `ss -lnp sport {}` shows listeners",
+            address.ip(),
+            address.port()
+        );
+        Some(report(Topic::Backend, format!("{address} of {name}: {}", (*error)?), fix))
+    };
+    states.iter().filter_map(finding).collect()
+}

@@ -1,0 +1,60 @@
+//! The status page's files, data and security headers.
+
+use std::net::IpAddr;
+
+use hyper::HeaderMap;
+use hyper::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::http::uri::Authority;
+use serde::Serialize;
+
+use super::{Finding, Status};
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// What the page polls. It is not a stable interface.
+#[derive(Serialize)]
+pub struct Overview {
+    /// Has only the first entries that match the search.
+    pub(crate) status: Status,
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) total_vips: usize,
+    pub(crate) total_frontends: usize,
+}
+
+/// A file's content type and content.
+pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
+    match path {
+        "/ui" | "/ui/" => Some(("text/html; charset=utf-8", include_str!("index.html"))),
+        "/ui/page.css" => Some(("text/css; charset=utf-8", include_str!("page.css"))),
+        "/ui/page.js" => Some(("text/javascript; charset=utf-8", include_str!("page.js"))),
+        _ => None,
+    }
+}
+
+/// Accepts only addresses and `localhost`. Any other name could have been rebound to this host by a web site.
+pub(super) fn has_safe_host(headers: &HeaderMap) -> bool {
+    let authority = headers.get(HOST).and_then(|it| Authority::try_from(it.as_bytes()).ok());
+    authority.is_some_and(|it| {
+        it.host().eq_ignore_ascii_case("localhost")
+            || it.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    })
+}
+
+pub(super) fn protect(headers: &mut HeaderMap) {
+    for (name, value) in [
+        (CONTENT_SECURITY_POLICY, POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CACHE_CONTROL, "no-store"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+}
+
+/// The parameter `q` of a query string.
+pub(super) fn search(query: Option<&str>) -> String {
+    let mut pairs = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    pairs.find(|(name, _)| name == "q").map(|(_, value)| value.into_owned()).unwrap_or_default()
+}

@@ -1,0 +1,116 @@
+//! The interactive screen of `kube-vip top`.
+
+use std::io;
+use std::sync::mpsc::Receiver;
+use std::time::Duration;
+
+use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::Layout;
+use ratatui::style::Stylize as _;
+use ratatui::text::Line;
+use ratatui::widgets::{Block, Row, Table};
+
+use super::{COLUMNS, Rate};
+
+const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
+const PAGE_ROWS: usize = 10;
+
+/// New rates, which are empty if the agent did not answer, and the most severe problem.
+pub(crate) type Update = ([Vec<Rate>; 3], Option<String>);
+
+#[derive(Default)]
+struct Screen {
+    tables: [Vec<Rate>; 3],
+    problem: Option<String>,
+    /// The table that scrolls.
+    focus: usize,
+    offset: usize,
+    filter: String,
+    is_typing: bool,
+}
+
+/// Shows updates until the user quits.
+pub(crate) fn run(title: &str, updates: &Receiver<Update>) -> io::Result<()> {
+    let (mut terminal, mut screen) = (ratatui::try_init()?, Screen::default());
+    let mut show = || loop {
+        if let Some(update) = updates.try_iter().last() {
+            (screen.tables, screen.problem) = update;
+        }
+        terminal.draw(|frame| screen.draw(frame, title))?;
+        if event::poll(INPUT_TIMEOUT)?
+            && let Event::Key(key) = event::read()?
+            && !screen.press(key)
+        {
+            return Ok(());
+        }
+    };
+    show().and(ratatui::try_restore())
+}
+
+impl Screen {
+    fn rows(&self, table: usize) -> impl Iterator<Item = &Rate> {
+        self.tables[table]
+            .iter()
+            .filter(|it| it.name.contains(&self.filter) || it.detail.contains(&self.filter))
+    }
+
+    /// Returns false to quit.
+    fn press(&mut self, key: KeyEvent) -> bool {
+        match key.code {
+            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
+            KeyCode::Char(letter) if self.is_typing => self.filter.push(letter),
+            KeyCode::Backspace => drop(self.filter.pop()),
+            KeyCode::Char('q') => return false,
+            KeyCode::Char('/') => self.is_typing = true,
+            KeyCode::Enter => self.is_typing = false,
+            KeyCode::Esc => (self.filter, self.is_typing) = (String::new(), false),
+            KeyCode::Tab => (self.focus, self.offset) = ((self.focus + 1) % self.tables.len(), 0),
+            KeyCode::Down => self.offset += 1,
+            KeyCode::PageDown => self.offset += PAGE_ROWS,
+            KeyCode::Up => self.offset = self.offset.saturating_sub(1),
+            KeyCode::PageUp => self.offset = self.offset.saturating_sub(PAGE_ROWS),
+            _ => {}
+        }
+        self.offset = self.offset.min(self.rows(self.focus).count().saturating_sub(1));
+        true
+    }
+
+    fn draw(&self, frame: &mut Frame<'_>, title: &str) {
+        let [heading, problem, tables @ .., help] =
+            Layout::vertical([Length(1), Length(1), Fill(2), Fill(3), Fill(3), Length(1)])
+                .areas::<6>(frame.area());
+        frame.render_widget(title.bold(), heading);
+        frame.render_widget(self.problem.as_deref().unwrap_or_default().red(), problem);
+        for (index, area) in tables.into_iter().enumerate() {
+            let has_focus = index == self.focus;
+            let rows = self
+                .rows(index)
+                .skip(if has_focus { self.offset } else { 0 })
+                .take(area.height.into());
+            let border = if has_focus {
+                ratatui::style::Style::new().cyan()
+            } else {
+                ratatui::style::Style::new().dim()
+            };
+            let table = Table::new(
+                rows.map(|it| row(it.cells())),
+                [Fill(2), Fill(1), Length(10), Length(8)],
+            )
+            .header(row(COLUMNS[index].map(str::to_owned)).bold())
+            .block(Block::bordered().border_style(border));
+            frame.render_widget(table, area);
+        }
+        let cursor = if self.is_typing { "_" } else { "" };
+        frame.render_widget(
+            format!("q quit   Tab next table   ↑↓ scroll   / filter {}{cursor}", self.filter),
+            help,
+        );
+    }
+}
+
+fn row(cells: [String; 4]) -> Row<'static> {
+    let [name, detail, packets, bits] = cells.map(Line::from);
+    Row::new([name, detail, packets.right_aligned(), bits.right_aligned()])
+}

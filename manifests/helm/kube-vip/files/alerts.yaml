@@ -1,0 +1,62 @@
+# Scrape every agent, at least once a minute. Where clusters reuse VIPs, give each a `cluster` label.
+# `kube-vip doctor` explains each of these alerts.
+groups:
+  - name: kube-vip
+    rules:
+      - alert: KubeVipNoOwner
+        expr: sum by (cluster, vip) (kube_vip_owner) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No host owns {{ $labels.vip }}."
+      - alert: KubeVipTwoOwners
+        expr: sum by (cluster, vip) (kube_vip_owner) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Several hosts own {{ $labels.vip }}."
+      - alert: KubeVipAddressConflict
+        expr: max by (cluster, vip, mac) (kube_vip_address_conflict) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.mac }} also claims {{ $labels.vip }}."
+      - alert: KubeVipNoReadyBackend
+        expr: max by (cluster, frontend, port) (kube_vip_backends_healthy) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Port {{ $labels.port }} of {{ $labels.frontend }} has no healthy backend."
+      - alert: KubeVipDegradedPath
+        expr: kube_vip_peer_path_degraded == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The network filters what {{ $labels.instance }} forwards to {{ $labels.host }}."
+      - alert: KubeVipStaleWatch
+        expr: kube_vip_api_watch_stale_seconds > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot watch {{ $labels.resource }}."
+      - alert: KubeVipBgpSessionDown
+        expr: max without (state) (kube_vip_manager_bgp_session_info{state="SESSION_STATE_ESTABLISHED"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The BGP session of {{ $labels.instance }} with {{ $labels.peer }} is down."
+      - alert: KubeVipTableNearlyFull
+        expr: kube_vip_table_usage_ratio > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The table of {{ $labels.table }} on {{ $labels.instance }} is over 90% full."
+      - alert: KubeVipFlowsRefused
+        expr: increase(kube_vip_packets_total{reason=~"flow_table_full|nat_ports_exhausted"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops new connections ({{ $labels.reason }})."
+      - alert: KubeVipDetailsMissing
+        expr: max by (job, instance) (kube_vip_build_info) unless on (job, instance) kube_vip_ready
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Set prometheus_details on {{ $labels.instance }}; the other alerts depend on it."

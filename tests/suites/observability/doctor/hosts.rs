@@ -1,0 +1,121 @@
+//! Faults of plain hosts and their network.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use lab::{
+    Agent, BACKEND_PORT, Config, Foreign, Host, Lab, SECRET, Server, by_quorum, electing, web,
+};
+
+use super::Doctor;
+use crate::balancing::paths::secure_port;
+
+/// Runs `check` while the host's input chain has `rule`.
+fn with_rule(host: &Host, rule: &str, check: impl FnOnce() -> Result<String>) -> Result<()> {
+    host.feed(
+        &["nft", "-f", "-"],
+        &format!(
+            "table inet site {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}\n"
+        ),
+    )?;
+    check()?;
+    host.shell("nft delete table inet site").map(drop)
+}
+
+#[test]
+fn before_installation() -> Result<()> {
+    let lab = Lab::bridge(3, 1)?;
+    let [n1, n2, c1] = ["n1", "n2", "c1"].map(|name| lab.host(name));
+    let mut servers =
+        lab.nodes().map(|node| Server::on_port(node, BACKEND_PORT)).collect::<Result<Vec<_>>>()?;
+    let (mut config, file) = (Config::of(&lab, n1, &web(&lab)), n1.directory().join("doctor.yaml"));
+    by_quorum(&mut config);
+    fs::write(&file, config.to_string())?;
+    let doctor = Doctor { arguments: &format!("-c {}", file.display()), ..Doctor::on(n1) };
+    let state = || {
+        n1.shell("ip -4 address; bpftool net; nft list ruleset; sysctl net.ipv4.conf; find /run /sys/fs/bpf /var/lib/kube-vip")
+    };
+    let before = state()?;
+    doctor.expect_healthy()?;
+    ensure!(state()? == before, "doctor changed the host");
+
+    Doctor::on(n1).expect("agent", "is it running?")?;
+    Doctor { wrapper: "setpriv --inh-caps=-all --bounding-set=-net_admin", ..doctor }
+        .expect("capabilities", "NET_ADMIN")?;
+    Doctor { wrapper: "setpriv --inh-caps=-all --bounding-set=-bpf,-sys_admin", ..doctor }
+        .expect("capabilities", "BPF")?;
+    n1.shell("mount -t tmpfs none /sys/fs/bpf")?;
+    doctor.expect("mounts", "bpffs")?;
+    n1.shell("umount /sys/fs/bpf")?;
+
+    c1.shell("ip address add 10.77.0.100/32 dev eth0")?;
+    doctor.expect("duplicate-address", &c1.mac().to_string())?;
+    c1.shell("ip address del 10.77.0.100/32 dev eth0")?;
+    with_rule(n2, "tcp dport 10000 drop", || doctor.expect("peer-port", "n2"))?;
+    with_rule(n2, "tcp dport 8080 drop", || doctor.expect("backend", "10.77.0.12:8080"))?;
+    with_rule(n1, "ip daddr 10.77.0.100 tcp dport 80 drop", || {
+        doctor.expect("firewall", "inet site input")
+    })?;
+    lab.wire().shell("ip link set n2 mtu 1400")?;
+    n1.shell(doctor.expect("mtu", "1400")?.rsplit(": ").next().unwrap_or_default())?;
+
+    let program = n1.foreign_xdp("eth0", Foreign::Pass)?;
+    doctor.expect("foreign-program", "XDP")?;
+    drop(program);
+    let programs = n1.foreign_tcx("eth0")?;
+    doctor.expect("foreign-program", "TC")?;
+    drop(programs);
+
+    n1.shell("ip link add eth1 up type veth peer eth2; ip link set eth2 up; sysctl net.ipv4.conf.eth1.rp_filter=1 net.ipv4.conf.eth0.rp_filter=2")?;
+    fs::write(&file, format!("{config}uplinks: [eth1]\n"))?;
+    n1.shell(&doctor.expect("reverse-path", "eth1")?)?;
+    n1.shell("ip link set eth1 down")?;
+    n1.shell(&doctor.expect("link", "eth1 is down")?)?;
+    doctor.expect_healthy()?;
+    servers.pop();
+    doctor.expect("backend", "refused")?;
+    n1.shell("ip link del eth1")?;
+    doctor.expect("link", "no interface eth1")?;
+    fs::write(&file, "vip: 10.77.0.300\n")?;
+    doctor.expect("configuration", "10.77.0.300").map(drop)
+}
+
+#[test]
+fn with_a_running_agent() -> Result<()> {
+    electing(3)?.explain(|cluster| {
+        let (lab, agents) = (&cluster.lab, &mut cluster.agents);
+        lab.nodes().try_for_each(|node| Doctor::on(node).expect_healthy())?;
+        let doctor = Doctor::on(lab.host("n1"));
+        let file = |name| {
+            let mut config = Config::of(lab, lab.host(name), &web(lab));
+            by_quorum(&mut config);
+            config.to_string()
+        };
+        with_rule(lab.host("n2"), "tcp dport 8080 drop", || {
+            doctor.expect("backend", "10.77.0.12:8080")
+        })?;
+        lab.unplug("n1")?;
+        doctor.expect("link", "no carrier")?;
+        lab.plug_in("n1")?;
+        agents.on("n1").process().freeze()?;
+        doctor.expect("agent", "failed")?;
+        agents.on("n1").process().thaw()?;
+
+        agents.on("n3").stop()?;
+        doctor.expect("peer", "n3")?;
+        let stranger = Agent::start_with(
+            lab.host("n3"),
+            &file("n3").replace(SECRET, agents.on("n1").cli(&["secret"])?.trim()),
+        )?;
+        doctor.expect("peer", "secret")?;
+        drop(stranger);
+        secure_port(lab, "n1", &lab::VIPS)?;
+        doctor.expect("source-filtering", "source address")?;
+
+        let owner = lab.host(&lab.owner_of(lab::VIPS[0])?);
+        lab.host("c1").shell("ip address add 10.77.0.100/32 dev eth0")?;
+        Doctor::on(owner).expect("duplicate-address", &lab.host("c1").mac().to_string())?;
+        agents.on("n1").rewrite_with("vip: [")?;
+        doctor.expect("configuration", "rejected").map(drop)
+    })
+}

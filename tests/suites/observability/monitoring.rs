@@ -1,0 +1,99 @@
+//! The alert rules and the dashboard against a real Prometheus.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use kube_vip::publish::metrics::Metric;
+use lab::{Host, Lab, eventually, kubernetes_program};
+use serde_json::{Value, json};
+
+use super::status_page::monitored;
+
+const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../manifests");
+const ALERTS: &str = include_str!("../../../manifests/monitoring/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../../manifests/monitoring/dashboard.json");
+
+fn expect_series(host: &Host, query: &str) -> Result<()> {
+    eventually(Duration::from_secs(60), query, || {
+        let text = host.run(&[
+            "promtool",
+            "query",
+            "instant",
+            "-o",
+            "json",
+            "http://127.0.0.1:9090",
+            query,
+        ])?;
+        ensure!(serde_json::from_str::<Value>(&text)?[0].is_object(), "{text}");
+        Ok(())
+    })
+}
+
+#[test]
+fn every_panel_has_data_and_faults_raise_alerts() -> Result<()> {
+    monitored()?.explain(|cluster| {
+        let host = cluster.lab.host("c1");
+        let targets: Vec<_> =
+            cluster.lab.nodes().map(|node| format!("{}:2112", node.v4())).collect();
+        let config = json!({
+            "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+            "rule_files": [format!("{MANIFESTS}/monitoring/alerts.yaml")],
+            "scrape_configs": [{ "job_name": "lab", "static_configs": [{ "targets": targets }] }],
+        });
+        let (file, mut command) =
+            (host.directory().join("prometheus.json"), host.command("prometheus"));
+        fs::write(&file, config.to_string())?;
+        command
+            .arg("--config.file")
+            .arg(file)
+            .arg("--storage.tsdb.path")
+            .arg(host.directory().join("data"));
+        let _prometheus = host.spawn("prometheus", command)?;
+        for panel in
+            serde_json::from_str::<Value>(DASHBOARD)?["panels"].as_array().context("no panels")?
+        {
+            let query = panel["targets"][0]["expr"].as_str().context("no query")?;
+            expect_series(host, &query.replace("$job", "lab").replace("$__rate_interval", "1m"))?;
+        }
+        expect_series(host, "absent(ALERTS)")?;
+        cluster.servers.clear();
+        expect_series(host, "ALERTS{alertname='KubeVipNoReadyBackend'}")?;
+        ["n1", "n2"].into_iter().try_for_each(|name| cluster.agents.on(name).process().kill())?;
+        expect_series(host, "ALERTS{alertname='KubeVipNoOwner'}")
+    })
+}
+
+#[test]
+fn the_rules_pass_promtool_and_the_chart_has_the_same_files() -> Result<()> {
+    for name in ALERTS
+        .split(|it: char| !it.is_alphanumeric() && it != '_')
+        .filter(|it| it.starts_with("kube_vip_"))
+    {
+        ensure!(Metric::ALL.iter().any(|it| it.name() == name), "there is no metric {name}");
+    }
+    let lab = Lab::bridge(1, 0)?;
+    lab.host("n1").run(&[
+        "promtool",
+        "test",
+        "rules",
+        &format!("{MANIFESTS}/monitoring/alerts.test.yaml"),
+    ])?;
+    let render = |option: &str| -> Result<Value> {
+        let helm = kubernetes_program("helm")?;
+        let line = format!(
+            "{} template {MANIFESTS}/helm/kube-vip -s templates/monitoring.yaml --set {option}.enabled=true",
+            helm.display()
+        );
+        Ok(serde_saphyr::from_str(&lab.host("n1").shell(&line)?)?)
+    };
+    ensure!(
+        render("prometheusRule")?["spec"] == serde_saphyr::from_str::<Value>(ALERTS)?,
+        "copy alerts.yaml to the chart"
+    );
+    ensure!(
+        render("grafanaDashboard")?["data"]["kube-vip.json"] == DASHBOARD,
+        "copy dashboard.json to the chart"
+    );
+    Ok(())
+}
