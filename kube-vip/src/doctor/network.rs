@@ -39,7 +39,14 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Finding>
         .filter_map(|vip| Some((*vip, Segment::of(*vip, links.get(config.interface_of(vip)?)?)?)))
         .collect();
     let mut found = Vec::from_iter(truncation(Topic::DuplicateAddress, targets.len()));
-    let peers = config.remote_peers.iter().flat_map(|it| it.addresses.clone()).collect();
+    // A peer that answers for a VIP of this host is a second owner, unless VIPs are routed.
+    let may_answer = running.is_none() || config.routing.is_some();
+    let peers = config
+        .remote_peers
+        .iter()
+        .filter(|_| may_answer)
+        .flat_map(|it| it.addresses.clone())
+        .collect();
     // A host that is about to join may not know the current owner.
     let knows_peers = running.is_some() || kubernetes.is_none() && config.election.vrrp().is_none();
     let report = if knows_peers { Topic::error } else { Topic::warning };

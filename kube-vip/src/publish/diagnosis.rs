@@ -57,7 +57,7 @@ fn data_plane(status: &Status, found: &mut Vec<Finding>) {
     };
     match plane.kind {
         DataPlaneKind::Nftables => {
-            found.push(topic.warning(format!("nftables balances instead of eBPF: {reason}"), fix))
+            found.push(topic.warning(format!("nftables balances instead of eBPF: {reason}"), fix));
         }
         DataPlaneKind::None if status.frontends.is_empty() => {}
         DataPlaneKind::None => found.push(topic.error(format!("nothing balances: {reason}"), fix)),
@@ -242,7 +242,7 @@ pub(crate) fn backends(name: &str, states: &[(SocketAddr, Option<&str>)]) -> Vec
         if states.iter().all(|(_, error)| error.is_some()) { Topic::error } else { Topic::warning };
     let finding = |(address, error): &(SocketAddr, Option<&str>)| {
         let fix = format!(
-            "on {}, start the server or open its port; `ss -lnp sport {}` shows listeners",
+            "on {}, start the server or open its port; `ss -ltunp sport :{}` shows listeners",
             address.ip(),
             address.port()
         );

@@ -88,7 +88,7 @@ impl Cluster {
         thread::scope(|scope| {
             for share in agents.chunks(agents.len().div_ceil(PARALLELISM).max(1)) {
                 scope.spawn(|| {
-                    share.iter().for_each(|agent| drop(sender.send((agent, ask(agent)))))
+                    share.iter().for_each(|agent| drop(sender.send((agent, ask(agent)))));
                 });
             }
         });

@@ -81,6 +81,17 @@ fn before_installation() -> Result<()> {
 }
 
 #[test]
+fn two_files_with_start_as_leader() -> Result<()> {
+    let lab = Lab::bridge(2, 0)?;
+    let start =
+        |host| Agent::start(host, &Config { start_as_leader: true, ..Config::of(&lab, host, &[]) });
+    let _agents = lab.nodes().map(start).collect::<Result<Vec<_>>>()?;
+    Doctor::on(lab.host("n1"))
+        .expect("duplicate-address", &lab.host("n2").mac().to_string())
+        .map(drop)
+}
+
+#[test]
 fn with_a_running_agent() -> Result<()> {
     electing(3)?.explain(|cluster| {
         let (lab, agents) = (&cluster.lab, &mut cluster.agents);
