@@ -30,7 +30,8 @@ pub(crate) fn measure(losses: u32) -> Result<Vec<Row>> {
         let theirs = outages(interval, losses, |host| Keepalived::start(host, &config))?;
         rows.push(Row::of(format!("{what}, keepalived, median"), "ms", &theirs));
         rows.push(
-            Row::of(format!("{what}, kube-vip, median"), "ms", &ours).at_most(theirs.quantile(0.5)),
+            Row::of(format!("{what}, kube-vip, median"), "ms", &ours)
+                .at_most(theirs.quantile(0.5).floor()),
         );
     }
     Ok(rows)

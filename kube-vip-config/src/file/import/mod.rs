@@ -54,8 +54,12 @@ pub fn import(
 ) -> Result<Imported> {
     let mut parser = Parser::new(environment);
     let (mut of_keepalived, mut of_haproxy) = (Vec::new(), Vec::new());
+    let mut notes = Vec::new();
     for path in paths {
         match parser.parse(path)? {
+            (_, statements) if statements.is_empty() => {
+                notes.push(format!("{}: the file has no settings", path.display()));
+            }
             (Dialect::Keepalived, statements) => of_keepalived.extend(statements),
             (Dialect::HaProxy, statements) => of_haproxy.extend(statements),
         }
@@ -64,7 +68,6 @@ pub fn import(
     keepalived::convert(&of_keepalived, !of_haproxy.is_empty(), &mut draft)?;
     haproxy::convert(&of_haproxy, environment, &mut draft)?;
     let statements = || of_keepalived.iter().chain(&of_haproxy);
-    let mut notes = Vec::new();
     statements().for_each(|statement| statement.report(&mut notes));
     let Some(root) = draft.finish(&mut notes) else {
         let cause = statements().find_map(statement::Statement::first_note);

@@ -187,3 +187,9 @@ fn refusals_name_the_line_and_the_cause() {
         assert!(error.contains(expected), "{expected}: {error}");
     }
 }
+
+#[test]
+fn an_empty_file_among_others_is_reported() {
+    let notes = run(&[("k", KEEPALIVED), ("h", "")]).unwrap().notes;
+    assert_eq!(notes[0], "h: the file has no settings");
+}
