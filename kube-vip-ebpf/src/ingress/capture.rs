@@ -58,9 +58,12 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     };
     (frame.length, frame.captured) = (packet.context().received() as u32, 0);
     let mut cursor = Cursor::new(packet);
-    for byte in &mut frame.bytes {
-        *byte = *cursor.take::<u8>()?;
-        frame.captured += 1;
+    // Overlapping pairs: LLVM compiles a check for one byte to `data < end`, from which Linux 5.10 learns no range
+    // (kernel/bpf/verifier.c, `find_good_pkt_pointers`).
+    for offset in 0..SNAP_LENGTH - 1 {
+        *frame.bytes.get_mut(offset..)?.first_chunk_mut()? = cursor.peek::<[u8; 2]>()?;
+        frame.captured = offset as u32 + 2;
+        cursor.skip(1);
     }
     Some(())
 }
