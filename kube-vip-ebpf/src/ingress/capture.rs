@@ -85,7 +85,9 @@ fn send(ctx: impl Hook, action: u64) -> Option<()> {
     (draft.ifindex, draft.action) = (ctx.ifindex(), action as u32);
     let is_wanted =
         pattern == 0 || contains(&draft.frames[0], pattern) || contains(&draft.frames[1], pattern);
-    if is_wanted && CAPTURED.output(&*draft, 0).is_err() {
+    // By value, the record would be copied to the stack.
+    let record: &CapturedPacket = draft;
+    if is_wanted && CAPTURED.output(record, 0).is_err() {
         draft.lost += 1;
     }
     Some(())
